@@ -7,6 +7,7 @@ from dataclasses import replace
 import gevent
 import pytest
 from gevent import socket
+from gevent.event import Event
 from gevent.monkey import get_original
 
 from app.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
@@ -45,6 +46,29 @@ def read_body(peers: Peers, member: Member) -> bytes:
         return stream.read(2 * len(CONTENT), time.monotonic() + LONG)
     finally:
         stream.close()
+
+
+def test_body_is_read_in_batches(peers: Peers) -> None:
+    """A reader waits for many bytes at once. The next response on the connection is noticed although it is smaller."""
+    more = Event()
+
+    def in_two_parts(_peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        head, body = fake_peers.Served(CONTENT).answer(request)
+        connection.sendall(head + body[:10])
+        more.wait(LONG)
+        connection.sendall(body[10:])
+        return True
+
+    with FakePeer(in_two_parts) as peer:
+        stream = peers.get(peer.member, "/v2/", {}, LONG)
+        assert stream.read(10, time.monotonic() + LONG) == CONTENT[:10]
+        stream.wait_readable(SHORT)
+        assert stream.connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == len(CONTENT) - 10
+        more.set()
+        assert stream.read(len(CONTENT), time.monotonic() + LONG) == CONTENT[10:]
+        stream.close()
+        assert peers.head(peer.member, "/v2/", {}, LONG).status == 200
+        assert peers.idle == [stream.connection]
 
 
 def test_head_request(peers: Peers) -> None:
