@@ -1,27 +1,35 @@
 """Many nodes pull the same new image at the same time: measures how often it is downloaded, and how long it takes.
 
 Method: real containerds run in network namespaces. The registry sends 200 Mbit/s. Each case runs with a single node
-(`alone`) and with the mirrors (`herd`). `uplink` is the number of bytes from the registry, divided by the size of the
-images. `on disk` is the time until the last node has the last blob, and `done` until its pull has ended. `late` is the
-longest pull of those that started later than the first one. All times are in seconds. `idle` is the share of the
-machine's CPU time that nothing used: if it is small, the CPU limits the speed.
+(`alone`) and with the mirrors (`herd`). All times are in seconds. The columns are:
+
+  uplink    the number of bytes from the registry, divided by the size of the images
+  on disk   the time until the last node has the last blob
+  done      the time until the last pull has ended
+  late      the longest pull of those that started later than the first one
+  still     the longest time in which no node got a part of a layer
+  idle      the share of the machine's CPU time that nothing used
+
+All nodes share this machine's CPUs. If little is idle, the CPUs limit the speed. Then use `--scale 4`: it divides all
+sizes and speeds by four, so the links need the same time, and the CPUs a quarter.
 
 Only the cases `far` and `small-far` have a round trip of 20 ms to the registry: each packet for the registry arrives 20
 ms later (tests/real/lab/latency.py). In the other cases, the network has no latency of its own. But packets wait up to
 100 ms while the registry's link is full.
 
-Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1]; needs root and `make setup`.
+Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale 1]; needs root and `make setup`.
 """
 
 import argparse
 import os
 import time
-from collections.abc import Callable, MutableMapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import count, product
+from itertools import count, pairwise, product
 from pathlib import Path
+from threading import Event, Thread
 
 from tests.real.lab.containerd import Release, known_releases
 from tests.real.lab.cri import Call
@@ -31,7 +39,10 @@ from tests.real.lab.node import Node
 from tests.real.lab.waiting import eventually
 
 _MB = 1_000_000
-_LIMIT_S = 150.0
+_LIMIT_S = 900.0
+_SAMPLE_S = 0.1
+#: If fewer bytes move between two samples, they are only gossip and messages.
+_MOVING_BYTES = 32_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +72,18 @@ class Case:
     #: Breaks something 4 s after the start. The first argument has all nodes, beginning with the root of the first
     #: image, and ending with the node that pulls nothing. The second argument has the root's pulls by image.
     fail: Callable[[Sequence[Node], MutableMapping[str, Call]], None] | None = None
+    #: The index of a node whose link has a tenth of the registry's speed, and when that begins. Its pulls don't count.
+    slow: tuple[int, float] | None = None
     #: Whether the first node pulls another image before, so that the usual speed of the registry is known.
     is_second: bool = False
     #: Whether the pulls of the first node (with `fail`: of the root) can't succeed, so that they are not counted.
     is_lost: bool = False
+
+    def scaled(self, divisor: int) -> "Case":
+        """Return this case with smaller layers and slower links."""
+        images = [[size / divisor for size in sizes] for sizes in self.images]
+        base = [size / divisor for size in self.base]
+        return replace(self, images=images, base=base, uplink=self.uplink // divisor, links=self.links // divisor)
 
 
 def _cancel(_nodes: Sequence[Node], pulls: MutableMapping[str, Call]) -> None:
@@ -84,6 +103,11 @@ def _restart_mirror(nodes: Sequence[Node], _pulls: MutableMapping[str, Call]) ->
     nodes[0].rykte.start()
 
 
+def _in_turn(node: int, _image: int) -> float:
+    """Let the first node be the root, and the second one its first child."""
+    return min(node, 2) / 20
+
+
 _IDLE = "idle"
 _IMAGE = [25.0] * 12
 _SMALL = [5 / 3] * 3
@@ -100,29 +124,23 @@ CASES = {
     "small-held": Case(4, [_IMAGE, _SMALL], held=[1], start_s=lambda _, image: 4 * image),
     "slow": Case(4, [_SMALL], uplink=10),
     "slow-24": Case(4, [[8] * 3], uplink=10),
+    "long": Case(4, [_IMAGE], uplink=8),
     "links": Case(4, [_IMAGE], uplink=0, links=1000),
     "slow-links": Case(4, [_IMAGE], uplink=0, links=200),
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
-    "unauthorized": Case(
-        4, [_IMAGE], start_s=lambda node, _: min(node, 1) / 10, refused=(401, "/blobs/"), is_lost=True
-    ),
-    "rate-limited": Case(
-        4, [_IMAGE], start_s=lambda node, _: min(node, 1) / 10, refused=(429, "/manifests/"), is_lost=True
-    ),
+    "unauthorized": Case(4, [_IMAGE], start_s=_in_turn, refused=(401, "/blobs/"), is_lost=True),
+    "rate-limited": Case(4, [_IMAGE], start_s=_in_turn, refused=(429, "/manifests/"), is_lost=True),
     "cancelled": Case(4, [_IMAGE], fail=_cancel, is_lost=True),
     "pulled-again": Case(4, [_IMAGE], fail=_pull_again),
     "containerd-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].containerd.process.kill(), is_lost=True),
     "root-cut": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].namespace.cut(), is_lost=True),
-    "root-slow": Case(
-        4,
-        [_IMAGE],
-        fail=lambda nodes, _: nodes[0].namespace.slow_down(20, both_ways=True),
-        is_second=True,
-        is_lost=True,
-    ),
+    "root-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 0), is_second=True),
+    "root-slows": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 4), is_second=True),
+    "child-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(1, 0)),
+    "child-slows": Case(4, [[100] * 3], start_s=_in_turn, slow=(1, 4)),
     "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill()),
     "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror),
     "coordinator-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[-1].rykte.kill()),
@@ -139,6 +157,7 @@ class Result:
     on_disk_s: float
     done_s: float
     late_s: float
+    still_s: float
     mirrors_cpu_s: float
     containerds_cpu_s: float
     idle: float
@@ -159,12 +178,15 @@ def pull_all(lab: Lab, case: Case) -> Result:
         node.namespace.slow_down(case.links, both_ways=True)
     requests = len(lab.upstream.requests())
     pulls: dict[Node, dict[str, Call]] = {node: {} for node in nodes}
-    lost = nodes[0] if case.is_lost else None
+    lost = nodes[case.slow[0]] if case.slow else nodes[0] if case.is_lost else None
+    if case.slow and not case.slow[1]:
+        nodes[case.slow[0]].namespace.slow_down(case.uplink // 10, both_ways=True)
     with ExitStack() as conditions:
         if case.round_trip_ms:
             conditions.enter_context(lab.upstream.far_away(case.round_trip_ms))
         if case.refused:
             conditions.enter_context(lab.upstream.refusing(nodes[0].namespace, *case.refused))
+        moved_at = conditions.enter_context(_watch_traffic(nodes))
         cpu, machine = _cpu(lab), _machine()
         began = time.time()
         for number, image in sorted(
@@ -172,6 +194,9 @@ def pull_all(lab: Lab, case: Case) -> Result:
         ):
             time.sleep(max(0.0, began + case.start_s(number, image) - time.time()))
             pulls[nodes[number]][names[image]] = nodes[number].start_pull(names[image], _LIMIT_S)
+        if case.slow and case.slow[1]:
+            time.sleep(max(0.0, began + case.slow[1] - time.time()))
+            nodes[case.slow[0]].namespace.slow_down(case.uplink // 10, both_ways=True)
         if case.fail is not None:
             time.sleep(max(0.0, began + 4 - time.time()))
             root = next((node for node in nodes if _is_root(node, images[names[0]])), nodes[0])
@@ -192,6 +217,7 @@ def pull_all(lab: Lab, case: Case) -> Result:
         for node, digest in product(nodes, digests)
         if node is not lost and node.has_file(digest)
     ]
+    wrong = [node.name for node in nodes if node is not lost and not _is_intact(node, digests, case.discards)]
     for pull in (pull for each in pulls.values() for pull in each.values()):
         pull.cancel()
     lab.upstream.namespace.full_speed()
@@ -202,11 +228,42 @@ def pull_all(lab: Lab, case: Case) -> Result:
     for node, name in product(lab.nodes.values(), names):
         node.remove(name)
     failures = [outcome for outcome in outcomes.values() if not outcome.ok]
-    for outcome in failures:
-        print(outcome)
+    for problem in (*failures, *(f"{name} lacks a blob, or has a wrong one" for name in wrong)):
+        print(problem)
+    still_s = max((later - earlier - _SAMPLE_S for earlier, later in pairwise(moved_at)), default=0.0)
     late_s = max((outcome.seconds for each, outcome in outcomes.items() if case.start_s(*each)), default=0.0)
     on_disk_s = max(landed, default=began) - began
-    return Result(sent / size, on_disk_s, done_s, late_s, mirrors, containerds, idle / total, len(failures))
+    failed = len(failures) + len(wrong)
+    return Result(sent / size, on_disk_s, done_s, late_s, still_s, mirrors, containerds, idle / total, failed)
+
+
+@contextmanager
+def _watch_traffic(nodes: Sequence[Node]) -> Iterator[list[float]]:
+    """Yield a list that gets the time of each sample in which the nodes have received content."""
+    moved_at: list[float] = []
+    tables, is_over = [Path(f"/proc/{node.containerd.process.pid}/net/dev") for node in nodes], Event()
+
+    def watch() -> None:
+        received: dict[Path, int] = {}
+        while not is_over.wait(_SAMPLE_S):
+            before = sum(received.values())
+            for table in tables:
+                with suppress(OSError, IndexError):  # this containerd was killed
+                    received[table] = int(table.read_text().partition("eth0:")[2].split()[0])
+            if sum(received.values()) - before > _MOVING_BYTES:
+                moved_at.append(time.time())
+
+    thread = Thread(target=watch)
+    thread.start()
+    try:
+        yield moved_at
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _is_intact(node: Node, digests: Iterable[str], may_lack: bool) -> bool:
+    return all(node.has_intact(digest) or (may_lack and not node.has_file(digest)) for digest in digests)
 
 
 def _push(lab: Lab, case: Case) -> dict[str, Image]:
@@ -272,14 +329,15 @@ def main() -> None:
         help="a containerd release; if it is given several times, the nodes use them in turn",
     )
     parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--scale", type=int, default=1, help="divide all sizes and speeds by this number")
     parser.add_argument("--without", action="store_true", help="also measure without mirrors")
     parser.add_argument("--off", action="store_true", help="also measure with --no-herd")
     options = parser.parse_args()
     releases = [known_releases()[label] for label in options.containerd or ["containerd-1.6"]]
     print(", ".join(release.label for release in releases))
-    print(f"{'case':20} {'':8} uplink  on disk     done    late  mirrors' CPU  containerds' CPU  idle", flush=True)
+    print(f"{'case':29} uplink  on disk     done    late  still  mirrors' CPU  containerds' CPU  idle", flush=True)
     for name in options.cases or CASES:
-        run(name, CASES[name], releases, options.rounds, without=options.without, off=options.off)
+        run(name, CASES[name].scaled(options.scale), releases, options.rounds, without=options.without, off=options.off)
 
 
 def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, without: bool, off: bool) -> None:
@@ -292,8 +350,9 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
             if mirrors and case.is_second:
                 pull_all(lab, Case(1, case.images, uplink=case.uplink))
             result = pull_all(lab, case)
-            seconds = (result.on_disk_s, result.done_s, result.late_s, result.mirrors_cpu_s, result.containerds_cpu_s)
-            row = "{:9.2f} {:8.2f} {:7.2f} {:13.2f} {:17.2f}".format(*seconds) + f"{result.idle:6.0%}"
+            seconds = (result.on_disk_s, result.done_s, result.late_s, result.still_s)
+            cpu = (result.mirrors_cpu_s, result.containerds_cpu_s, result.idle)
+            row = "{:9.2f} {:8.2f} {:7.2f} {:6.1f} {:13.2f} {:17.2f} {:5.0%}".format(*seconds, *cpu)
             print(
                 f"{name:20} {what:8} {result.uplink:6.2f}{row}"
                 + (f"  {result.failed} FAILED" if result.failed else ""),

@@ -70,11 +70,13 @@ class Node:
         """Return whether containerd's content store has this content completely."""
         return self.containerd.blob(digest).exists()
 
+    def has_intact(self, digest: str) -> bool:
+        """Return whether the content store has this content with the right bytes."""
+        return self.has_file(digest) and _digest(self.containerd.blob(digest)) == digest
+
     def has_whole(self, image: Image) -> bool:
         """Return whether the content store has the whole image with the right bytes."""
-        return all(
-            self.has_file(digest) and _digest(self.containerd.blob(digest)) == digest for digest in image.digests
-        )
+        return all(map(self.has_intact, image.digests))
 
     def points_to(self, reference: str) -> str:
         """Return the digest of this name in containerd."""
