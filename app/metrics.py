@@ -77,8 +77,11 @@ class Metrics:
         self.herd_wait = histogram(
             "herd_wait_seconds",
             "Time until another node shared its download of new content, or until the registry was chosen.",
-            _RESOLVE_BUCKETS,
+            _LATENCY_BUCKETS,
             source=("parent", "registry"),
+        )
+        self.herd_depth = histogram(
+            "herd_depth", "Number of nodes through which a shared download reaches this node.", (1, 2, 4, 8, 16, 32)
         )
         self.probes = counter("probes", "HEAD requests for content to peers.", result=("hit", "miss", "full", "error"))
         self.tag_conflicts = counter("tag_conflicts", "Tags for which peers returned different digests.")

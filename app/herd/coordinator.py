@@ -12,23 +12,21 @@ how many bytes each node has. If a node asks where to get the content, the first
 Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
-If the root downloads much more slowly than other nodes usually do, another node replaces it; see `successor`.
+A child that can't keep up with its parent loses its own children; see `delays_others`.
 
 A parent must have strictly more bytes than its child. So parents never form a cycle, even if coordinators are wrong.
 
 The state can be lost at any time, since the next reports restore it. Its size is limited, whatever other nodes send.
 """
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
-from statistics import median
 
 from app.herd.messages import ParentRequest, Report
 from app.key import Digest
-from app.limited_dict import LimitedDict
 
 #: Content up to this size is sent only when it is complete. A node that has all of it sends it to many nodes at once.
 SMALL_BYTES = 1024 * 1024
@@ -54,15 +52,12 @@ CONFIRMED_S = 1.0
 #: How long to remember that a download from the registry ended without a byte. Two such downloads of the same content
 #: suggest a credential problem or a rate limit. Then each node is sent to the registry, as without a mirror.
 _REFUSED_S = 30.0
-#: A download from the registry is slow if it had less than a quarter of the usual speed in two periods of this length,
-#: and would take another `_SLOW_LEFT_S`.
-_PERIOD_S, _SLOW_PERIODS, _SLOW_FACTOR = 2.5, 2, 4.0
-_SLOW_LEFT_S = 10.0
-#: The usual speed is the median of this many measurements. So if all nodes become slow, none of them counts as slow.
-_MEASUREMENTS = 9
-#: containerd writes files in pieces of 1 MiB, so a measurement misses half a piece on average.
-_UNSEEN_BYTES = 512 * 1024
-_MOST_REGISTRIES = 256
+#: containerd writes files in pieces of this size, so a file may show that much less than has arrived.
+PIECE_BYTES = 1024 * 1024
+#: A node is slow if it has less than a quarter of the speed that it should have.
+SLOW_FACTOR = 4.0
+#: Speeds are measured over at least `_PERIOD_S`. A slow child delays others if it is `_BEHIND_S` behind its parent.
+_PERIOD_S, _BEHIND_S = 1.0, 5.0
 #: Thousands of nodes may need one layer, and each message takes up to 0.9 ms of CPU time. So nodes that wait in vain or
 #: copy the layer are told to pause until only 500 messages arrive in a second. They pause for ten seconds at most.
 _MESSAGE_S, MOST_PAUSE_S = 0.002, 10.0
@@ -84,6 +79,7 @@ class _Row:
     offset: int = 0
     complete: bool = False
     parent: str = ""
+    depth: int = 0
     children: int = 0
     children_in_all: int = 0
     reported_at: float = float("-inf")
@@ -92,14 +88,27 @@ class _Row:
     grew_at: float = 0.0
     start_s: float = 0.0
     waits_since: float | None = None
-    #: When the current measurement of the speed began, and the offset at that time.
-    measured_since: float | None = None
-    measured_from: int = 0
-    slow_periods: int = 0
+    #: The root that the node waits for, and the node's offset when it was sent to the registry.
+    root: str = ""
+    granted_offset: int = 0
+    #: The latest speed in bytes per second, and the time and offset at which the next measurement began.
+    speed: float | None = None
+    measured: tuple[float, int] | None = None
+    #: Whether one of the node's children was found too slow.
+    had_slow_child: bool = False
 
     def load(self, now: float) -> int:
         """The number of the node's children: for all digests if the node has reported lately, else for this digest."""
         return self.children_in_all if now - self.reported_at < LEASE_S else self.children
+
+    def measure(self, now: float) -> None:
+        """Update `speed` after a report. It is an upper bound, since the file may hide a piece."""
+        since, offset = self.measured or (now, self.offset)
+        is_over = now - since >= _PERIOD_S or (self.complete and self.speed is None and now > since)
+        if is_over:
+            self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
+        if is_over or self.measured is None:
+            self.measured = (now, self.offset) if self.offset else None
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
@@ -142,9 +151,10 @@ class Upstream:
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The node must get the content from the parent `node`."""
+    """The node must get the content from the parent `node`. `depth` counts the nodes through which it has passed."""
 
     node: str
+    depth: int = field(default=1, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +186,6 @@ class Coordinator:
         self._herds: OrderedDict[Digest, _Herd] = OrderedDict()  # the most recently used one is last
         self._rows = 0
         self._next_message_at = 0.0
-        #: The latest speeds at which single nodes downloaded from each registry, in bytes per second.
-        self._speeds: LimitedDict[str, deque[float]] = LimitedDict(_MOST_REGISTRIES)
 
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
@@ -191,6 +199,7 @@ class Coordinator:
             self._update(herd, ask.holder, now, herd.total, complete=True)
             self._offer(herd, ask.holder, now)
         own = self._update(herd, ask.node, now, ask.offset)
+        own.root = ask.root
         self._leave_parent(herd, own, now)
         if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
             own.waits_since = now
@@ -198,10 +207,11 @@ class Coordinator:
         if parent:
             own.parent, own.waits_since, own.grew_at = parent, None, now
             row = herd.rows[parent]
+            own.depth, own.speed, own.measured = row.depth + 1, None, None
             row.children += 1
             row.children_in_all += 1
             self._offer(herd, parent, now)
-            return Parent(parent)
+            return Parent(parent, own.depth)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < _REFUSED_S:
             return self._grant(herd, ask.node, now)
         if downloads := sum(self._is_alive(herd, name, now) for name in herd.downloaders - {ask.node}):
@@ -210,17 +220,26 @@ class Coordinator:
         if front is not None and front.offset > ask.offset and now - front.heard_at < LEASE_S:
             return Wait()
         expected = self._resumed(ask, now) or ask.root
-        if expected in ("", ask.node) or self._is_useless(herd.rows.get(expected), ask, now):
+        if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask.node, now)
         return Wait("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
-    def _is_useless(self, root: _Row | None, ask: ParentRequest, now: float) -> bool:
-        """Return whether it is useless to wait for this root: it waits too, or the asking node has caught up with it.
+    def _is_useless(self, herd: _Herd, root: str, ask: ParentRequest, now: float) -> bool:
+        """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
 
-        A root waits for another one if their images share a layer. If the asking node has any bytes, it has caught
-        up, because `decide` has found no live node with more.
+        If the asking node has any bytes, it has caught up, because `decide` has found no live node with more. Roots
+        wait for each other if their images share a layer, perhaps in a circle of several.
         """
-        return root is not None and root.is_fresh(now) and (ask.offset > 0 or root.waits_since is not None)
+        for _ in range(_COMPARED):
+            row = herd.rows.get(root)
+            if row is None or not row.is_fresh(now):
+                return False
+            if ask.offset > 0 or root == ask.node:
+                return True
+            if row.waits_since is None:
+                return False
+            root = row.root
+        return True
 
     def _resumed(self, ask: ParentRequest, now: float) -> str:
         """Return another node that downloads this digest, but does not know the registry since its mirror restarted."""
@@ -254,6 +273,7 @@ class Coordinator:
         had_capacity = report.node in herd.parents
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
         row.children_in_all, row.reported_at = report.children, now
+        row.measure(now)
         # The download is not recorded yet if this coordinator has restarted, or if another coordinator allowed it.
         if report.upstream and row.upstream_since is None:
             row.upstream_since = now
@@ -265,34 +285,20 @@ class Coordinator:
         self._offer(herd, report.node, now)
         return report.complete or (report.node in herd.parents and not had_capacity)
 
-    def successor(self, report: Report) -> str:
-        """Return the node that should continue this download from the registry, because the reporting node is slow.
+    def delays_others(self, report: Report) -> bool:
+        """Return whether the node must stop sharing this download, since it is too slow. Call `report` first.
 
-        Empty if it is fast enough, or if no other node needs the content. Call `report` first.
+        Its children then get another parent. The cause may also be that its own parent sends slowly, and then more
+        children make this parent even slower. So this is true for only one child of each parent.
         """
-        now = self._clock()
-        herd = self._herds.get(report.herd, _Herd())
-        row = herd.rows.get(report.node)
-        if row is None or not report.upstream or not report.offset or herd.is_small:
-            return ""
-        if row.measured_since is None:
-            row.measured_since, row.measured_from = now, report.offset
-            return ""
-        period_s, received = now - row.measured_since, max(0, report.offset - row.measured_from)
-        if period_s < _PERIOD_S and not (report.complete and received and period_s):
-            return ""
-        row.measured_since, row.measured_from = now, report.offset
-        speeds = self._speeds.setdefault(report.registry, deque(maxlen=_MEASUREMENTS))
-        speed = (received + _UNSEEN_BYTES) / period_s
-        speeds.append(report.downloads * speed)
-        is_slow = speeds[-1] < median(speeds) / _SLOW_FACTOR and (herd.total - report.offset) / speed > _SLOW_LEFT_S
-        row.slow_periods = row.slow_periods + 1 if is_slow else 0
-        if row.slow_periods < _SLOW_PERIODS:
-            return ""
-        others = [
-            name for name, each in herd.rows.items() if name != report.node and each.is_fresh(now) and not each.complete
-        ]
-        return max(others, key=lambda name: herd.rows[name].offset, default="")
+        rows = self._herds.get(report.herd, _Herd()).rows
+        row = rows.get(report.node)
+        parent = None if row is None else rows.get(row.parent)
+        if row is None or parent is None or not (row.children and row.speed and parent.speed) or parent.had_slow_child:
+            return False
+        is_behind = (parent.offset - row.offset) / row.speed > _BEHIND_S
+        parent.had_slow_child = is_behind and row.speed < parent.speed / SLOW_FACTOR
+        return parent.had_slow_child
 
     def pause_s(self) -> float:
         """Return how long a node that has sent a message must wait before the next one, unless something happens."""
@@ -330,8 +336,7 @@ class Coordinator:
     def _grant(self, herd: _Herd, node: str, now: float) -> Upstream:
         row = herd.rows[node]
         row.upstream_since = row.grew_at = now
-        row.waits_since = row.measured_since = None
-        row.slow_periods = 0
+        row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
         herd.downloaders.add(node)
         herd.root = node
         return Upstream()
@@ -339,10 +344,10 @@ class Coordinator:
     def _is_alive(self, herd: _Herd, node: str, now: float) -> bool:
         """Return whether `node` still downloads from the registry.
 
-        The download may have 0 bytes for minutes, until that node's containerd has a free download slot.
+        The download may get no first byte for minutes, until that node's containerd has a free download slot.
         """
         row = herd.rows[node]
-        is_growing = row.offset == 0 or now - row.grew_at < max(LEASE_S, _PACES * herd.pace_s)
+        is_growing = row.offset <= row.granted_offset or now - row.grew_at < max(LEASE_S, _PACES * herd.pace_s)
         return row.is_fresh(now) and is_growing
 
     # -- rows --
@@ -374,7 +379,7 @@ class Coordinator:
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 row.start_s = pause_s if row.upstream_since is None else 0.0
-            elif row.upstream_since is not None:
+            elif row.upstream_since is not None and row.offset > row.granted_offset:
                 herd.pace_s = max(herd.pace_s, pause_s)
         row.heard_at, row.offset, row.complete = now, offset, complete
         front = herd.rows.get(herd.front)

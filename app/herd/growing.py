@@ -2,7 +2,6 @@
 
 import os
 import time
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -30,8 +29,8 @@ class GrowingSource:
     def __init__(self, store: ContentStore, growth: Growth) -> None:
         self._store = store
         self._growth = growth
-        #: The number of files that each mirror is downloading from this node.
-        self.children: Counter[str] = Counter()
+        #: The node name and the digest of each download from this node.
+        self.children: list[tuple[str, Digest]] = []
 
     def find(self, query: Query) -> Content | None:
         """See `Source`."""
@@ -50,7 +49,7 @@ class GrowingSource:
 
         The file must have more bytes than the client, because parents must not form a cycle.
         """
-        if self.children.total() >= MOST_CHILDREN_IN_ALL:
+        if len(self.children) >= MOST_CHILDREN_IN_ALL:
             raise SourceGone("this node has too many children")
         try:
             number = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -59,12 +58,9 @@ class GrowingSource:
         if os.fstat(number).st_size <= span.start:
             os.close(number)
             raise SourceGone(f"the download has not reached byte {span.start}")
-        self.children[child] += 1
-        return GrowingBody(self._store, self._growth, digest, number, span, partial(self._closed, child))
-
-    def _closed(self, child: str) -> None:
-        self.children[child] -= 1
-        self.children += Counter()  # removes mirrors that download nothing
+        self.children.append((child, digest))
+        closed = partial(self.children.remove, (child, digest))
+        return GrowingBody(self._store, self._growth, digest, number, span, closed)
 
 
 @dataclass(eq=False)

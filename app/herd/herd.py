@@ -44,7 +44,7 @@ class Herd:
             self._growth,
             clock,
             lambda: membership.local().name,
-            lambda: self.source.children.total(),
+            lambda: [(self.service.member_name(node), digest) for node, digest in self.source.children],
             lambda report: self.service.send(report),
         )
         self.service = HerdService(membership, peers, self._pulls, clock, most_downloads=most_downloads)
@@ -54,7 +54,7 @@ class Herd:
         """Return `parents`, which send new content to this node, and `children`, which get new content from it."""
         names = {member.name: node_name(member) for member in self._membership.members()}
         parents = {names.get(name, name) for name in self._pulls.sources.values() if name}
-        return {"parents": sorted(parents), "children": sorted(self.source.children)}
+        return {"parents": sorted(parents), "children": sorted({node for node, _ in self.source.children})}
 
     def start(self) -> None:
         """Call this when the store has listed its content."""

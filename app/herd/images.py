@@ -16,6 +16,8 @@ _MOST_IMAGES = 256
 _PAUSE_S = 2.0
 #: The longest pause while the requests of a pull wait for containerd's download slots.
 _QUEUED_S = 60.0
+#: `silent_s` looks at an image's files only if it has seen no growth for this long.
+_LOOK_AGAIN_S = 1.0
 
 
 @dataclass(slots=True)
@@ -24,7 +26,7 @@ class _Image:
 
     `blobs` are its config and layers with their sizes: empty for an index, and None until the manifest is here.
     `manifests` are those that an index lists. `active_at` is when containerd last requested a part of the image, or
-    completed a download. `untold` is the content that this node has downloaded without informing other nodes. It is
+    got bytes of it. `untold` is the content that this node has downloaded without informing other nodes. It is
     None once another node needs the image too. `is_first`: this node is the image's first root. `is_handed_over`: it
     was the first root, but too slow.
     """
@@ -37,6 +39,10 @@ class _Image:
     untold: set[Digest] | None = None
     is_first: bool = False
     is_handed_over: bool = False
+    #: The bytes that were missing when `silent_s` last looked, the time of that look, and when they last changed.
+    missing: int = -1
+    looked_at: float = -inf
+    grew_at: float = 0.0
 
 
 class Images:
@@ -65,10 +71,10 @@ class Images:
             self._images.popitem(last=False)
         return image
 
-    def ended(self, digest: Digest, registry: str, *, is_complete: bool) -> None:
-        """Record that a download of this content has ended. If it was given up, the pull of the image has ended too."""
+    def downloaded(self, digest: Digest, registry: str, *, is_given_up: bool = False) -> None:
+        """Record that a download of this content has grown or ended. If it was given up, so was the image's pull."""
         if (image := self._find(digest, registry)) is not None:
-            self._images[image].active_at = self._clock() - (0.0 if is_complete else _QUEUED_S)
+            self._images[image].active_at = self._clock() - (_QUEUED_S if is_given_up else 0.0)
 
     def is_pulled(self, digest: Digest, registry: str) -> bool | None:
         """Return whether the image with this content is being pulled. None if that image is unknown.
@@ -78,18 +84,57 @@ class Images:
         image = self._find(digest, registry)
         return None if image is None else self._is_active(image) and not self._images[image].is_handed_over
 
-    def hand_over(self, digest: Digest, registry: str, successor: str) -> Collection[Digest]:
-        """Let another node be the root of the image with this content. Return the blobs of the image.
+    def is_handed_over(self, digest: Digest, registry: str) -> bool:
+        """Return whether `hand_over` was called for the image with this content."""
+        image = self._find(digest, registry)
+        return image is not None and self._images[image].is_handed_over
+
+    def replaceable(self, digest: Digest, registry: str) -> Mapping[Digest, int]:
+        """Return the blobs of the image with this content, and their sizes, if another root may replace this node.
 
         Only an image's first root can be replaced, so that slow nodes don't replace each other again and again, and
-        repeat parts of the download. For any other root, this does nothing, and the result is empty.
+        repeat parts of the download. For any other node, the result is empty.
         """
         image = self._find(digest, registry)
-        if image is None or not self._images[image].is_first:
-            return ()
-        self.set_root(image, successor)
-        self._images[image].is_handed_over = True
-        return (self._blobs(image) or {}).keys()
+        return {} if image is None or not self._images[image].is_first else self._blobs(image) or {}
+
+    def hand_over(self, digest: Digest, registry: str, successor: str) -> None:
+        """Let another node be the root of the image with this content."""
+        if (image := self._find(digest, registry)) is not None:
+            self.set_root(image, successor)
+            self._images[image].is_handed_over = True
+
+    def size(self, digest: Digest, image: Digest) -> int:
+        """Return the size that the image's manifest gives for this content, or 0."""
+        return (self._blobs(image) or {}).get(digest, 0) if image in self._images else 0
+
+    def offset(self, digest: Digest) -> int:
+        """Return how many bytes of the content this node has."""
+        if (content := self._store.contents.get(digest)) is not None:
+            return content.size
+        ingest = self._store.ingest(digest)
+        return 0 if ingest is None else ingest.offset
+
+    def missing(self, blobs: Mapping[Digest, int]) -> int:
+        """Return how many bytes of these blobs this node lacks. `blobs` has their sizes."""
+        return sum(max(0, size - self.offset(blob)) for blob, size in blobs.items())
+
+    def silent_s(self, image: Digest) -> float:
+        """Return for how long no byte of the image has arrived; 0 if the image is unknown.
+
+        Only calls of this method notice new bytes. So the time starts again at 0 after a minute without a call.
+        """
+        known, now = self._images.get(image), self._clock()
+        if known is None:
+            return 0.0
+        if now - known.looked_at > _QUEUED_S:
+            known.grew_at = now
+        elif now - known.grew_at > _LOOK_AGAIN_S:
+            missing = self.missing(self._blobs(image) or {})
+            if missing != known.missing:
+                known.missing, known.grew_at = missing, now
+        known.looked_at = now
+        return now - known.grew_at
 
     def root(self, image: Digest) -> str:
         """Return the node that downloads this image from the registry. Empty if it is unknown."""

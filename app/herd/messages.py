@@ -6,7 +6,7 @@ This module does no I/O. A client can send anything, so messages that no mirror 
 import json
 from dataclasses import MISSING, dataclass, field, fields
 from functools import cache, lru_cache
-from typing import Any, Self, get_type_hints
+from typing import Any, Self, TypeAlias, get_type_hints
 
 from app.key import Digest, InvalidName
 
@@ -113,8 +113,7 @@ class Report(_AboutDownload):
     """How far `node` is with its download of `digest`. `total` is 0 if the size is not known.
 
     `upstream`: the content comes from the registry. `children`: how many growing files the node sends to others now.
-    `complete`: containerd has stored the content. `ended`: the download was given up. `downloads`: how many downloads
-    from the registry share the node's link now.
+    `complete`: containerd has stored the content. `ended`: the download was given up.
     """
 
     offset: int
@@ -123,7 +122,21 @@ class Report(_AboutDownload):
     children: int
     complete: bool
     ended: bool
-    downloads: int = field(default=1, kw_only=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Progress(_AboutDownload):
+    """`node` has `received` this many bytes from the registry in the last `period_ms`, by this many `downloads`.
+
+    `digest` is that of the registry's name, so that one coordinator knows all speeds. `run` changes after each pause of
+    the node's downloads. `awaited`: how many bytes other nodes still expect from this node, if it can be replaced.
+    """
+
+    run: int
+    received: int
+    period_ms: int
+    downloads: int
+    awaited: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +147,10 @@ class ReplaceRoot(_AboutDownload):
     """
 
     lost: str
+
+
+#: The messages that a node sends to coordinators.
+ToCoordinator: TypeAlias = ParentRequest | Report | Progress | ReplaceRoot
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,12 +167,12 @@ class HerdReply(_HerdMessage):
 
     `upstream`: download it from the registry. `parent`: get it from `node`. `again`: nothing has changed, ask again.
     `lost`: the root will not download it, so ask for another root. `root`: the root is `node` now. `yes`, `no`, `has`:
-    the answer to `Wants`. `ok`: nothing to do. `slow`: the node that sent the report is slow; let `node` be the root.
+    the answer to `Wants`. `ok`: nothing to do. `slow`: the sender is too slow for others to wait for it.
 
     Later versions may add decisions. A node that asked for a parent treats an unknown decision like `again`.
 
     `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
-    `pause_ms`: see `Coordinator.pause_s`.
+    `pause_ms`: see `Coordinator.pause_s`. `depth`: see `Parent`.
     """
 
     decision: str
@@ -164,3 +181,4 @@ class HerdReply(_HerdMessage):
     total: int = 0
     pace_ms: int = 0
     pause_ms: int = 0
+    depth: int = 0

@@ -1,9 +1,10 @@
 """Follows the downloads of this node's containerd, and reports them to their coordinators."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import count
 from pathlib import Path
 
 import gevent
@@ -15,7 +16,7 @@ from app.content.values import Ingest, StoreError
 from app.herd.coordinator import MOST_PAUSE_S, SMALL_BYTES
 from app.herd.growth import Growth
 from app.herd.images import Images
-from app.herd.messages import HerdReply, ReplaceRoot, Report
+from app.herd.messages import HerdReply, Progress, Report
 from app.key import Digest
 
 log = structlog.get_logger()
@@ -30,12 +31,15 @@ _LOOK_S = 0.003
 #: Maximum seconds to wait until containerd has recorded a manifest's repository. It does so some milliseconds after it
 #: has stored the manifest, but never for an imported image.
 _LABELS_S = 0.5
-#: Other nodes wait this long for a download that gets no byte, because it may be waiting for a download slot.
+#: Other nodes wait this long for a download that has begun and then gets no byte. A download that has not begun may be
+#: waiting for a download slot, so they wait as long as other downloads of this node get bytes.
 _STALLED_S = 60.0
 #: If no download of this node gets a byte, it probably can't reach the registry or the host of its blobs. Other nodes
 #: then wait only this long. Large content gets more time, because containerd writes 1 MiB at once: with an uplink of
 #: 2 Mbit/s, three large downloads show nothing for 13 s.
 _SILENT_SMALL_S, _SILENT_S = 5.0, 15.0
+#: Seconds between two `Progress` messages. Shorter downloads send none: their speed depends mostly on round trips.
+_PROGRESS_S = 1.0
 _MOST = 256
 
 
@@ -47,9 +51,10 @@ class Pulls:
     _growth: Growth
     _clock: Callable[[], float]
     _own_name: Callable[[], str]
-    _children: Callable[[], int]  # returns how many growing files this node sends to others
+    #: Returns the child's name and the digest of each growing file that this node sends.
+    _children: Callable[[], Sequence[tuple[str, Digest]]]
     #: Sends a message to the coordinator, and returns the reply, if there is one. It may block.
-    _send: Callable[[Report | ReplaceRoot], HerdReply | None]
+    _send: Callable[[Report | Progress], HerdReply | None]
 
     def __post_init__(self) -> None:
         self.images = Images(self._store, self._clock)
@@ -60,6 +65,9 @@ class Pulls:
         self.pending: dict[Digest, int] = {}
         #: The registry of each download. After a restart it is unknown until a coordinator's request names it.
         self._registries: dict[Digest, str] = {}
+        #: For each registry, the downloads whose speed is being measured -> their bytes at the last measurement.
+        self._measured: dict[str, dict[Digest, int]] = {}
+        self._runs = count()
         self._received_at = 0.0  # when a download last began, grew or was complete
         self._greenlets = Group()
         #: Runs a function in the background until `stop`.
@@ -88,6 +96,9 @@ class Pulls:
         if not parent:
             ingest = self._store.ingest(digest)
             self.pending[digest] = 0 if ingest is None else ingest.offset
+            if registry not in self._measured:
+                self._greenlets.spawn(self._measure, registry)
+            self._measured.setdefault(registry, {})[digest] = self.pending[digest]
         self.sources[digest] = parent
         self._registries[digest] = registry
         if is_new:
@@ -130,7 +141,7 @@ class Pulls:
             self.pending.pop(digest, None)
             self._wait_for_repository(digest)
             registry, is_complete = self._registries[digest], size is not None
-            self.images.ended(digest, registry, is_complete=is_complete)
+            self.images.downloaded(digest, registry, is_given_up=not is_complete)
             self._report(digest, registry, size or 0, size or 0, complete=is_complete, ended=not is_complete)
         except Exception:
             log.exception("download not reported", digest=str(digest), greenlet="herd")
@@ -165,6 +176,8 @@ class Pulls:
 
     def _watch(self, ingest: Ingest) -> bool:
         """Tell the coordinator how the file grows. Returns whether other nodes must stop waiting for the download."""
+        if self.images.is_handed_over(ingest.digest, self._registries[ingest.digest]):
+            return True
         try:
             data = Path(ingest.path).open("rb")  # noqa: SIM115 - closed below
         except OSError:
@@ -172,7 +185,7 @@ class Pulls:
         is_small = (ingest.total or 0) <= SMALL_BYTES  # others copy small content only when it is complete
         told, told_at = 0, self._clock() if is_small else float("-inf")  # so its first report can wait
         silent_s = _SILENT_SMALL_S if is_small else _SILENT_S
-        size, give_up, wanted_s = -1, 0.0, 0.0
+        size, grew_at, wanted_s = -1, 0.0, 0.0
         with data, closing(self._growth.watch(ingest.path)) as file:
             while self._store.problem is None and not file.abandoned:
                 try:
@@ -182,9 +195,11 @@ class Pulls:
                 if offset > self.pending.get(ingest.digest, offset):
                     del self.pending[ingest.digest]
                 if offset > size:
-                    size, self._received_at = offset, self._clock()
-                    give_up = self._received_at + _STALLED_S
-                elif self._clock() > min(give_up, self._received_at + silent_s):
+                    size, grew_at = offset, self._clock()
+                    self._received_at = grew_at
+                    self.images.downloaded(ingest.digest, self._registries[ingest.digest])
+                is_stalled = self._clock() - grew_at > _STALLED_S and ingest.digest not in self.pending
+                if is_stalled or self._clock() - self._received_at > silent_s:
                     break
                 pause_s = max(_REPORT_CHILD_S, wanted_s) if self.sources.get(ingest.digest) else REPORT_S
                 if (offset and not told and not is_small) or self._clock() - told_at >= pause_s:
@@ -199,28 +214,70 @@ class Pulls:
     ) -> float:
         """Send a report. Return after how many seconds the coordinator wants the next one."""
         upstream = self.sources.get(digest) == ""
-        downloads = max(1, sum(not parent for parent in self.sources.values()) - len(self.pending))
-        report = Report(digest, self._own_name(), offset, total, upstream, self._children(), complete, ended)
+        report = Report(digest, self._own_name(), offset, total, upstream, len(self._children()), complete, ended)
         if complete or ended:
             self._forget(digest)  # before `_send` blocks, since containerd may request the digest again meanwhile
-        reply = self._send(replace(report, registry=registry, downloads=downloads))
-        if reply is not None and reply.decision == "slow":
-            self._hand_over(digest, registry, reply.node)
-        return 0.0 if reply is None else min(reply.pause_ms / 1000, MOST_PAUSE_S)
+        is_slow, pause_s = self._tell(replace(report, registry=registry))
+        if is_slow:
+            log.info("this node copies a layer slowly, its children get another parent", digest=str(digest))
+            self._stop_sharing(digest)
+        return pause_s
 
-    def _hand_over(self, digest: Digest, registry: str, successor: str) -> None:
-        """Let `successor` replace this node as the root of the image. This node's containerd continues its downloads.
+    def _tell(self, message: Report | Progress) -> tuple[bool, float]:
+        """Send a message. Return whether this node is too slow, and how many seconds it should wait before the next."""
+        reply = self._send(message) or HerdReply("ok")
+        return reply.decision == "slow", min(reply.pause_ms / 1000, MOST_PAUSE_S)
 
-        For each registry, only one node at a time is replaced. If several are slow, the cause is the registry or a link
-        that they share, and more downloads would make it worse.
-        """
-        own = self._own_name()
-        first = self._send(ReplaceRoot(Digest.of(registry.encode()), own, "", registry=registry))
-        if first is None or first.node != own:
-            return
-        blobs = self.images.hand_over(digest, registry, successor)
-        if blobs:
-            log.info("this node downloads slowly, another one replaces it as the root", registry=registry)
-        for blob in blobs:
-            if self.sources.get(blob) == "" and (ingest := self._store.ingest(blob)) is not None:
-                self._growth.keep_private(ingest.path)
+    def _stop_sharing(self, digest: Digest) -> None:
+        """End the responses to the children, and report the download as given up. containerd continues it."""
+        if (ingest := self._store.ingest(digest)) is not None:
+            self._growth.keep_private(ingest.path)
+
+    # -- the speed of downloads from a registry --
+
+    def _measure(self, registry: str) -> None:
+        """Send `Progress` messages until no download from this registry is left."""
+        offsets, run, since, pause_s = self._measured[registry], next(self._runs), self._clock(), 0.0
+        try:
+            while offsets:
+                gevent.sleep(max(_PROGRESS_S, pause_s))
+                received, period_ms, since = self._count(offsets), int(1000 * (self._clock() - since)), self._clock()
+                running = offsets.keys() - self.pending.keys()
+                if not offsets or not (running or received):  # all have ended, or wait for a download slot
+                    continue
+                name, awaited = Digest.of(registry.encode()), self._awaited(registry)
+                progress = Progress(name, self._own_name(), run, received, period_ms, len(running), awaited)
+                is_slow, pause_s = self._tell(replace(progress, registry=registry))
+                if is_slow:
+                    self._hand_over(registry)
+        except Exception:
+            log.exception("speed of downloads not reported", registry=registry, greenlet="herd")
+        finally:
+            del self._measured[registry]
+
+    def _count(self, offsets: dict[Digest, int]) -> int:
+        """Return how many bytes these downloads have got. Update their offsets, and remove those that have ended."""
+        received = 0
+        for digest in list(offsets):
+            offset = self.images.offset(digest)
+            received += max(0, offset - offsets[digest])
+            offsets[digest] = offset
+            if self.sources.get(digest) != "":
+                del offsets[digest]
+        return received
+
+    def _awaited(self, registry: str) -> int:
+        """Return how many bytes are missing of the images that children copy, and that another root could download."""
+        blobs: dict[Digest, int] = {}
+        for _, digest in self._children():
+            blobs |= self.images.replaceable(digest, registry)
+        return self.images.missing(blobs)
+
+    def _hand_over(self, registry: str) -> None:
+        """Let children replace this node as the root of their images."""
+        for child, digest in self._children():
+            if blobs := self.images.replaceable(digest, registry):
+                log.info("this node downloads slowly, another one replaces it as the root", registry=registry)
+                self.images.hand_over(digest, registry, child)
+                for blob in blobs:
+                    self._stop_sharing(blob)

@@ -11,13 +11,25 @@ import structlog
 from gevent.event import Event
 
 from app.herd.coordinator import PATIENCE_S, Coordinator, Parent, Upstream, Wait
-from app.herd.messages import MAX_BYTES, PREFIX, BadMessage, HerdReply, ParentRequest, ReplaceRoot, Report, Wants
+from app.herd.messages import (
+    MAX_BYTES,
+    PREFIX,
+    BadMessage,
+    HerdReply,
+    ParentRequest,
+    Progress,
+    ReplaceRoot,
+    Report,
+    ToCoordinator,
+    Wants,
+)
 from app.herd.pulls import Pulls
+from app.herd.speeds import Speeds
 from app.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from app.tags import node_name, sharing_since, zone
-from gossip.membership import Member, Membership
+from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
 
@@ -30,7 +42,7 @@ _MOST_HELD = 512
 _COORDINATORS = 32
 #: How long a coordinator waits until it knows the node that sends a request. That node may have just joined.
 _MEET_S = 0.5
-#: A coordinator that did not respond is not asked again for this many seconds.
+#: A coordinator that did not respond is not asked again for this many seconds, nor while the gossip suspects it.
 _DEAD_S = 5.0
 #: After this many dead coordinators, the registry is the better choice.
 _MOST_TRIED = 3
@@ -38,9 +50,10 @@ _MOST_TRIED = 3
 #: nothing to coordinators.
 _ALONE_S = 30.0
 _CALL_S = 1.0
-_MESSAGES: dict[str, type[ParentRequest | Report | ReplaceRoot]] = {
+_MESSAGES: dict[str, type[ToCoordinator]] = {
     "ask": ParentRequest,
     "report": Report,
+    "progress": Progress,
     "replace": ReplaceRoot,
 }
 
@@ -57,6 +70,7 @@ class HerdService:
 
     def __post_init__(self) -> None:
         self._coordinator = Coordinator(self._clock, self._zone, most_downloads=self.most_downloads)
+        self._speeds = Speeds(self._clock)
         self._waiting: dict[Digest, deque[Event]] = {}
         self._confirming: set[Digest] = set()
         self._held = 0
@@ -65,12 +79,12 @@ class HerdService:
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
         self._able: list[Member] = []  # the possible coordinators
-        self._sharing: set[str] = set()  # the names of the nodes that share downloads
+        self._sharing: dict[str, str] = {}  # the nodes that share downloads: node name -> member name
 
     # -- requests of other mirrors --
 
     def answer(self, what: str, body: bytes, address: str) -> bytes:
-        """Respond to the message `what` (`ask`, `report`, `replace` or `wants`) from this IP address.
+        """Respond to the message `what` (`wants`, or one of `_MESSAGES`) from this IP address.
 
         Raises `BadMessage`, also if the message names a node that has a different address.
         """
@@ -93,17 +107,18 @@ class HerdService:
             gevent.sleep(_MEET_S / 20)
         return member
 
-    def _handle(self, message: ParentRequest | Report | ReplaceRoot) -> HerdReply:
+    def _handle(self, message: ToCoordinator) -> HerdReply:
         if isinstance(message, ParentRequest):
             return self._decide(message)
         if isinstance(message, ReplaceRoot):
             return HerdReply("root", self._coordinator.replace_root(message.herd, message.lost, message.node))
-        if self._coordinator.report(message):
-            self._wake_next(message.herd)
-        successor = self._coordinator.successor(message)
-        if successor:
-            return HerdReply("slow", successor)
-        return HerdReply("ok", pause_ms=int(1000 * self._coordinator.pause_s()))
+        if isinstance(message, Progress):
+            is_slow = self._speeds.is_too_slow(message)
+        else:
+            if self._coordinator.report(message):
+                self._wake_next(message.herd)
+            is_slow = self._coordinator.delays_others(message)
+        return HerdReply("slow" if is_slow else "ok", pause_ms=int(1000 * self._coordinator.pause_s()))
 
     def _decide(self, ask: ParentRequest) -> HerdReply:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
@@ -146,8 +161,8 @@ class HerdService:
     def _reply(self, ask: ParentRequest, decision: Upstream | Parent | Wait) -> HerdReply:
         root, total, pace_s = self._coordinator.known(ask.herd)
         name = {Upstream: "upstream", Parent: "parent", Wait: "again"}[type(decision)]
-        node = decision.node if isinstance(decision, Parent) else ""
-        return HerdReply(name, node, root, total, int(pace_s * 1000))
+        parent = decision if isinstance(decision, Parent) else Parent("", 0)
+        return HerdReply(name, parent.node, root, total, int(pace_s * 1000), depth=parent.depth)
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
         """Ask the root once whether it will download the digest, for all nodes that wait."""
@@ -177,7 +192,7 @@ class HerdService:
 
     # -- requests of this node --
 
-    def send(self, message: ParentRequest | Report | ReplaceRoot) -> HerdReply | None:
+    def send(self, message: ToCoordinator) -> HerdReply | None:
         """Send a message to the coordinator of its digest. Return None if no coordinator responds."""
         if self._clock() < self._alone_until:
             return None
@@ -197,9 +212,7 @@ class HerdService:
         self._alone_until = self._clock() + _ALONE_S
         return None
 
-    def _post(
-        self, member: Member, what: str, message: ParentRequest | Report | ReplaceRoot | Wants, timeout_s: float
-    ) -> HerdReply:
+    def _post(self, member: Member, what: str, message: ToCoordinator | Wants, timeout_s: float) -> HerdReply:
         """Send a message to a member, and return the reply. Raises `PeerError`."""
         body = self._peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s)
         try:
@@ -210,11 +223,14 @@ class HerdService:
     def _coordinators(self, digest: Digest) -> list[Member]:
         """Return the coordinators for a digest by rendezvous hashing, so that all nodes choose the same ones."""
         now = self._clock()
-        self._dead = {name: until for name, until in self._dead.items() if until > now}
         self._look()
+        self._dead = {name: until for name, until in self._dead.items() if until > now or self._is_suspected(name)}
         able = [member for member in self._able if member.name not in self._dead]
         able.sort(key=lambda member: hashlib.blake2b(f"{digest} {member.name}".encode(), digest_size=8).digest())
         return able[:_MOST_TRIED]
+
+    def _is_suspected(self, name: str) -> bool:
+        return name in self._live and self._live[name].state is MemberState.SUSPECT
 
     def _look(self) -> None:
         """Update the tables of members if the list has changed. To do this for each request would take too long."""
@@ -226,12 +242,16 @@ class HerdService:
         self._live = {member.name: member for member in members if member.state.takes_part}
         sharing = [(since, name) for name, each in self._live.items() if (since := sharing_since(each)) is not None]
         self._able = [self._live[name] for _, name in heapq.nsmallest(_COORDINATORS, sharing)]
-        self._sharing = {node_name(self._live[name]) for _, name in sharing}
+        self._sharing = {node_name(self._live[name]): name for _, name in sorted(sharing)}
 
     def can_share(self, node: str) -> bool:
         """Return whether the node with this name shares downloads in progress, and so asks coordinators."""
+        return bool(self.member_name(node))
+
+    def member_name(self, node: str) -> str:
+        """Return the gossip name of the node with this name, or "" if it does not share downloads."""
         self._look()
-        return node in self._sharing
+        return self._sharing.get(node, "")
 
     @property
     def own(self) -> str:

@@ -1,4 +1,4 @@
-"""Simulates many nodes that pull the same new images, with the real coordinator.
+"""Simulates many nodes that pull the same new images, with real coordinators.
 
 Time advances in steps. In each step, all downloads over a link get the same share of it. Downloads from the registry
 also share the bandwidth that slower nodes can't use. Files grow in pieces of 1 MiB, as containerd writes them.
@@ -6,20 +6,21 @@ also share the bandwidth that slower nodes can't use. Files grow in pieces of 1 
 
 import random
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import product
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import inf
 from types import MappingProxyType
 
-from app.herd.coordinator import CHILDREN_IN_ALL, Coordinator, Parent, Upstream, Wait
-from app.herd.messages import ParentRequest, Report
+from app.herd.coordinator import CHILDREN_IN_ALL, MOST_CHILDREN_IN_ALL, PIECE_BYTES, Coordinator, Parent, Upstream, Wait
+from app.herd.messages import ParentRequest, Progress, Report
+from app.herd.speeds import Speeds
 from app.key import Digest
 from tests.fake_clock import FakeClock
 
 _STEP_S = 0.02
-_PIECE_BYTES = 1024 * 1024
-_REPORT_S = 0.5
+#: Seconds between two reports of a download from the registry, and of one from a parent; between two `Progress`.
+_REPORT_S, _REPORT_CHILD_S, _PROGRESS_S = 0.5, 1.5, 1.0
+_REGISTRY = Digest.of(b"registry")
 #: Number of rounds in which `_transfer` divides the bandwidth of a step. Each round divides what the last one left.
 _ROUNDS = 3
 _SLOTS = 3
@@ -29,7 +30,7 @@ _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
 
 
-@dataclass
+@dataclass(eq=False)
 class Layer:
     """One layer on one node. `source` is the parent, or the node itself if it downloads the layer from the registry. It
     is None while the layer waits for a source.
@@ -53,10 +54,10 @@ class Layer:
     @property
     def on_disk(self) -> int:
         """The number of bytes that other nodes can read."""
-        return self.size if self.received >= self.size else int(self.received // _PIECE_BYTES) * _PIECE_BYTES
+        return self.size if self.received >= self.size else int(self.received // PIECE_BYTES) * PIECE_BYTES
 
 
-@dataclass
+@dataclass(eq=False)
 class Node:
     """`running` are the layers that have a slot, `queue` those that wait for one. `shares_slots`: see `HerdModel`.
 
@@ -71,6 +72,24 @@ class Node:
     queue: list[Layer]
     running: list[Layer] = field(default_factory=list)
     done_at: float = 0.0
+    #: The index of the coordinator that this node asks.
+    view: int = 0
+    #: The bytes from the registry since the last `Progress`, and the time of that message.
+    from_registry: float = 0.0
+    progress_at: float = inf
+
+
+@dataclass(frozen=True)
+class Faults:
+    """What goes wrong between the nodes and the coordinator."""
+
+    #: The share of the messages that are lost, and of the reports that arrive a second time, up to a second later.
+    lost: float = 0.0
+    repeated: float = 0.0
+    #: The coordinator loses its tables at these seconds after the start.
+    restarts_s: Sequence[float] = ()
+    #: The nodes have this many different views of the membership, and each view has another coordinator.
+    views: int = 1
 
 
 class HerdModel:
@@ -87,6 +106,7 @@ class HerdModel:
         base: Sequence[int] = (),
         slow: Mapping[int, float] = MappingProxyType({}),
         usual: float = 0.0,
+        faults: Faults | None = None,
         seed: int = 1,
         spread_s: float = 0.1,
     ) -> None:
@@ -100,12 +120,16 @@ class HerdModel:
         `slow` has the speeds of slower links, by the number of the node. `usual` is the speed at which a node
         downloaded from the registry before the simulation. With 0, there was no download.
         """
-        rng = random.Random(seed)
+        rng = self._rng = random.Random(seed)
         self.clock = FakeClock()
         self._uplink = uplink
-        self._coordinator = Coordinator(self.clock)
+        self._faults = faults or Faults()
+        self._coordinators = [Coordinator(self.clock) for _ in range(self._faults.views)]
+        self._repeated: list[tuple[float, int, Report]] = []
+        self._speeds = Speeds(self.clock)
         if usual:
-            self._download_before(usual)
+            self._speeds.is_too_slow(Progress(_REGISTRY, "earlier", 0, int(usual), 1000, 1, 0))
+            self.clock.now += 60
         self.start = self.clock.now
         self._roots: dict[int, str] = {}
         #: For each layer, the nodes that have it completely. All nodes know these holders.
@@ -115,6 +139,9 @@ class HerdModel:
         self._handed_over: set[int] = set()
         self.from_registry = 0.0
         self.depth = 0
+        #: The longest time in which no node got a byte.
+        self.standstill_s = 0.0
+        self._moved_at = self.start
         self.nodes: dict[str, Node] = {}
         for number in range(nodes):
             layers = [
@@ -133,19 +160,13 @@ class HerdModel:
             starts_at = self.clock.now + rng.uniform(0, spread_s)
             by_digest = {layer.digest: layer for layer in layers}
             self.nodes[name] = Node(name, shares_slots, starts_at, slow.get(number, link), by_digest, layers)
+            self.nodes[name].view = number % self._faults.views
 
-    def _download_before(self, bytes_per_s: float) -> None:
-        """Report many downloads of a node that pulls alone."""
-        size = int(2 * bytes_per_s)
-        for seconds, number in product((1, 2), range(20)):
-            digest, offset, is_complete = Digest.of(f"before {number}".encode()), seconds * size // 2, seconds == 2
-            report = Report(digest, "n1", offset, size, upstream=True, children=0, complete=is_complete, ended=False)
-            self.clock.now += 1 if is_complete and not number else 0
-            self._coordinator.report(report)
-            self._coordinator.successor(report)
+    def run(self, limit_s: float, *, root_dies_after_s: float = inf, check: Callable[[], None] = lambda: None) -> float:
+        """Return the seconds until the last node is done. Calls `check` after each step.
 
-    def run(self, limit_s: float, *, root_dies_after_s: float = inf) -> float:
-        """Return the seconds until the last node is done. Raises `AssertionError` after `limit_s`."""
+        Raises `AssertionError` after `limit_s`.
+        """
         unfinished = set(self.nodes)
         while unfinished:
             self.clock.now += _STEP_S
@@ -153,11 +174,23 @@ class HerdModel:
                 root_dies_after_s = inf
                 unfinished.discard(self._kill(self.nodes[self._roots[0]]))
             assert self.clock.now - self.start < limit_s, f"{len(unfinished)} nodes are not done"
+            self._disturb()
             for name in sorted(unfinished):
                 self._step(self.nodes[name])
             self._transfer([self.nodes[name] for name in sorted(unfinished)])
+            check()
             unfinished = {name for name in unfinished if not self.nodes[name].done_at}
         return self.clock.now - self.start
+
+    def _disturb(self) -> None:
+        """Restart the coordinators, and deliver repeated reports, if it is time for that."""
+        now = self.clock.now
+        if any(now - _STEP_S < self.start + each <= now for each in self._faults.restarts_s):
+            self._coordinators = [Coordinator(self.clock) for _ in self._coordinators]
+        for at, view, report in self._repeated:
+            if at <= now:
+                self._coordinators[view].report(report)
+        self._repeated = [each for each in self._repeated if each[0] > now]
 
     def _kill(self, dead: Node) -> str:
         """Stop a node, and end all downloads from it. Return its name."""
@@ -183,6 +216,7 @@ class HerdModel:
                 self._ask(node, layer)
         for layer in (*node.running, *node.queue):
             self._report(node, layer)
+        self._measure(node)
         if not node.queue and not node.running:
             node.done_at = self.clock.now
 
@@ -200,17 +234,26 @@ class HerdModel:
             self._uploads[holder] += 1
             return
         ask = ParentRequest(layer.digest, node.name, layer.on_disk, root, layer.avoid, holder, total, 0)
-        decision = self._coordinator.decide(ask)
+        coordinator = self._coordinators[node.view]
+        decision = coordinator.decide(ask)
+        if self._rng.random() < self._faults.lost:  # the response is lost, and the node asks again
+            return
         if isinstance(decision, Wait) and decision.confirm in self._dead:
             self._roots[layer.image] = node.name
         elif isinstance(decision, Wait) and decision.confirm:
-            self._coordinator.confirmed(layer.digest, decision.confirm)
+            self._confirm(coordinator, self.nodes[decision.confirm], layer)
         if isinstance(decision, Parent) and decision.node in self._dead:
             layer.avoid = (decision.node,)  # it does not respond
         elif isinstance(decision, Parent):
             parent = self.nodes[decision.node]
             theirs = parent.layers[layer.digest]
-            assert theirs.on_disk > layer.on_disk, "a parent has strictly more bytes"
+            assert theirs.on_disk, "a parent has bytes"
+            if (
+                theirs.on_disk <= layer.on_disk
+                or theirs.is_private
+                or self._uploads[parent.name] >= MOST_CHILDREN_IN_ALL
+            ):
+                return  # the parent refuses, as `GrowingSource` does
             layer.source, layer.depth = parent, theirs.depth + 1
             self._uploads[parent.name] += 1
             self.depth = max(self.depth, layer.depth)
@@ -228,6 +271,12 @@ class HerdModel:
                 layer.is_pending = True
                 self._requeue(node, layer)
 
+    def _confirm(self, coordinator: Coordinator, root: Node, wanted: Layer) -> None:
+        """Let the root confirm that it will download a layer, or say that it has the layer."""
+        if root.layers[wanted.digest].on_disk == wanted.size:
+            coordinator.report(Report(wanted.digest, root.name, wanted.size, wanted.size, False, 0, True, ended=False))
+        coordinator.confirmed(wanted.digest, root.name)
+
     def _owes(self, node: Node, waiting: Layer) -> bool:
         """Return whether the node has to download something from the registry, besides the image of `waiting`."""
         mine = {image for image, root in self._roots.items() if root == node.name} - {waiting.image}
@@ -242,38 +291,56 @@ class HerdModel:
         if (layer.source is None and not bytes_now and not layer.is_pending) or layer.reported == layer.size:
             return
         first, last = bytes_now and not layer.reported, bytes_now == layer.size
-        if first or last or self.clock.now - layer.reported_at >= _REPORT_S:
-            children = self._uploads[node.name]
-            layer.reported, layer.reported_at = bytes_now, self.clock.now
-            is_upstream = layer.source is node or layer.is_pending
-            downloads = sum(each.source is node and each.on_disk > 0 for each in node.running)
-            report = Report(layer.digest, node.name, bytes_now, layer.size, is_upstream, children, last, ended=False)
-            report = replace(report, downloads=max(1, downloads))
-            if not layer.is_private:
-                self._coordinator.report(report)
-                successor = self._coordinator.successor(report)
-                if successor:
-                    self._hand_over(node, layer.image, successor)
-            if last:
-                node.running.remove(layer)
-                self._complete.setdefault(layer.digest, []).append(node.name)
-
-    def _hand_over(self, slow: Node, image: int, successor: str) -> None:
-        """Let `successor` replace the root `slow` of an image. The other nodes no longer wait for `slow`."""
-        first = self._coordinator.replace_root(Digest.of(b"registry"), "", slow.name)
-        if first != slow.name or image in self._handed_over:
+        is_upstream = layer.source is node or layer.is_pending
+        if (
+            not first
+            and not last
+            and self.clock.now - layer.reported_at < (_REPORT_S if is_upstream else _REPORT_CHILD_S)
+        ):
             return
-        self._handed_over.add(image)
-        self._roots[image] = successor
-        for layer in (*slow.running, *slow.queue):
-            if (layer.source is slow or layer.is_pending) and layer.image == image:
-                layer.is_private = True
-                ended = Report(layer.digest, slow.name, 0, 0, upstream=True, children=0, complete=False, ended=True)
-                self._coordinator.report(ended)
+        layer.reported, layer.reported_at = bytes_now, self.clock.now
+        children, coordinator = self._uploads[node.name], self._coordinators[node.view]
+        report = Report(layer.digest, node.name, bytes_now, layer.size, is_upstream, children, last, ended=False)
+        if not layer.is_private and self._rng.random() >= self._faults.lost:
+            coordinator.report(report)
+            if coordinator.delays_others(report):
+                self._stop_sharing(node, layer)
+            elif self._rng.random() < self._faults.repeated:
+                self._repeated.append((self.clock.now + self._rng.random(), node.view, report))
+        if last:
+            node.running.remove(layer)
+            self._complete.setdefault(layer.digest, []).append(node.name)
+
+    def _measure(self, node: Node) -> None:
+        """Send the node's `Progress`. If the node is a slow root, a child replaces it."""
+        running = sum(each.source is node for each in node.running)
+        node.progress_at = min(node.progress_at, self.clock.now) if running else inf
+        if self.clock.now - node.progress_at < _PROGRESS_S:
+            return
+        children = {
+            layer.image: other.name
+            for other in self.nodes.values()
+            for layer in other.running
+            if other is not node and layer.source is node and layer.image not in self._handed_over
+        }
+        layers = [each for each in node.layers.values() if each.image in children]
+        awaited = sum(each.size - each.on_disk for each in layers)
+        progress = Progress(_REGISTRY, node.name, 0, int(node.from_registry), 1000, running, awaited)
+        node.from_registry, node.progress_at = 0.0, self.clock.now
+        if self._speeds.is_too_slow(progress):
+            self._handed_over.update(children)
+            self._roots.update(children)
+            for layer in layers:
+                self._stop_sharing(node, layer)
+
+    def _stop_sharing(self, slow: Node, layer: Layer) -> None:
+        """Let the other nodes go on without the node `slow`."""
+        layer.is_private = True
+        ended = Report(layer.digest, slow.name, 0, 0, upstream=True, children=0, complete=False, ended=True)
+        self._coordinators[slow.view].report(ended)
         for node in self.nodes.values():
-            for layer in node.running if node is not slow else ():
-                if layer.source is slow and slow.layers[layer.digest].is_private:
-                    layer.source, layer.avoid = None, (slow.name,)
+            if node is not slow and node.layers[layer.digest].source is slow and layer.on_disk < layer.size:
+                node.layers[layer.digest].source = None
 
     def _transfer(self, nodes: Sequence[Node]) -> None:
         """Transfer the bytes of one step. Each link is shared fairly; what one download can't use, others get."""
@@ -302,4 +369,8 @@ class HerdModel:
                 layer.received += count
                 left[sender] -= count
                 left[receiver] -= count
-                self.from_registry += count if sender == "registry" else 0
+                if sender == "registry":
+                    self.from_registry += count
+                    self.nodes[receiver].from_registry += count
+            self._moved_at = self.clock.now if downloads else self._moved_at
+        self.standstill_s = max(self.standstill_s, self.clock.now - self._moved_at)

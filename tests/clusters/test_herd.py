@@ -1,8 +1,13 @@
 """Many nodes pull the same new images in a simulation. The tests check the traffic from the registry and the time."""
 
-import pytest
+from collections import Counter
 
-from tests.clusters.herd import HerdModel
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from app.herd.coordinator import LEASE_S, MOST_CHILDREN_IN_ALL, OVERDUE_S, PIECE_BYTES
+from tests.clusters.herd import Faults, HerdModel
 
 MB = 1_000_000
 _UPLINK = 25 * MB
@@ -25,6 +30,20 @@ def test_one_image(nodes: int, most: float, shared_slots: list[bool]) -> None:
     assert model.from_registry == pytest.approx(sum(_IMAGE), rel=0.02)
     assert seconds < most * sum(_IMAGE) / _UPLINK
     assert model.depth <= 20
+
+
+@pytest.mark.parametrize(("nodes", "images"), [(100, 3), (1000, 2)])
+def test_many_nodes(nodes: int, images: int) -> None:
+    """Many nodes with both kinds of containerd pull several images. The registry sends each once.
+
+    In theory, the last node is later than the root by the time in which one piece passes all levels of the tree.
+    """
+    model = HerdModel(nodes, [_IMAGE[:6]] * images, uplink=_UPLINK, link=_LINK, shared_slots=[False, True])
+    seconds, size = model.run(limit_s=60), images * sum(_IMAGE[:6])
+    assert model.from_registry == pytest.approx(size, rel=0.02)
+    assert model.depth <= 50
+    assert seconds < size / _UPLINK + model.depth * PIECE_BYTES / (_UPLINK / 3)
+    assert seconds < 1.2 * size / _UPLINK
 
 
 def test_a_fast_registry() -> None:
@@ -80,6 +99,21 @@ def test_a_slow_node(shared_slots: list[bool]) -> None:
 
 
 @of_all_releases
+def test_a_node_becomes_slow(shared_slots: list[bool]) -> None:
+    """If a node in the middle of a chain becomes slow, the nodes behind it soon get another parent."""
+    image = [100 * MB] * 3
+    model = HerdModel(6, [image], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, spread_s=0)
+
+    def slow_down() -> None:
+        if model.clock.now - model.start > 2:
+            model.nodes["n2"].link = _UPLINK / 10
+
+    model.run(limit_s=150, check=slow_down)
+    times = sorted(node.done_at - model.start for node in model.nodes.values())
+    assert times[-2] < 1.25 * sum(image) / _UPLINK
+
+
+@of_all_releases
 def test_a_slow_root(shared_slots: list[bool]) -> None:
     """If the root is much slower than usual, another node replaces it. The other nodes lose only some seconds."""
     slow = {0: _UPLINK / 10}
@@ -88,7 +122,7 @@ def test_a_slow_root(shared_slots: list[bool]) -> None:
     )
     model.run(limit_s=150)
     times = sorted(node.done_at - model.start for node in model.nodes.values())
-    assert times[-2] < sum(_IMAGE) / _UPLINK + 9
+    assert times[-2] < sum(_IMAGE) / _UPLINK + 6
 
 
 @of_all_releases
@@ -98,3 +132,42 @@ def test_a_busy_uplink(shared_slots: list[bool]) -> None:
     model = HerdModel(8, [image], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, usual=1.5 * _UPLINK)
     model.run(limit_s=60)
     assert model.from_registry == pytest.approx(sum(image), rel=0.02)
+
+
+_SHARES = st.sampled_from([0.0, 0.05, 0.3])
+
+
+@settings(max_examples=100, deadline=None)
+@given(
+    nodes=st.integers(2, 12),
+    images=st.lists(
+        st.lists(st.sampled_from([MB // 10, 3 * MB, 20 * MB]), min_size=1, max_size=5), min_size=1, max_size=3
+    ),
+    shared_slots=st.lists(st.booleans(), min_size=1, max_size=2),
+    faults=st.builds(Faults, _SHARES, _SHARES, st.lists(st.floats(0, 4), max_size=2), st.integers(1, 3)),
+    seed=st.integers(0, 1000),
+)
+def test_invariants(nodes: int, images: list[list[int]], shared_slots: list[bool], faults: Faults, seed: int) -> None:
+    """All nodes get all layers although messages are lost or repeated, and coordinators restart or disagree.
+
+    Parents never form a cycle, and have a limited number of children. While a node waits, some node soon gets a byte.
+    The registry sends a layer at most once for each view and restart, or after a response was lost.
+    """
+    model = HerdModel(nodes, images, uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, faults=faults, seed=seed)
+
+    def check() -> None:
+        children = Counter[str]()
+        for node in model.nodes.values():
+            for layer in node.running:
+                path = [node]
+                while (parent := path[-1].layers[layer.digest].source) not in (None, path[-1]):
+                    assert parent.name not in [each.name for each in path], "parents form a cycle"
+                    assert parent.layers[layer.digest].on_disk >= path[-1].layers[layer.digest].on_disk
+                    path.append(parent)
+                children.update(each.name for each in path[1:2])
+        assert max(children.values(), default=0) <= MOST_CHILDREN_IN_ALL
+
+    model.run(limit_s=300, check=check)
+    assert model.standstill_s < LEASE_S + OVERDUE_S
+    if not faults.lost:
+        assert model.from_registry < (faults.views * (1 + len(faults.restarts_s)) + 0.01) * sum(map(sum, images))

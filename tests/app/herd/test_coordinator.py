@@ -3,7 +3,6 @@
 import heapq
 import sys
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -226,6 +225,14 @@ def test_two_roots_wait_for_each_other(bench: Bench) -> None:
     assert bench.ask("a", root="b") == Wait()
 
 
+def test_a_root_waits_for_another(bench: Bench) -> None:
+    """Nodes go on waiting for a root that waits itself, unless the roots wait in a circle."""
+    assert bench.ask("a", root="b") == Wait(confirm="b")
+    assert bench.ask("b", root="c") == Wait(confirm="c")
+    assert bench.ask("x", root="a") == Wait(confirm="a")
+    assert bench.ask("c", root="a") == Upstream()
+
+
 def test_a_new_root(bench: Bench) -> None:
     """If a root is lost, the first node that offers to replace it becomes the new root."""
     bench.ask("a")
@@ -246,6 +253,17 @@ def test_downloading_node_sends_no_reports(bench: Bench, offset: int) -> None:
     assert bench.ask("b", offset) == Wait()
     bench.clock.now += LEASE_S
     assert bench.ask("b", offset) == Upstream()
+
+
+def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
+    """A node that continues a download may long wait for a download slot. This is neither a stall nor a pause."""
+    assert bench.ask("a", 5 * MIB) == Upstream()
+    for _ in range(100):
+        bench.clock.now += 1
+        bench.report("a", 5 * MIB, upstream=True)
+    assert bench.ask("b", 5 * MIB) == Wait()
+    bench.report("a", 6 * MIB, upstream=True)
+    assert bench.coordinator.known(DIGEST)[2] == 0
 
 
 def test_slow_registry(bench: Bench) -> None:
@@ -375,60 +393,38 @@ def test_an_image_is_pulled_again(bench: Bench) -> None:
     assert not bench.coordinator._herds[DIGEST].rows
 
 
-def _successors(bench: Bench, node: str, bytes_per_s: int, *, until: int = SIZE, downloads: int = 1) -> set[str]:
-    """Let a node download from the registry at this speed. Return the nodes that should take over, "" for none."""
-    bench.ask(node)
-    successors, offset = set(), 0
-    while offset < until:
-        offset = min(until, offset + bytes_per_s // 2)
-        report = Report(DIGEST, node, offset, SIZE, upstream=True, children=0, complete=offset == SIZE, ended=False)
-        report = replace(report, downloads=downloads)
-        bench.coordinator.report(report)
-        successors.add(bench.coordinator.successor(report))
-        for other in ("b", "c"):
-            bench.report(other, MIB if other == "c" else 0)
-        bench.clock.now += 0.5
-    bench.end(node)
-    return successors
+def _slow_nodes(bench: Bench, speeds: dict[str, int]) -> list[str]:
+    """Let a chain of nodes download at these speeds, in MiB per second. Return those that must stop sharing."""
+    slow = []
+    for node in speeds:
+        bench.ask(node)
+        bench.report(node, MIB, size=1000 * MIB)
+    for second in range(1, 10):
+        bench.clock.now += 1
+        for node, speed in speeds.items():
+            report = Report(DIGEST, node, (1 + second * speed) * MIB, 1000 * MIB, node == "a", 1, False, ended=False)
+            bench.coordinator.report(report)
+            slow += [node] * bench.coordinator.delays_others(report)
+    return slow
 
 
-def test_a_slow_root_is_replaced(bench: Bench) -> None:
-    """A root that downloads much more slowly than earlier ones is replaced by the waiting node with the most bytes."""
-    for number in range(5):
-        assert _successors(bench, f"d{number}", 10 * MIB) == {""}
-    assert _successors(bench, "a", MIB) == {"", "c"}
+@pytest.mark.parametrize(
+    ("speeds", "slow"),
+    [((20, 1, 1, 1), ["b"]), ((20, 20, 1, 1), ["c"]), ((20, 20, 20, 1), []), ((20, 8, 8, 8), []), ((1, 1, 1, 1), [])],
+)
+def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) -> None:
+    """A node that is much slower than its parent loses its children, once. The nodes behind it are not blamed."""
+    assert _slow_nodes(bench, dict(zip("abcd", speeds, strict=True))) == slow
 
 
-def test_a_slow_root_is_not_replaced(bench: Bench) -> None:
-    """A slow root stays if it will be done soon, or if the registry has become slow for all nodes."""
-    for number in range(5):
-        assert _successors(bench, f"d{number}", 10 * MIB) == {""}
-    assert _successors(bench, "a", 3 * MIB) == {""}
-    assert _successors(bench, "a", MIB, until=4 * MIB) == {""}
-    for number in range(5):
-        _successors(bench, f"e{number}", MIB, until=3 * MIB)
-    assert _successors(bench, "a", MIB) == {""}
-
-
-def test_several_downloads_share_a_link(bench: Bench) -> None:
-    """A node does not count as slow just because it downloads several layers at once."""
-    for number in range(5):
-        assert _successors(bench, f"d{number}", 10 * MIB) == {""}
-    assert _successors(bench, "a", MIB, downloads=3) == {""}
-
-
-def test_a_download_starts_again(bench: Bench) -> None:
-    """A node does not count as slow if it starts a download again, after a pause or with fewer bytes than before."""
-    for number in range(5):
-        assert _successors(bench, f"d{number}", 10 * MIB) == {""}
-    for offset in (9 * MIB, 8 * MIB, 7 * MIB):
-        bench.ask("a")
-        report = Report(DIGEST, "a", offset, 1000 * SIZE, upstream=True, children=0, complete=False, ended=False)
-        bench.coordinator.report(report)
-        bench.report("b", 0)
-        assert bench.coordinator.successor(report) == ""
-        bench.clock.now += 2
-    bench.coordinator.successor(replace(report, offset=6 * MIB))
+def test_depth(bench: Bench) -> None:
+    """The coordinator counts the nodes through which a download passes."""
+    bench.ask("a")
+    for depth, (parent, child) in enumerate(("ab", "bc", "cd"), 1):
+        bench.report(parent, MIB)
+        decision = bench.ask(child)
+        assert isinstance(decision, Parent)
+        assert (decision.node, decision.depth) == (parent, depth)
 
 
 @pytest.mark.parametrize(("nodes", "per_s"), [(500, 250), (3000, 500)])

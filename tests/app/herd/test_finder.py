@@ -80,7 +80,7 @@ class Bench:
         self.store = FakeStore()
         self.resolver = Resolver()
         now = clock or time.monotonic
-        self.pulls = Pulls(self.store, Growth(), now, lambda: "n1", int, service.send)
+        self.pulls = Pulls(self.store, Growth(), now, lambda: "n1", list, service.send)
         self.peers = Peers("n1", Access((), float))
         self.health = PeerHealth(now)
         self.finder = HerdFinder(

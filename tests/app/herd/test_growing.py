@@ -47,7 +47,7 @@ def test_growing_file_is_sent_completely(bench: Bench, start: int) -> None:
     assert content is not None
     assert content.descriptor.size == len(CONTENT)
     body = content.open(Span(start, len(CONTENT)))
-    assert bench.source.children == {"n2": 1}
+    assert bench.source.children == [("n2", bench.file.digest)]
     receiving = gevent.spawn(receive, body)
     while body.sent < 1_000_000 - start:
         gevent.sleep(0)
@@ -110,6 +110,6 @@ def test_only_mirrors_from_a_coordinator(bench: Bench) -> None:
     assert bench.source.find(replace(bench.query, key=query_for(b"other").key)) is None
     content = bench.source.find(bench.query)
     assert content is not None
-    bench.source.children["n3"] = MOST_CHILDREN_IN_ALL
+    bench.source.children += [("n3", bench.file.digest)] * MOST_CHILDREN_IN_ALL
     with pytest.raises(SourceGone, match="too many children"):
         content.open(Span(0, len(CONTENT)))

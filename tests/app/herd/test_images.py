@@ -105,13 +105,32 @@ def test_hand_over(store: FakeStore, images: Images) -> None:
     images.requested(image.digest, is_manifest=True)
     store.put_blob(image.blobs[image.digest].content)
     images.set_root(image.digest, "n1")
-    assert not images.hand_over(layer, "", "n2")
+    assert not images.replaceable(layer, "")
     images.set_root(image.digest, "n1", is_first=True)
-    assert layer in images.hand_over(layer, "", "n2")
+    assert layer in images.replaceable(layer, "")
+    images.hand_over(layer, "", "n2")
     assert images.root(image.digest) == "n2"
     assert images.is_pulled(layer, "") is False
     images.set_root(image.digest, "n1")
-    assert not images.hand_over(layer, "", "n2")
+    assert not images.replaceable(layer, "")
+
+
+def test_silence(store: FakeStore, images: Images, clock: FakeClock) -> None:
+    """The silence of an image ends with any new byte of it, and when the image is pulled again much later."""
+    image = build_image(LAYERS)
+    assert images.silent_s(image.digest) == 0
+    images.requested(image.digest, is_manifest=True)
+    store.put_blob(image.manifest.content)
+
+    def after(seconds: int) -> float:
+        clock.now += seconds
+        return images.silent_s(image.digest)
+
+    assert [after(0), after(2), after(30), after(30)] == [0, 0, 30, 60]
+    store.downloads[image.layers[1].digest] = Ingest(image.layers[1].digest, "", 1, None)
+    assert [after(2), after(2)] == [0, 2]
+    store.put_blob(LAYERS[0])
+    assert [after(2), after(2), after(100)] == [0, 2, 0]
 
 
 def test_bounded(images: Images) -> None:

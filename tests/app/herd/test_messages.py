@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from app.herd.messages import MAX_BYTES, BadMessage, HerdReply, ParentRequest, ReplaceRoot, Report, Wants
+from app.herd.messages import MAX_BYTES, BadMessage, HerdReply, ParentRequest, Progress, ReplaceRoot, Report, Wants
 from app.key import Digest
 
 DIGEST = Digest.of(b"layer")
@@ -13,6 +13,7 @@ MESSAGES = [
     ASK,
     Report(DIGEST, "n1", 5, 10, upstream=True, children=2, complete=False, ended=True),
     ReplaceRoot(DIGEST, "n1", "n2"),
+    Progress(DIGEST, "n1", 1, 2, 3, 4, 5),
     Wants(DIGEST),
     HerdReply("parent", "n1", "n2", 10, 300),
 ]

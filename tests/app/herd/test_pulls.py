@@ -11,8 +11,9 @@ import pytest
 from gevent.queue import Queue
 
 from app.content.values import Ingest
+from app.herd import pulls
 from app.herd.growth import Growth
-from app.herd.messages import HerdReply, ReplaceRoot, Report
+from app.herd.messages import HerdReply, Progress, Report
 from app.herd.pulls import Pulls
 from app.key import Digest
 from tests.app.herd.growing_file import GrowingFile
@@ -30,8 +31,14 @@ class Bench:
         self.store = FakeStore()
         self.growth = Growth()
         self.reports: Queue[Report] = Queue()
-        self.pulls = Pulls(self.store, self.growth, time.monotonic, lambda: "n1", lambda: 2, self.reports.put)
+        self.progress: Queue[Progress] = Queue()
+        self.pulls = Pulls(
+            self.store, self.growth, time.monotonic, lambda: "n1", lambda: [("n2", Digest.of(CONTENT))] * 2, self.send
+        )
         self.file = GrowingFile(self.store, directory, CONTENT)
+
+    def send(self, message: Report | Progress) -> None:
+        (self.reports if isinstance(message, Report) else self.progress).put(message)
 
     def next_report(self) -> Report:
         return self.reports.get(timeout=10)
@@ -75,7 +82,7 @@ def test_continued(bench: Bench) -> None:
 def test_deleted(bench: Bench) -> None:
     """If the file of a download is deleted, this is reported at once."""
     clock = FakeClock()
-    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", lambda: 0, bench.reports.put)
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
     bench.pulls.follow(bench.file.digest)
     bench.next_report()
     bench.file.delete()
@@ -108,7 +115,7 @@ def test_cancelled_download(bench: Bench, end: str) -> None:
 def test_this_process_stands_still(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """If this process stands still when a download begins, the download does not count as given up."""
     clock = FakeClock()
-    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", lambda: 0, bench.reports.put)
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
     ingest, looks = bench.store.ingest, count()
 
     def late(digest: Digest) -> Ingest | None:
@@ -124,13 +131,13 @@ def test_requested_again_during_the_last_report(bench: Bench) -> None:
     """If containerd requests a digest again while its former download is being reported as ended, both are reported."""
     digest = bench.file.digest
 
-    def send(report: Report | ReplaceRoot) -> None:
+    def send(report: Report | Progress) -> None:
         if isinstance(report, Report) and report.ended and not bench.file.path.exists():
             bench.file = GrowingFile(bench.store, bench.file.path.parent, CONTENT)
             bench.pulls.follow(digest)
-        bench.reports.put(report)
+        bench.send(report)
 
-    bench.pulls = Pulls(bench.store, bench.growth, FakeClock(), lambda: "n1", lambda: 0, send)
+    bench.pulls = Pulls(bench.store, bench.growth, FakeClock(), lambda: "n1", list, send)
     bench.pulls.follow(digest)
     bench.next_report()
     bench.file.delete()
@@ -159,7 +166,7 @@ def test_wants(bench: Bench) -> None:
         bench.pulls.images.requested(each.digest, is_manifest=True)
         bench.store.put_blob(each.blobs[each.digest].content)
     assert bench.pulls.wants(wanted).decision == "yes"
-    bench.pulls.images.ended(image.digest, "", is_complete=False)
+    bench.pulls.images.downloaded(image.digest, "", is_given_up=True)
     assert bench.pulls.wants(wanted).decision == "no"
     assert bench.pulls.wants(other.layers[0].digest).decision == "yes"
     bench.store.put_blob(b"next layer")
@@ -182,35 +189,81 @@ def test_told_when_others_need_it(bench: Bench) -> None:
     assert (report.digest, report.complete) == (first, True)
 
 
-@pytest.mark.parametrize("first", ["n1", "n3"])
-def test_a_slow_root_leaves_the_image_to_others(bench: Bench, first: str) -> None:
-    """A root that the coordinator finds too slow reports its downloads as ended, and then sends no more reports.
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool) -> None:
+    """A first root that the coordinator finds too slow reports its downloads as ended, and lets a child be the root."""
 
-    But if another slow root of this registry is already being replaced, this one stays the root.
-    """
+    def send(message: Report | Progress) -> HerdReply:
+        bench.send(message)
+        return HerdReply("slow" if isinstance(message, Progress) else "ok")
 
-    def send(message: Report | ReplaceRoot) -> HerdReply:
-        if isinstance(message, ReplaceRoot):
-            return HerdReply("root", first)
-        bench.reports.put(message)
-        return HerdReply("slow", "n2") if message.offset else HerdReply("ok")
-
-    bench.pulls = Pulls(bench.store, bench.growth, time.monotonic, lambda: "n1", lambda: 0, send)
+    bench.pulls = Pulls(
+        bench.store, bench.growth, time.monotonic, lambda: "n1", lambda: [("n2", bench.file.digest)], send
+    )
     image = build_image([CONTENT, b"next layer"])
     bench.pulls.images.requested(image.digest, is_manifest=True)
-    bench.pulls.images.set_root(image.digest, "n1", is_first=True)
-    bench.store.put_blob(image.blobs[image.digest].content)
+    bench.pulls.images.set_root(image.digest, "n1", is_first=is_first)
+    for blob in (image.manifest, image.config):
+        bench.store.put_blob(blob.content)
     bench.pulls.follow(bench.file.digest)
-    assert bench.next_report().offset == 0
     bench.file.grow(1_000_000)
-    assert not bench.next_report().ended
-    assert bench.next_report().ended == (first == "n1")
-    assert bench.pulls.wants(image.layers[1].digest).decision == ("no" if first == "n1" else "yes")
-    if first != "n1":
+    progress = bench.progress.get(timeout=10)
+    assert (progress.received, progress.awaited) == (1_000_000, 2_000_010 if is_first else 0)
+    assert bench.pulls.images.root(image.digest) == ("n2" if is_first else "n1")
+    assert bench.pulls.wants(image.layers[1].digest).decision == ("no" if is_first else "yes")
+    if not is_first:
         return
-    bench.file.finish()
-    gevent.sleep(0.05)
-    assert bench.reports.empty()
+    while not bench.next_report().ended:
+        gevent.sleep(0)
+    bench.pulls.follow(bench.file.digest, "n2")  # it must not become a parent either
+    assert bench.next_report().ended
+
+
+def test_no_speed_without_a_download_slot(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The time in which all downloads wait for a download slot does not count for the node's speed."""
+    monkeypatch.setattr(pulls, "_PROGRESS_S", 0.001)
+    bench.pulls.follow(bench.file.digest, registry="registry.example")
+    gevent.sleep(0.02)
+    assert bench.progress.empty()
+    bench.file.grow(1_000_000)
+    progress = bench.progress.get(timeout=10)
+    assert (progress.received, progress.registry) == (1_000_000, "registry.example")
+
+
+def test_a_slow_child_stops_sharing(bench: Bench) -> None:
+    """If the coordinator finds that a node delays its children, the node reports this download as ended."""
+    bench.file.grow(1_000_000)
+    bench.pulls = Pulls(
+        bench.store,
+        bench.growth,
+        time.monotonic,
+        lambda: "n1",
+        list,
+        lambda each: bench.send(each) or HerdReply("slow"),
+    )
+    bench.pulls.follow(bench.file.digest, "n2")
+    assert [bench.next_report().ended for _ in range(2)] == [False, True]
+
+
+def test_long_wait_for_a_download_slot(bench: Bench, tmp_path: Path) -> None:
+    """While one layer grows for minutes, other nodes go on waiting for the layers that have no download slot yet."""
+    clock, content = FakeClock(), CONTENT[:2_000_000]
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
+    image = build_image([CONTENT, content, b"not requested yet"])
+    bench.pulls.images.requested(image.digest, is_manifest=True)
+    bench.store.put_blob(image.manifest.content)
+    waiting = GrowingFile(bench.store, tmp_path, content)
+    bench.pulls.follow(bench.file.digest)
+    bench.pulls.follow(waiting.digest)
+    for _ in range(20):
+        clock.now += 7
+        bench.file.grow(1000)
+        for file in (bench.file, waiting):
+            file.path.touch()  # wakes the greenlet that follows the download
+            gevent.sleep(0.005)
+    assert waiting.digest in bench.pulls.sources
+    assert bench.pulls.wants(image.layers[2].digest).decision == "yes"
+    waiting.cancel()
 
 
 @pytest.mark.parametrize(("content", "silent_s"), [(b"config", 5), (CONTENT[:2_000_000], 15)])
@@ -220,7 +273,7 @@ def test_nothing_arrives(bench: Bench, tmp_path: Path, content: bytes, silent_s:
     If one of its downloads grows, they wait longer for the rest, which may only be waiting for a download slot.
     """
     clock = FakeClock()
-    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", lambda: 0, bench.reports.put)
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
     image = build_image([content, b"next layer"])
     bench.pulls.images.requested(image.digest, is_manifest=True)
     bench.store.put_blob(image.manifest.content)
@@ -250,12 +303,12 @@ def test_many_nodes_copy(bench: Bench, parent: str, reports: int) -> None:
     """If the coordinator asks for it, nodes that copy a layer report less often, but not the one that downloads it."""
     clock = FakeClock()
 
-    def send(report: Report | ReplaceRoot) -> HerdReply:
-        bench.reports.put(report)
+    def send(report: Report | Progress) -> HerdReply:
+        bench.send(report)
         return HerdReply("ok", pause_ms=5000)
 
     bench.file.grow(1_000_000)
-    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", lambda: 0, send)
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, send)
     bench.pulls.follow(bench.file.digest, parent)
     assert bench.next_report().offset == 1_000_000
     for _ in range(4):

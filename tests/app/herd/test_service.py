@@ -8,7 +8,7 @@ import gevent
 import pytest
 
 from app.herd import service
-from app.herd.messages import PREFIX, BadMessage, HerdReply, ParentRequest, ReplaceRoot, Report, Wants
+from app.herd.messages import PREFIX, BadMessage, HerdReply, ParentRequest, Progress, ReplaceRoot, Report, Wants
 from app.herd.service import HerdService
 from app.key import Digest
 from app.peers.errors import Declined, PeerError
@@ -167,6 +167,7 @@ def test_dead_coordinators() -> None:
         ("ask", ask("nobody")),
         ("report", report("b", 1)),
         ("replace", ReplaceRoot(DIGEST, "b", "")),
+        ("progress", Progress(DIGEST, "b", 0, 1, 1, 1, 1)),
         ("other", Wants(DIGEST)),
     ],
 )
@@ -177,6 +178,24 @@ def test_a_node_speaks_for_itself(
     monkeypatch.setattr(service, "_MEET_S", 0.0)
     with pytest.raises(BadMessage):
         network.services["a"].answer(what, message.to_json(), network.members["c"].local().host)
+
+
+def test_a_suspected_coordinator_is_not_asked_again() -> None:
+    """A coordinator that did not respond is asked again after some seconds, but not while the gossip suspects it."""
+    network, clock = Network(*NAMES), FakeClock()
+    for name in NAMES:
+        network.services[name].send(ask(name))
+    ((dead, _), *_) = network.sent
+    own = next(name for name in NAMES if name != dead)
+    it = HerdService(network.members[own], network.client(own), network.pulls[own], clock, most_downloads=1)
+    network.down = {dead}
+    for is_suspected in (False, False, True):
+        if is_suspected:
+            network.members[own].suspect(dead)
+        clock.now += 10
+        network.sent.clear()
+        it.send(ask(own))
+        assert ((dead, "ask") in network.sent) is not is_suspected
 
 
 def test_no_coordinator_responds() -> None:
