@@ -52,13 +52,6 @@ class Span:
         return self.stop - self.start
 
 
-@dataclass(eq=False)
-class LaterPlease(Exception):
-    """The client should repeat the request later. It should use its download slot for other content first."""
-
-    size: int  # that of the content
-
-
 class SourceGone(Exception):
     """The source found the content, but can't deliver it. No byte was sent."""
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 
 import gevent
@@ -21,18 +22,23 @@ from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.resolver.health import PeerHealth
 from app.resolver.probe import path_of
-from app.resolver.resolver import TRIAL_WAIT_S, Finder, Holders
-from app.source import Kind, LaterPlease, Query
+from app.resolver.resolver import TRIAL_WAIT_S, Finder, Holders, LaterPlease
+from app.source import Kind, Query
 
 log = structlog.get_logger()
 
-#: After this long without a byte, containerd is sent to the registry.
-GIVE_UP_S = 60.0
+#: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
+#: minutes (`image_pull_progress_timeout`). The second value is for containerd 2.1 and later: all its slots may wait for
+#: the layers that the root downloads last.
+GIVE_UP_S, _GIVE_UP_SHARED_S = 60.0, 180.0
+#: containerd 2 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
+#: gets the head, and goes on waiting for the body.
+_HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent
 #: gets a response after this time. This frees its slot.
 _SHORT_HOLD_S = 0.1
 #: containerd fails a pull after several responses without a byte. After two of them, this node holds the request for
-#: some seconds, and then sends containerd to the registry.
+#: some seconds, and then sends containerd to the registry. A head that is sent before its body counts as one of them.
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests. Without a limit, those of failed pulls would be kept forever.
@@ -85,11 +91,8 @@ class HerdFinder:
         if found is None and query.start == 0 and not query.busy and self._is_first(query, digest, image):
             return None
         if found is None:
-            began = self._clock()
             avoid = (*query.avoid, *self._health.all_excluded(digest))
-            found = self._wait(replace(query, avoid=avoid), digest, image, query.start)
-            result = "parent" if found is not None else "registry"
-            self._metrics.herd_wait.labels(result).observe(self._clock() - began)
+            found = self._share(replace(query, avoid=avoid), digest, image, self._clock(), has_head=False)
         elif self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
             self._pulls.follow(digest, found.winner.name, query.key.registry)  # so that others can copy it from here
         self._empty.pop(digest, None)
@@ -115,16 +118,27 @@ class HerdFinder:
         if reply is not None and reply.decision != "upstream":
             self._set_root(image, reply.root)
 
-    def _wait(self, query: Query, digest: Digest, image: Digest, start: int) -> Holders | None:
-        """Ask the coordinator until it names a parent that delivers; None if the registry is the better choice."""
-        avoid = dict.fromkeys(query.avoid, inf)
+    def _share(self, query: Query, digest: Digest, image: Digest, began: float, *, has_head: bool) -> Holders | None:
+        """Wait for a parent, and record the time since `began`. `has_head`: the client has the head of the response."""
+        found = self._wait(query, digest, image, began, has_head=has_head)
+        self._metrics.herd_wait.labels("registry" if found is None else "parent").observe(self._clock() - began)
+        return found
+
+    def _wait(self, query: Query, digest: Digest, image: Digest, began: float, *, has_head: bool) -> Holders | None:
+        """Ask the coordinator until it names a parent that delivers; None if the registry is the better choice.
+
+        Raises `LaterPlease`, unless `has_head`.
+        """
+        start, size, avoid = query.start or 0, self._images.size(digest, image), dict.fromkeys(query.avoid, inf)
         pause_s, leave_at = _FIRST_PAUSE_S, inf
-        give_up = self._clock() + (_AFTER_FAILURE_S if avoid else GIVE_UP_S)
-        while self._clock() < give_up:
-            is_pending = query.shares_slots and self._owes(digest, image)
+        give_up = began + (_AFTER_FAILURE_S if avoid else inf if size else GIVE_UP_S)
+        while self._clock() < give_up and not self._is_starved(query, image, self._clock() - began):
+            is_pending = self._needs_slot(query, digest, image)
             leave_at = leave_at if is_pending else inf
-            if self._clock() > leave_at:
+            if self._clock() > leave_at or (is_pending and has_head):
                 return None
+            if give_up == inf and not has_head and self._clock() - began > _HEAD_S:
+                self._send_head(digest, size, partial(self._share, query, digest, image, began, has_head=True))
             hold_s = _SHORT_HOLD_S if is_pending and self._empty.get(digest, 0) < _MOST_EMPTY else HOLD_S
             avoided = tuple(name for name, until in avoid.items() if until > self._clock())
             hold_s = min(hold_s, pause_s) if avoided else hold_s  # ask again soon: an avoided parent may deliver then
@@ -138,30 +152,33 @@ class HerdFinder:
                 self._leave_to_registry(query, digest, image)
                 return None
             if reply.decision == "parent":
-                if query.kind is Kind.MANIFEST:
-                    self._set_root(image, reply.root)
                 holders = self._open(query, digest, start, reply)
                 if holders is not None or self._is_hopeless(query, reply.node, pause_s):
                     return holders
                 avoid[reply.node] = self._clock() + pause_s
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                pause_s, give_up = min(2 * pause_s, _LONGEST_PAUSE_S), min(give_up, self._clock() + GIVE_UP_S)
             elif 0 < reply.total <= start:
                 return None
             elif reply.decision == "lost":
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
-            elif is_pending and reply.total:
-                self._free_slot(digest, reply.total)
+            elif is_pending and (size or reply.total):
+                self._send_head(digest, size or reply.total, lambda: None)
                 leave_at = min(leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
             elif not avoided and (found := self._resolver.find(query)) is not None:
                 return found  # a node has got it in a way that the coordinator does not know
         return None
 
-    def _free_slot(self, digest: Digest, size: int) -> None:
+    def _is_starved(self, query: Query, image: Digest, waited_s: float) -> bool:
+        """Return whether the image has got no byte for too long. Even then, a request waits for some seconds."""
+        limit_s = _GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S
+        return self._images.silent_s(image) >= limit_s and waited_s > _HELD_AFTER_EMPTY_S
+
+    def _send_head(self, digest: Digest, size: int, resume: Callable[[], Holders | None]) -> None:
         """Raise `LaterPlease`, unless this content has had too many empty responses."""
         if (empty := self._empty.get(digest, 0)) < _MOST_EMPTY:
             self._empty[digest] = empty + 1
-            raise LaterPlease(size)
+            raise LaterPlease(size, resume)
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
         """Record that containerd now downloads this content from the registry, and report its progress."""
@@ -178,9 +195,17 @@ class HerdFinder:
         is_busy = query.busy is not None and query.busy[0] == parent and pause_s == _LONGEST_PAUSE_S
         return is_refused or is_busy or self._clock() - self._failed_at.get(parent, inf) > _OUT_OF_REACH_S
 
-    def _owes(self, digest: Digest, image: Digest) -> bool:
-        """Return whether containerd needs one of its download slots for other content from the registry."""
-        return bool(self._pulls.pending.keys() - {digest}) or self._images.owes(self._service.own, besides=image)
+    def _needs_slot(self, query: Query, digest: Digest, image: Digest) -> bool:
+        """Return whether containerd needs one of its download slots for other content.
+
+        That is content from the registry, or another layer of an image that has long got no byte: the slots may all
+        wait for the layers that the root downloads last.
+        """
+        if not query.shares_slots:
+            return False
+        is_starving = self._images.silent_s(image) > _GIVE_UP_SHARED_S - _HELD_AFTER_EMPTY_S
+        is_pending = bool(self._pulls.pending.keys() - {digest})
+        return is_starving or is_pending or self._images.owes(self._service.own, besides=image)
 
     def _ask(
         self, query: Query, digest: Digest, image: Digest, start: int, avoid: tuple[str, ...], hold_s: float
@@ -199,7 +224,7 @@ class HerdFinder:
         if reply is not None and reply.decision not in ("upstream", "parent", "lost"):
             # A coordinator that already holds too many requests responds at once, so wait here instead. Wait longer if
             # it asks for that, unless the caller does not wait, or another parent or a download slot is needed.
-            is_hurried = not hold_s or avoid or (query.shares_slots and self._owes(digest, image))
+            is_hurried = not hold_s or avoid or self._needs_slot(query, digest, image)
             pause_s = 0.0 if is_hurried else min(reply.pause_ms / 1000, MOST_PAUSE_S)
             gevent.sleep(max(pause_s, asked_at + hold_s - self._clock()))
         return reply
@@ -209,6 +234,8 @@ class HerdFinder:
 
         After a timeout, the parent is asked only now and then, with a short time limit, until it has delivered a body.
         """
+        if query.kind is Kind.MANIFEST:
+            self._set_root(digest, reply.root)
         member = self._service.member(reply.node)
         if member is None:
             return None
@@ -233,6 +260,7 @@ class HerdFinder:
             stream.close()
             return None
         log.info("sharing a download", peer=member.name, digest=str(digest), offset=start)
+        self._metrics.herd_depth.observe(reply.depth)
         self._pulls.follow(digest, member.name, query.key.registry)
         descriptor = Descriptor(digest, start + length, stream.head.headers.get("content-type", ""))
         step_s = max(LEASE_S, _PACES * reply.pace_ms / 1000)

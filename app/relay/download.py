@@ -28,8 +28,8 @@ from app.peers.connection import PeerStream
 from app.peers.errors import Declined, PeerError, Reason
 from app.resolver.health import PROOF_BYTES, PeerHealth
 from app.resolver.probe import check_announced, path_of, range_header
-from app.resolver.resolver import Finder, Holders
-from app.source import Interrupted, LaterPlease, Query, SourceGone, Span
+from app.resolver.resolver import Finder, Holders, LaterPlease
+from app.source import Interrupted, Query, SourceGone, Span
 from gossip.membership import Member
 
 log = structlog.get_logger()
@@ -93,7 +93,7 @@ class Download:
         self._health = self.network.health
         self._opened: PeerStream | None = None
         self._step_s = 0.0
-        self._failed_parents: list[str] = []
+        self._strikes: Counter[str] = Counter()  # after two, the coordinator must not name this parent again
         self._line = self._candidates(self.holders)
         self._asked: set[str] = set()
         self._worth_asking_again: list[Member] = []
@@ -282,8 +282,10 @@ class Download:
             self._health.gave_wrong_bytes(self.peer, self.descriptor.digest)
         elif not self._step_s:  # don't blame a parent: its own download may have been cancelled
             self._blame(error.reason, stream)
-        if self._step_s:  # so that the coordinator does not name this parent again
-            self._failed_parents.append(self.peer)
+        if self._step_s:
+            # A parent that has delivered may only lack further bytes. It gets a second chance.
+            has_delivered = stream is not None and stream.received >= PROOF_BYTES and error.reason != "corrupt"
+            self._strikes[self.peer] += 1 if has_delivered else 2
         self.network.metrics.relay_failovers.labels(error.reason).inc()
         where = {"peer": self.peer, "digest": str(self.descriptor.digest), "offset": self.offset}
         log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
@@ -339,11 +341,12 @@ class Download:
     def _search(self) -> Holders | None:
         start = self.offset if self.span.stop == self.descriptor.size else None
         busy = (self._busy[0].name, self.descriptor.size) if self._busy else None
-        query = replace(self.query, start=start, busy=busy, avoid=tuple(self._failed_parents))
+        avoid = tuple(name for name, strikes in self._strikes.items() if strikes >= 2)
+        query = replace(self.query, start=start, busy=busy, avoid=avoid)
         try:
             return self.network.finder.find(query)
-        except LaterPlease:  # the response then ends early, and containerd repeats its request
-            return None
+        except LaterPlease as later:
+            return later.resume()
 
     def _new(self, holders: Holders) -> Iterator[Member]:
         """Yield the holders that were not asked before. One that has already begun its response comes first."""

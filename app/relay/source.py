@@ -9,7 +9,7 @@ can receive faster than one peer can send: with three idle holders at 200 Mbit/s
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,8 +25,8 @@ from app.media_types import MANIFEST_TYPES
 from app.peers.connection import PeerStream
 from app.relay.download import Download, Downloader
 from app.relay.history import History
-from app.resolver.resolver import Holders
-from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, LaterPlease, Query, SourceGone, Span
+from app.resolver.resolver import Holders, LaterPlease
+from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES, Pipe, SpliceRefused, send_all, wait_writable
 from gossip.membership import Member
@@ -93,11 +93,17 @@ class PeerSource:
         """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
         if query.forwarded_by is not None:
             return None
+        sent: Counter[str] = Counter()
         try:
-            holders = self.network.finder.find(query)
+            return self._content(query, self.network.finder.find(query), sent)
         except LaterPlease as later:
             assert isinstance(query.key.reference, Digest)
-            return Content(Descriptor(query.key.reference, later.size, ""), lambda _span: CopiedBody(_unsent()))
+            descriptor, resume = Descriptor(query.key.reference, later.size, ""), later.resume
+        body = partial(LateBody, descriptor.size, lambda: self._content(query, resume(), sent))
+        return Content(descriptor, body, peers=lambda: sent)
+
+    def _content(self, query: Query, holders: Holders | None, sent: Counter[str]) -> Content | None:
+        """Return the content that a search has found. `sent` will count the bytes from each peer."""
         if holders is None:
             return None
         if holders.descriptor.media_type in MANIFEST_TYPES and self.exclusion(query.key, True) is not None:
@@ -105,7 +111,6 @@ class PeerSource:
             if holders.opened is not None:
                 holders.opened.close()
             return None
-        sent: Counter[str] = Counter()
         open_body = partial(self._open, query, holders, sent)
         return Content(holders.descriptor, open_body, holders.age_s, lambda: sent or (holders.winner.name,))
 
@@ -160,10 +165,33 @@ class PeerSource:
         return parallel_parts(rest, members, start, partial(self.parallel_buffers.give_back, size))
 
 
-def _unsent() -> Iterator[bytes]:
-    """End a body before its first byte. containerd then repeats the request."""
-    yield from ()
-    raise Interrupted("the client needs its download slot for something else first")
+@dataclass(eq=False, slots=True)
+class LateBody:
+    """A `Body` whose source is found only after the head of the response was sent; see `LaterPlease`."""
+
+    size: int  # that of the whole content
+    find: Callable[[], Content | None]
+    span: Span
+    body: Body | None = None
+
+    @property
+    def sent(self) -> int:
+        return 0 if self.body is None else self.body.sent
+
+    def send_to(self, client: socket) -> None:
+        if (content := self.find()) is None:
+            raise Interrupted("the client must ask again: it needs its download slot, or must use the registry")
+        try:
+            self.body = content.open(self.span)
+        except SourceGone as gone:
+            raise Interrupted(str(gone)) from gone
+        if content.descriptor.size != self.size:
+            raise Interrupted(f"the peer has {content.descriptor.size} bytes, but the response announced {self.size}")
+        self.body.send_to(client)
+
+    def close(self) -> None:
+        if self.body is not None:
+            self.body.close()
 
 
 @dataclass(eq=False, slots=True)

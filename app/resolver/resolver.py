@@ -69,6 +69,17 @@ class Holders:
     step_s: float = 0.0
 
 
+@dataclass(eq=False)
+class LaterPlease(Exception):
+    """The search goes on, but the client must get the head of a response now. `size` is that of the content.
+
+    `resume` continues the search. If it returns None, the response must end early, and the client repeats its request.
+    """
+
+    size: int
+    resume: Callable[[], Holders | None] = lambda: None
+
+
 class Finder(Protocol):
     """Finds a holder of some content."""
 

@@ -3,13 +3,14 @@
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import count
+from itertools import count, cycle
 
 import gevent
 import pytest
 from gevent import socket
 
 from app.access import Access
+from app.content.values import Ingest
 from app.herd.coordinator import MOST_PAUSE_S
 from app.herd.finder import GIVE_UP_S, HerdFinder
 from app.herd.growth import Growth
@@ -20,8 +21,8 @@ from app.key import Digest, Key
 from app.metrics import Metrics
 from app.peers.client import Peers
 from app.resolver.health import PeerHealth
-from app.resolver.resolver import Holders
-from app.source import Kind, LaterPlease, Query
+from app.resolver.resolver import Holders, LaterPlease
+from app.source import Kind, Query
 from gossip.membership import Member
 from tests import fake_peers
 from tests.fake_clock import FakeClock
@@ -170,6 +171,70 @@ def test_containerd_needs_its_slot(
             bench.finder.find(query(shares_slots=True))
     assert bench.finder.find(query(shares_slots=True)) is None
     assert clock.now - began == pytest.approx(waits_s, abs=1)
+
+
+def _waiting_layer(monkeypatch: pytest.MonkeyPatch, clock: FakeClock, *, other_grows_s: float) -> tuple[Bench, Query]:
+    """Return a request for a layer that the root has not begun. Another layer of the image grows for some time."""
+    image, began = build_image([CONTENT, bytes(10_000)]), clock.now
+    wanted, other = (layer.digest for layer in image.layers)
+    bench = Bench(Service(HerdReply("again"), root="n2"), clock)
+    bench.store.put_blob(image.manifest.content)
+    bench.pulls.images.requested(image.digest, "registry.example", is_manifest=True)
+    bench.pulls.images.set_root(image.digest, "n2")
+
+    def sleep(seconds: float) -> None:
+        clock.now += seconds
+        bench.store.downloads[other] = Ingest(other, "", int(min(clock.now - began, other_grows_s)), None)
+
+    monkeypatch.setattr(gevent, "sleep", sleep)
+    return bench, Query(Kind.BLOB, Key("registry.example", "app", wanted), start=0)
+
+
+def _head(bench: Bench, layer: Query) -> LaterPlease:
+    with pytest.raises(LaterPlease) as caught:
+        bench.finder.find(layer)
+    assert caught.value.size == len(CONTENT)
+    return caught.value
+
+
+def test_other_layers_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request gets its head before containerd gives up, and waits as long as other layers of the image get bytes.
+
+    After a minute without any, the response ends, and the repeated request soon goes to the registry.
+    """
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500)
+    later = _head(bench, layer)
+    assert clock.now - began < 30 - MOST_PAUSE_S
+    assert later.resume() is None
+    assert clock.now - began == pytest.approx(500 + GIVE_UP_S, abs=5)
+    assert bench.finder.find(layer) is None
+    assert clock.now - began < 500 + GIVE_UP_S + 15
+
+
+def test_all_slots_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If an image has got no byte for three minutes, its requests free their slots for its other layers.
+
+    The head that was sent early counts as one of the two empty responses.
+    """
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=0)
+    layer = replace(layer, shares_slots=True)
+    for _ in range(2):
+        assert _head(bench, layer).resume() is None
+        assert clock.now - began == pytest.approx(178, abs=3)
+    assert bench.finder.find(layer) is None
+    assert clock.now - began < 190
+
+
+def test_parent_refuses_a_layer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a parent keeps refusing a layer, the request waits for a minute at most, although other layers arrive."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500)
+    replies = cycle([HerdReply("parent", "unknown"), HerdReply("again")])
+    monkeypatch.setattr(bench.finder._service, "send", lambda _message: next(replies))
+    assert bench.finder.find(replace(layer, shares_slots=True)) is None
+    assert clock.now - began == pytest.approx(GIVE_UP_S, abs=3)
 
 
 def test_busy_holder() -> None:

@@ -18,7 +18,7 @@ from app.relay.download import Downloader
 from app.relay.history import History
 from app.relay.source import PeerSource
 from app.resolver.health import PeerHealth
-from app.resolver.resolver import Holders
+from app.resolver.resolver import Holders, LaterPlease
 from app.source import Body, Interrupted, Kind, Query, Span
 from gossip.membership import Member
 from tests.fake_clock import FakeClock
@@ -47,15 +47,18 @@ class Impatient(Random):
 
 
 class FixedFinder:
-    """Returns the given holders one after the other, then None."""
+    """Returns the given holders one after the other, then None. Raises the answers that are exceptions."""
 
-    def __init__(self, *answers: Holders | None) -> None:
+    def __init__(self, *answers: Holders | LaterPlease | None) -> None:
         self.answers = list(answers)
         self.queries: list[Query] = []
 
     def find(self, query: Query) -> Holders | None:
         self.queries.append(query)
-        return self.answers.pop(0) if self.answers else None
+        answer = self.answers.pop(0) if self.answers else None
+        if isinstance(answer, LaterPlease):
+            raise answer
+        return answer
 
 
 def holders(content: bytes, members: Sequence[Member], *, size: int | None = None) -> Holders:
@@ -67,7 +70,7 @@ def holders(content: bytes, members: Sequence[Member], *, size: int | None = Non
 class RelayBench:
     """A `PeerSource` with fixed search results. Use it in a `with` statement."""
 
-    def __init__(self, *found: Holders | None, **options: object) -> None:
+    def __init__(self, *found: Holders | LaterPlease | None, **options: object) -> None:
         """`options` are the arguments of `PeerSource`, and the limits of `Downloader` that differ from `PATIENT`."""
         self.finder = FixedFinder(*found)
         self.metrics = Metrics()

@@ -11,6 +11,7 @@ from gevent import socket
 
 from app.key import Digest
 from app.peers.http_message import ResponseHead
+from app.resolver.resolver import LaterPlease
 from app.source import SourceGone, Span
 from tests import fake_peers
 from tests.app.relay.clients import MIB, RelayBench, holders, receive
@@ -130,6 +131,29 @@ def test_parent_sends_wrong_bytes() -> None:
         with pytest.raises(SourceGone):
             bench.open(CONTENT)
         assert [query.avoid for query in bench.finder.queries] == [(), (), (peer.member.name,)]
+
+
+@pytest.mark.parametrize(("cuts", "avoided"), [([1000], [True]), ([100_000, 100_000], [False, True])])
+def test_parent_ends_early(cuts: list[int], avoided: list[bool]) -> None:
+    """A parent that has delivered may only lack further bytes. So it is avoided only when it ends early again."""
+    with FakePeer(fake_peers.closing) as peer, RelayBench(small_bytes=0) as bench:
+        for number, after in enumerate(cuts):
+            peer.behave = Breaking(CONTENT, after=after, end=fake_peers.closing)
+            stream = bench.peers.get(peer.member, "/", {"Range": f"bytes={after}-"} if number else {}, 20.0)
+            bench.finder.answers.append(replace(holders(CONTENT, [peer.member]), opened=stream, step_s=20.0))
+        assert receive(bench.open(CONTENT))[0] == CONTENT[: sum(cuts)]
+        assert [bool(query.avoid) for query in bench.finder.queries[1:]] == avoided
+
+
+def test_long_search_within_a_body() -> None:
+    """If the search for the next holder takes long, the download waits for its result."""
+    with fake_peers.fake_peers(
+        Breaking(CONTENT, after=1000, end=fake_peers.closing), fake_peers.good(CONTENT)
+    ) as peers:
+        later = LaterPlease(len(CONTENT), lambda: holders(CONTENT, members(peers[1:])))
+        with RelayBench(holders(CONTENT, members(peers[:1])), later, small_bytes=0) as bench:
+            assert receive(bench.open(CONTENT)) == (CONTENT, None)
+        assert len(peers[0].requests) == 1
 
 
 def test_right_all_along() -> None:

@@ -7,8 +7,8 @@ import pytest
 from app.admission import Admission
 from app.key import Digest, Tag
 from app.media_types import OCI_MANIFEST
-from app.resolver.resolver import Holders
-from app.source import Span
+from app.resolver.resolver import Holders, LaterPlease
+from app.source import Interrupted, Span
 from tests import fake_peers
 from tests.app.relay.clients import LONG, RelayBench, holders, receive
 from tests.fake_peers import FakePeer, query_for, tag_query
@@ -28,6 +28,31 @@ def test_requests_of_other_mirrors_are_not_relayed() -> None:
     with RelayBench(holders(CONTENT, [fake_peers.dead_member()])) as bench:
         assert bench.source.find(replace(query_for(CONTENT), forwarded_by="node-y")) is None
         assert bench.finder.queries == []
+
+
+@pytest.mark.parametrize("start", [0, 5])
+def test_search_goes_on_after_the_head(start: int) -> None:
+    """If a search takes long, the content is returned at once, and its body waits for the result."""
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        later = LaterPlease(len(CONTENT), lambda: holders(CONTENT, [peer.member]))
+        with RelayBench(later) as bench:
+            body = bench.open(CONTENT, span=Span(start, len(CONTENT)))
+            assert not peer.requests
+            assert receive(body) == (CONTENT[start:], None)
+            assert body.sent == len(CONTENT) - start
+
+
+@pytest.mark.parametrize("result", ["nothing", "dead peer", "other size"])
+def test_search_fails_after_the_head(result: str) -> None:
+    """If the search finds no body with the announced size, the response ends without a byte."""
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        found = holders(CONTENT, [fake_peers.dead_member() if result == "dead peer" else peer.member])
+        later = LaterPlease(len(CONTENT) + (result == "other size"), lambda: None if result == "nothing" else found)
+        with RelayBench(later) as bench:
+            received, failure = receive(bench.open(CONTENT))
+            assert received == b""
+            assert isinstance(failure, Interrupted)
+            assert bench.source.buffers.left == bench.source.buffers_bytes
 
 
 def test_tag_is_downloaded_by_its_digest() -> None:
