@@ -43,10 +43,8 @@ CHAIN, PATIENCE_S, _CHAIN_S, _SLOW_START = 8, 0.4, 1.0, 3.0
 MOST_CHILDREN, MOST_CHILDREN_IN_ALL = 4, 8
 OVERDUE_S = 2.0
 #: A node that downloads from the registry reports every 0.5 s. Another node takes over if no report arrives for this
-#: long, or if the download has begun and then makes no progress for this long.
+#: long. A pause of the download is no reason: only the node knows whether its other downloads use up the link.
 LEASE_S = 3.0
-#: Time limit for a pause of a download, as a multiple of the registry's longest pause so far. At least `LEASE_S`.
-_PACES = 3.0
 #: A root that has agreed to download something is asked again after this many seconds.
 CONFIRMED_S = 1.0
 #: How long to remember that a download from the registry ended without a byte. Two such downloads of the same content
@@ -214,7 +212,7 @@ class Coordinator:
             return Parent(parent, own.depth)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < _REFUSED_S:
             return self._grant(herd, ask.node, now)
-        if downloads := sum(self._is_alive(herd, name, now) for name in herd.downloaders - {ask.node}):
+        if downloads := sum(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
             return Wait() if downloads >= self._most_downloads else self._grant(herd, ask.node, now)
         front = herd.rows.get(herd.front)
         if front is not None and front.offset > ask.offset and now - front.heard_at < LEASE_S:
@@ -244,7 +242,7 @@ class Coordinator:
     def _resumed(self, ask: ParentRequest, now: float) -> str:
         """Return another node that downloads this digest, but does not know the registry since its mirror restarted."""
         herd = self._herds.get(ask.digest, _Herd())
-        return next((name for name in herd.downloaders - {ask.node} if self._is_alive(herd, name, now)), "")
+        return next((name for name in herd.downloaders - {ask.node} if herd.rows[name].is_fresh(now)), "")
 
     def confirmed(self, digest: Digest, root: str) -> None:
         """Record that `root` has agreed to download the digest."""
@@ -340,15 +338,6 @@ class Coordinator:
         herd.downloaders.add(node)
         herd.root = node
         return Upstream()
-
-    def _is_alive(self, herd: _Herd, node: str, now: float) -> bool:
-        """Return whether `node` still downloads from the registry.
-
-        The download may get no first byte for minutes, until that node's containerd has a free download slot.
-        """
-        row = herd.rows[node]
-        is_growing = row.offset <= row.granted_offset or now - row.grew_at < max(LEASE_S, _PACES * herd.pace_s)
-        return row.is_fresh(now) and is_growing
 
     # -- rows --
 

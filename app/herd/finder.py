@@ -37,8 +37,10 @@ _HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent
 #: gets a response after this time. This frees its slot.
 _SHORT_HOLD_S = 0.1
-#: containerd fails a pull after several responses without a byte. After two of them, this node holds the request for
-#: some seconds, and then sends containerd to the registry. A head that is sent before its body counts as one of them.
+#: containerd fails a pull after four responses in a row that end without a byte. After two of them, this node holds the
+#: request for some seconds, and then sends containerd to the registry. A head that is sent early may end without a byte
+#: too. It may be the third, unless the request continues a body: containerd counts the end of that body as well.
+#: A restart loses the counts, so a layer gets such responses only if its manifest was requested from this process.
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests. Without a limit, those of failed pulls would be kept forever.
@@ -59,6 +61,22 @@ _AFTER_FAILURE_S = 20.0
 #: Use the registry if this node can't reach a parent for this long, and the coordinator still names it. Then probably
 #: only this node can't reach it. Failures are remembered for `_FORGET_S`, or longer while the parent is unresponsive.
 _OUT_OF_REACH_S, _FORGET_S = 2 * LEASE_S, 60.0
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """A request that waits for a parent. `size` is the one in the image's manifest, or 0."""
+
+    query: Query
+    digest: Digest
+    image: Digest
+    size: int
+    began: float
+    #: When the request goes to the registry: in any case, and if containerd still needs its download slot then.
+    give_up: float = inf
+    leave_at: float = inf
+    #: Whether the client has the head of the response.
+    has_head: bool = False
 
 
 @dataclass(eq=False)
@@ -91,8 +109,10 @@ class HerdFinder:
         if found is None and query.start == 0 and not query.busy and self._is_first(query, digest, image):
             return None
         if found is None:
-            avoid = (*query.avoid, *self._health.all_excluded(digest))
-            found = self._share(replace(query, avoid=avoid), digest, image, self._clock(), has_head=False)
+            query = replace(query, avoid=(*query.avoid, *self._health.all_excluded(digest)))
+            size, now = self._images.size(digest, image), self._clock()
+            limit_s = _AFTER_FAILURE_S if query.avoid else inf if size else GIVE_UP_S
+            found = self._share(_Waiting(query, digest, image, size, now, now + limit_s))
         elif self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
             self._pulls.follow(digest, found.winner.name, query.key.registry)  # so that others can copy it from here
         self._empty.pop(digest, None)
@@ -118,27 +138,20 @@ class HerdFinder:
         if reply is not None and reply.decision != "upstream":
             self._set_root(image, reply.root)
 
-    def _share(self, query: Query, digest: Digest, image: Digest, began: float, *, has_head: bool) -> Holders | None:
-        """Wait for a parent, and record the time since `began`. `has_head`: the client has the head of the response."""
-        found = self._wait(query, digest, image, began, has_head=has_head)
-        self._metrics.herd_wait.labels("registry" if found is None else "parent").observe(self._clock() - began)
+    def _share(self, waiting: _Waiting) -> Holders | None:
+        """Wait for a parent, and record how long that took."""
+        found = self._wait(waiting)
+        self._metrics.herd_wait.labels("registry" if found is None else "parent").observe(self._clock() - waiting.began)
         return found
 
-    def _wait(self, query: Query, digest: Digest, image: Digest, began: float, *, has_head: bool) -> Holders | None:
+    def _wait(self, waiting: _Waiting) -> Holders | None:
         """Ask the coordinator until it names a parent that delivers; None if the registry is the better choice.
 
-        Raises `LaterPlease`, unless `has_head`.
+        Raises `LaterPlease`, unless the client has the head.
         """
-        start, size, avoid = query.start or 0, self._images.size(digest, image), dict.fromkeys(query.avoid, inf)
-        pause_s, leave_at = _FIRST_PAUSE_S, inf
-        give_up = began + (_AFTER_FAILURE_S if avoid else inf if size else GIVE_UP_S)
-        while self._clock() < give_up and not self._is_starved(query, image, self._clock() - began):
-            is_pending = self._needs_slot(query, digest, image)
-            leave_at = leave_at if is_pending else inf
-            if self._clock() > leave_at or (is_pending and has_head):
-                return None
-            if give_up == inf and not has_head and self._clock() - began > _HEAD_S:
-                self._send_head(digest, size, partial(self._share, query, digest, image, began, has_head=True))
+        query, digest, image = waiting.query, waiting.digest, waiting.image
+        start, avoid, pause_s = query.start or 0, dict.fromkeys(query.avoid, inf), _FIRST_PAUSE_S
+        while self._goes_on(waiting, is_pending := self._needs_slot(query, digest, image)):
             hold_s = _SHORT_HOLD_S if is_pending and self._empty.get(digest, 0) < _MOST_EMPTY else HOLD_S
             avoided = tuple(name for name, until in avoid.items() if until > self._clock())
             hold_s = min(hold_s, pause_s) if avoided else hold_s  # ask again soon: an avoided parent may deliver then
@@ -156,29 +169,43 @@ class HerdFinder:
                 if holders is not None or self._is_hopeless(query, reply.node, pause_s):
                     return holders
                 avoid[reply.node] = self._clock() + pause_s
-                pause_s, give_up = min(2 * pause_s, _LONGEST_PAUSE_S), min(give_up, self._clock() + GIVE_UP_S)
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                waiting.give_up = min(waiting.give_up, self._clock() + GIVE_UP_S)
             elif 0 < reply.total <= start:
                 return None
             elif reply.decision == "lost":
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
-            elif is_pending and (size or reply.total):
-                self._send_head(digest, size or reply.total, lambda: None)
-                leave_at = min(leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
+            elif is_pending and (size := reply.total if query.kind is Kind.MANIFEST else waiting.size):
+                self._send_head(digest, LaterPlease(size), _MOST_EMPTY)
+                waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
             elif not avoided and (found := self._resolver.find(query)) is not None:
                 return found  # a node has got it in a way that the coordinator does not know
         return None
 
-    def _is_starved(self, query: Query, image: Digest, waited_s: float) -> bool:
-        """Return whether the image has got no byte for too long. Even then, a request waits for some seconds."""
-        limit_s = _GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S
-        return self._images.silent_s(image) >= limit_s and waited_s > _HELD_AFTER_EMPTY_S
+    def _goes_on(self, waiting: _Waiting, is_pending: bool) -> bool:
+        """Return whether a request may wait longer. Raises `LaterPlease` if it is time to send the head.
 
-    def _send_head(self, digest: Digest, size: int, resume: Callable[[], Holders | None]) -> None:
-        """Raise `LaterPlease`, unless this content has had too many empty responses."""
-        if (empty := self._empty.get(digest, 0)) < _MOST_EMPTY:
+        `is_pending`: containerd needs the request's download slot.
+        """
+        now, query = self._clock(), waiting.query
+        if not is_pending:
+            waiting.leave_at = inf
+        elif waiting.has_head and self._empty.get(waiting.digest, 0) <= _MOST_EMPTY:
+            return False  # the response becomes an empty one
+        is_silent = self._images.silent_s(waiting.image) >= (_GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S)
+        if now >= min(waiting.give_up, waiting.leave_at) or (is_silent and now > waiting.began + _HELD_AFTER_EMPTY_S):
+            return False
+        if waiting.give_up == inf and not waiting.has_head and now > waiting.began + _HEAD_S:
+            later = LaterPlease(waiting.size, partial(self._share, replace(waiting, has_head=True)))
+            self._send_head(waiting.digest, later, _MOST_EMPTY + (query.start == 0))
+        return True
+
+    def _send_head(self, digest: Digest, later: LaterPlease, most: int) -> None:
+        """Raise `later`, unless this content has already had `most` responses that may have been empty."""
+        if (empty := self._empty.get(digest, 0)) < most:
             self._empty[digest] = empty + 1
-            raise LaterPlease(size, resume)
+            raise later
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
         """Record that containerd now downloads this content from the registry, and report its progress."""

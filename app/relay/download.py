@@ -283,9 +283,9 @@ class Download:
         elif not self._step_s:  # don't blame a parent: its own download may have been cancelled
             self._blame(error.reason, stream)
         if self._step_s:
-            # A parent that has delivered may only lack further bytes. It gets a second chance.
-            has_delivered = stream is not None and stream.received >= PROOF_BYTES and error.reason != "corrupt"
-            self._strikes[self.peer] += 1 if has_delivered else 2
+            # A parent that has delivered may only lack further bytes, so it may be asked again.
+            received = 0 if stream is None or error.reason == "corrupt" else stream.received
+            self._strikes[self.peer] += 0 if received >= LEAST_BYTES else 1 if received >= PROOF_BYTES else 2
         self.network.metrics.relay_failovers.labels(error.reason).inc()
         where = {"peer": self.peer, "digest": str(self.descriptor.digest), "offset": self.offset}
         log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))

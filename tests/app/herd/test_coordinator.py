@@ -267,16 +267,17 @@ def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
 
 
 def test_slow_registry(bench: Bench) -> None:
-    """If the registry is slow, a download may pause for longer before it counts as failed."""
+    """A download may pause for long while its node sends reports. Children learn the longest pause so far."""
     bench.ask("a")
     for step in range(1, 5):
         bench.report("a", step * MIB)
         for _ in range(5):
             bench.clock.now += 0.5
             bench.report("a", step * MIB)
-    bench.clock.now += 2
+    bench.clock.now += 20
     bench.report("a", 4 * MIB)
     assert bench.ask("b", 4 * MIB) == Wait()
+    assert bench.coordinator.known(DIGEST)[2] == 2.5
 
 
 def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:

@@ -8,6 +8,8 @@ from itertools import count, cycle
 import gevent
 import pytest
 from gevent import socket
+from hypothesis import given
+from hypothesis import strategies as st
 
 from app.access import Access
 from app.content.values import Ingest
@@ -144,7 +146,7 @@ def test_pulls_that_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(300):
         digest = Digest.of(b"%d" % number)
         with pytest.raises(LaterPlease):
-            bench.finder.find(replace(query(shares_slots=True), key=Key("reg.test", "a", digest)))
+            bench.finder.find(replace(query(Kind.MANIFEST, shares_slots=True), key=Key("reg.test", "a", digest)))
     assert len(bench.finder._empty) == 256
 
 
@@ -152,7 +154,7 @@ def test_pulls_that_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_containerd_needs_its_slot(
     monkeypatch: pytest.MonkeyPatch, ends_after_s: int, waits_s: int, pause_ms: int
 ) -> None:
-    """A request for a layer frees its download slot while containerd needs the slot for other content. After that
+    """A waiting request frees its download slot while containerd needs the slot for other content. After that
     content has arrived, the request waits for a parent again.
     """
     clock = FakeClock()
@@ -168,8 +170,8 @@ def test_containerd_needs_its_slot(
     monkeypatch.setattr(gevent, "sleep", sleep)
     for _ in range(2):
         with pytest.raises(LaterPlease):
-            bench.finder.find(query(shares_slots=True))
-    assert bench.finder.find(query(shares_slots=True)) is None
+            bench.finder.find(query(Kind.MANIFEST, shares_slots=True))
+    assert bench.finder.find(query(Kind.MANIFEST, shares_slots=True)) is None
     assert clock.now - began == pytest.approx(waits_s, abs=1)
 
 
@@ -225,6 +227,39 @@ def test_all_slots_wait(monkeypatch: pytest.MonkeyPatch) -> None:
         assert clock.now - began == pytest.approx(178, abs=3)
     assert bench.finder.find(layer) is None
     assert clock.now - began < 190
+
+
+@pytest.mark.parametrize(("start", "most"), [(0, 3), (5, 2)])
+@given(needs_slot=st.lists(st.booleans(), max_size=40))
+def test_few_empty_responses(start: int, most: int, needs_slot: list[bool]) -> None:
+    """However often containerd needs its slot, a layer never gets so many empty responses that the pull fails."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        clock = FakeClock()
+        began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=300)
+        sleep, empty = gevent.sleep, 0
+
+        def sleep_and_change(seconds: float) -> None:
+            sleep(seconds)
+            is_needed = any(needs_slot[int(clock.now - began) // 4 :][:1])
+            bench.pulls.pending = {Digest.of(b"other"): 0} if is_needed else {}
+
+        monkeypatch.setattr(gevent, "sleep", sleep_and_change)
+        while True:
+            try:
+                bench.finder.find(replace(layer, shares_slots=True, start=start))
+                break
+            except LaterPlease as later:
+                empty += later.resume() is None
+        assert 0 < empty <= most
+
+
+def test_no_empty_response_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A layer of an unknown image gets no empty response, since an earlier process may have sent some."""
+    clock = FakeClock()
+    monkeypatch.setattr(gevent, "sleep", lambda seconds: setattr(clock, "now", clock.now + seconds))
+    bench = Bench(Service(HerdReply("again", total=len(CONTENT))), clock)
+    bench.pulls.pending[Digest.of(b"other")] = 0
+    assert bench.finder.find(query(shares_slots=True)) is None
 
 
 def test_parent_refuses_a_layer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -133,15 +133,18 @@ def test_parent_sends_wrong_bytes() -> None:
         assert [query.avoid for query in bench.finder.queries] == [(), (), (peer.member.name,)]
 
 
-@pytest.mark.parametrize(("cuts", "avoided"), [([1000], [True]), ([100_000, 100_000], [False, True])])
+@pytest.mark.parametrize(
+    ("cuts", "avoided"), [([1000], [True]), ([100_000] * 2, [False, True]), ([MIB] * 3, [False] * 3)]
+)
 def test_parent_ends_early(cuts: list[int], avoided: list[bool]) -> None:
-    """A parent that has delivered may only lack further bytes. So it is avoided only when it ends early again."""
+    """A parent that has delivered may only lack further bytes. It is avoided only if it sends little."""
+    content = CONTENT * 4
     with FakePeer(fake_peers.closing) as peer, RelayBench(small_bytes=0) as bench:
         for number, after in enumerate(cuts):
-            peer.behave = Breaking(CONTENT, after=after, end=fake_peers.closing)
-            stream = bench.peers.get(peer.member, "/", {"Range": f"bytes={after}-"} if number else {}, 20.0)
-            bench.finder.answers.append(replace(holders(CONTENT, [peer.member]), opened=stream, step_s=20.0))
-        assert receive(bench.open(CONTENT))[0] == CONTENT[: sum(cuts)]
+            peer.behave = Breaking(content, after=after, end=fake_peers.closing)
+            stream = bench.peers.get(peer.member, "/", {"Range": f"bytes={number * after}-"} if number else {}, 20.0)
+            bench.finder.answers.append(replace(holders(content, [peer.member]), opened=stream, step_s=20.0))
+        assert receive(bench.open(content))[0] == content[: sum(cuts)]
         assert [bool(query.avoid) for query in bench.finder.queries[1:]] == avoided
 
 
