@@ -27,6 +27,7 @@ from math import inf
 
 from app.herd.messages import ParentRequest, Report
 from app.key import Digest
+from app.limited_dict import LimitedDict
 
 #: Content up to this size is sent only when it is complete. A node that has all of it sends it to many nodes at once.
 SMALL_BYTES = 1024 * 1024
@@ -65,6 +66,8 @@ _FORGET_NODE_S = 10.0
 _FORGET_DIGEST_S = 30.0
 MOST_DIGESTS = 1024
 MOST_ROWS = 20_000
+#: Roots are remembered longer than herds: nodes send no messages about a manifest while they download its layers.
+_MOST_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
 _COMPARED = 16
 
@@ -86,8 +89,9 @@ class _Row:
     grew_at: float = 0.0
     start_s: float = 0.0
     waits_since: float | None = None
-    #: The root that the node waits for, and the node's offset when it was sent to the registry.
+    #: The root that the node waits for.
     root: str = ""
+    #: The node's offset when it was sent to the registry.
     granted_offset: int = 0
     #: The latest speed in bytes per second, and the time and offset at which the next measurement began.
     speed: float | None = None
@@ -100,7 +104,7 @@ class _Row:
         return self.children_in_all if now - self.reported_at < LEASE_S else self.children
 
     def measure(self, now: float) -> None:
-        """Update `speed` after a report. It is an upper bound, since the file may hide a piece."""
+        """Update `speed` after a report. It includes one piece that containerd may not have written yet."""
         since, offset = self.measured or (now, self.offset)
         is_over = now - since >= _PERIOD_S or (self.complete and self.speed is None and now > since)
         if is_over:
@@ -126,7 +130,6 @@ class _Herd:
     #: The node with the most bytes.
     front: str = ""
     total: int = 0
-    root: str = ""
     confirmed: str = ""
     confirmed_until: float = 0.0
     pace_s: float = 0.0
@@ -149,7 +152,7 @@ class Upstream:
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The node must get the content from the parent `node`. `depth` counts the nodes through which it has passed."""
+    """The node must get the content from the parent `node`. `depth` is the node's number of ancestors."""
 
     node: str
     depth: int = field(default=1, compare=False)
@@ -182,6 +185,7 @@ class Coordinator:
         self._zone = zone
         self._most_downloads = most_downloads
         self._herds: OrderedDict[Digest, _Herd] = OrderedDict()  # the most recently used one is last
+        self._roots: LimitedDict[Digest, str] = LimitedDict(_MOST_ROOTS)
         self._rows = 0
         self._next_message_at = 0.0
 
@@ -211,15 +215,15 @@ class Coordinator:
             self._offer(herd, parent, now)
             return Parent(parent, own.depth)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < _REFUSED_S:
-            return self._grant(herd, ask.node, now)
+            return self._grant(herd, ask, now)
         if downloads := sum(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
-            return Wait() if downloads >= self._most_downloads else self._grant(herd, ask.node, now)
+            return Wait() if downloads >= self._most_downloads else self._grant(herd, ask, now)
         front = herd.rows.get(herd.front)
         if front is not None and front.offset > ask.offset and now - front.heard_at < LEASE_S:
             return Wait()
         expected = self._resumed(ask, now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
-            return self._grant(herd, ask.node, now)
+            return self._grant(herd, ask, now)
         return Wait("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
     def _is_useless(self, herd: _Herd, root: str, ask: ParentRequest, now: float) -> bool:
@@ -252,10 +256,9 @@ class Coordinator:
 
     def replace_root(self, digest: Digest, lost: str, node: str) -> str:
         """Make `node` the root of the image, unless another node has already replaced `lost`. Return the root."""
-        herd = self._use(digest, self._clock())
-        if herd.root in ("", lost):
-            herd.root = node
-        return herd.root
+        if self._roots.get(digest, lost) == lost:
+            self._roots[digest] = node
+        return self._roots[digest]
 
     def report(self, report: Report) -> bool:
         """Record a node's progress. Return whether this may help a node that waits."""
@@ -286,8 +289,8 @@ class Coordinator:
     def delays_others(self, report: Report) -> bool:
         """Return whether the node must stop sharing this download, since it is too slow. Call `report` first.
 
-        Its children then get another parent. The cause may also be that its own parent sends slowly, and then more
-        children make this parent even slower. So this is true for only one child of each parent.
+        Its children then get another parent, often the slow node's own. If that parent is what is slow, more children
+        make it even slower. So this returns True for only one child of each parent.
         """
         rows = self._herds.get(report.herd, _Herd()).rows
         row = rows.get(report.node)
@@ -310,7 +313,7 @@ class Coordinator:
         Each is empty or 0 if it is not known. Only a manifest or index has a root.
         """
         herd = self._herds.get(digest, _Herd())
-        return herd.root, herd.total, herd.pace_s
+        return self._roots.get(digest, ""), herd.total, herd.pace_s
 
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
@@ -331,12 +334,12 @@ class Coordinator:
         zone, able = self._zone(ask.node), islice(filter(is_able, list(names)), _COMPARED)
         return max(able, key=lambda name: (self._zone(name) == zone, herd.rows[name].offset), default="")
 
-    def _grant(self, herd: _Herd, node: str, now: float) -> Upstream:
-        row = herd.rows[node]
+    def _grant(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream:
+        row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
-        herd.downloaders.add(node)
-        herd.root = node
+        herd.downloaders.add(ask.node)
+        self._roots[ask.herd] = ask.node
         return Upstream()
 
     # -- rows --

@@ -28,9 +28,13 @@ from app.source import Kind, Query
 log = structlog.get_logger()
 
 #: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
-#: minutes (`image_pull_progress_timeout`). The second value is for containerd 2.1 and later: all its slots may wait for
-#: the layers that the root downloads last.
-GIVE_UP_S, _GIVE_UP_SHARED_S = 60.0, 180.0
+#: minutes (`image_pull_progress_timeout`).
+GIVE_UP_S = 60.0
+#: The same limit for containerd 2.1 and later. It is longer, because these versions request layers in random order. So
+#: all download slots of a child often wait for layers that the root downloads much later.
+_GIVE_UP_SHARED_S = 180.0
+#: Even after these limits, a new request waits this long, since a parent may have its layer.
+_LEAST_WAIT_S = 5.0
 #: containerd 2 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
 #: gets the head, and goes on waiting for the body.
 _HEAD_S = 15.0
@@ -43,8 +47,8 @@ _SHORT_HOLD_S = 0.1
 #: A restart loses the counts, so a layer gets such responses only if its manifest was requested from this process.
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
-#: Empty responses are counted for this many digests. Without a limit, those of failed pulls would be kept forever.
-_MOST_COUNTED = 256
+#: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
+_MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
 #: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. At least `LEASE_S`.
 _PACES = 3.0
@@ -72,11 +76,18 @@ class _Waiting:
     image: Digest
     size: int
     began: float
-    #: When the request goes to the registry: in any case, and if containerd still needs its download slot then.
-    give_up: float = inf
+    #: When the request goes to the registry in any case.
+    give_up: float
+    #: When it goes there if containerd still needs its download slot, or if parents still refuse it.
     leave_at: float = inf
+    refused_until: float = inf
     #: Whether the client has the head of the response.
     has_head: bool = False
+
+    @property
+    def position(self) -> tuple[Digest, int]:
+        """The digest, and the offset of the first byte that the client needs."""
+        return self.digest, self.query.start or 0
 
 
 @dataclass(eq=False)
@@ -94,7 +105,8 @@ class HerdFinder:
 
     def __post_init__(self) -> None:
         self._images = self._pulls.images
-        self._empty: LimitedDict[Digest, int] = LimitedDict(_MOST_COUNTED)
+        #: The number of responses that may have been empty, by digest and offset, as containerd counts them.
+        self._empty: LimitedDict[tuple[Digest, int], int] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
 
@@ -115,7 +127,6 @@ class HerdFinder:
             found = self._share(_Waiting(query, digest, image, size, now, now + limit_s))
         elif self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
             self._pulls.follow(digest, found.winner.name, query.key.registry)  # so that others can copy it from here
-        self._empty.pop(digest, None)
         return found
 
     def _is_first(self, query: Query, digest: Digest, image: Digest) -> bool:
@@ -152,7 +163,7 @@ class HerdFinder:
         query, digest, image = waiting.query, waiting.digest, waiting.image
         start, avoid, pause_s = query.start or 0, dict.fromkeys(query.avoid, inf), _FIRST_PAUSE_S
         while self._goes_on(waiting, is_pending := self._needs_slot(query, digest, image)):
-            hold_s = _SHORT_HOLD_S if is_pending and self._empty.get(digest, 0) < _MOST_EMPTY else HOLD_S
+            hold_s = _SHORT_HOLD_S if is_pending and self._empty.get(waiting.position, 0) < _MOST_EMPTY else HOLD_S
             avoided = tuple(name for name, until in avoid.items() if until > self._clock())
             hold_s = min(hold_s, pause_s) if avoided else hold_s  # ask again soon: an avoided parent may deliver then
             reply = self._ask(query, digest, image, start, avoided[-16:], hold_s)
@@ -170,17 +181,19 @@ class HerdFinder:
                     return holders
                 avoid[reply.node] = self._clock() + pause_s
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-                waiting.give_up = min(waiting.give_up, self._clock() + GIVE_UP_S)
+                waiting.refused_until = min(waiting.refused_until, self._clock() + GIVE_UP_S)
             elif 0 < reply.total <= start:
                 return None
             elif reply.decision == "lost":
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
             elif is_pending and (size := reply.total if query.kind is Kind.MANIFEST else waiting.size):
-                self._send_head(digest, LaterPlease(size), _MOST_EMPTY)
+                self._raise_within_limit(waiting, LaterPlease(size), _MOST_EMPTY)
                 waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
-            elif not avoided and (found := self._resolver.find(query)) is not None:
-                return found  # a node has got it in a way that the coordinator does not know
+            elif not avoided:
+                waiting.refused_until = inf
+                if (found := self._resolver.find(query)) is not None:
+                    return found  # a node has got it in a way that the coordinator does not know
         return None
 
     def _goes_on(self, waiting: _Waiting, is_pending: bool) -> bool:
@@ -188,23 +201,24 @@ class HerdFinder:
 
         `is_pending`: containerd needs the request's download slot.
         """
-        now, query = self._clock(), waiting.query
+        now, query, deadline = self._clock(), waiting.query, min(waiting.give_up, waiting.refused_until)
         if not is_pending:
             waiting.leave_at = inf
-        elif waiting.has_head and self._empty.get(waiting.digest, 0) <= _MOST_EMPTY:
+        elif waiting.has_head and self._empty.get(waiting.position, 0) <= _MOST_EMPTY:
             return False  # the response becomes an empty one
         is_silent = self._images.silent_s(waiting.image) >= (_GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S)
-        if now >= min(waiting.give_up, waiting.leave_at) or (is_silent and now > waiting.began + _HELD_AFTER_EMPTY_S):
+        if now >= min(deadline, waiting.leave_at) or (is_silent and now > waiting.began + _LEAST_WAIT_S):
             return False
-        if waiting.give_up == inf and not waiting.has_head and now > waiting.began + _HEAD_S:
+        # After a response that ends at a deadline, containerd would repeat the request, and wait once more.
+        if deadline == inf and not waiting.has_head and now > waiting.began + _HEAD_S:
             later = LaterPlease(waiting.size, partial(self._share, replace(waiting, has_head=True)))
-            self._send_head(waiting.digest, later, _MOST_EMPTY + (query.start == 0))
+            self._raise_within_limit(waiting, later, _MOST_EMPTY + (query.start == 0))
         return True
 
-    def _send_head(self, digest: Digest, later: LaterPlease, most: int) -> None:
-        """Raise `later`, unless this content has already had `most` responses that may have been empty."""
-        if (empty := self._empty.get(digest, 0)) < most:
-            self._empty[digest] = empty + 1
+    def _raise_within_limit(self, waiting: _Waiting, later: LaterPlease, most: int) -> None:
+        """Raise `later`, unless the client has already had `most` responses that may have been empty."""
+        if (empty := self._empty.get(waiting.position, 0)) < most:
+            self._empty[waiting.position] = empty + 1
             raise later
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
@@ -230,7 +244,7 @@ class HerdFinder:
         """
         if not query.shares_slots:
             return False
-        is_starving = self._images.silent_s(image) > _GIVE_UP_SHARED_S - _HELD_AFTER_EMPTY_S
+        is_starving = self._images.silent_s(image) > _GIVE_UP_SHARED_S - _LEAST_WAIT_S
         is_pending = bool(self._pulls.pending.keys() - {digest})
         return is_starving or is_pending or self._images.owes(self._service.own, besides=image)
 

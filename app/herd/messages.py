@@ -129,7 +129,7 @@ class Progress(_AboutDownload):
     """`node` has `received` this many bytes from the registry in the last `period_ms`, by this many `downloads`.
 
     `digest` is that of the registry's name, so that one coordinator knows all speeds. `run` changes after each pause of
-    the node's downloads. `awaited`: how many bytes other nodes still expect from this node, if it can be replaced.
+    the node's downloads. `awaited`: how many bytes other nodes still wait for. It is 0 unless `node` is a first root.
     """
 
     run: int

@@ -229,7 +229,7 @@ class Pulls:
         return reply.decision == "slow", min(reply.pause_ms / 1000, MOST_PAUSE_S)
 
     def _stop_sharing(self, digest: Digest) -> None:
-        """End the responses to the children, and report the download as given up. containerd continues it."""
+        """Let the children and `_follow` treat the download as given up. containerd continues it."""
         if (ingest := self._store.ingest(digest)) is not None:
             self._growth.keep_private(ingest.path)
 

@@ -1,13 +1,13 @@
 """Finds a root that downloads much more slowly than nodes usually do. This module does no I/O.
 
 A node that downloads from a registry sends its `Progress` to the registry's coordinator every second. A *run* is a time
-in which a node does that without a pause. The usual speed is the median speed of the latest runs.
+in which a node does that without a pause. The usual speed is the lower quartile of the latest runs. It is low on
+purpose: if a root is replaced without need, the image may be downloaded twice.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
-from statistics import median
 
 from app.herd.coordinator import PIECE_BYTES, SLOW_FACTOR
 from app.herd.messages import Progress
@@ -15,10 +15,12 @@ from app.limited_dict import LimitedDict
 
 #: A root is replaced if it has been slow for `_SLOW_S`, and other nodes would wait for it for another `_LEFT_S`.
 _SLOW_S, _LEFT_S = 3.0, 10.0
+#: A root of a large image may be slow for longer: for this share of the time that the rest takes at the usual speed.
+_TOLERATED = 0.2
 #: After a root was replaced, no other root of this registry is replaced for this long. If several are slow, the cause
 #: is the registry or a link that they share, and more downloads would make it worse.
 _PAUSE_S = 60.0
-#: containerd downloads three layers at once, even if their files are still empty.
+#: Each download may have got a piece that is not written yet. There are three at least, even if their files are empty.
 _LEAST_DOWNLOADS = 3
 _MOST_RUNS, _MOST_REGISTRIES = 16, 256
 
@@ -31,6 +33,7 @@ class _Run:
     #: How many bytes the node is behind the lowest acceptable speed, and for how long it has been behind.
     behind: float = 0.0
     behind_s: float = 0.0
+    is_replaced: bool = False
 
 
 @dataclass(slots=True)
@@ -51,7 +54,8 @@ class Speeds:
         now, period_s = self._clock(), max(1, progress.period_ms) / 1000
         registry = self._registries[progress.registry] = self._registries.get(progress.registry) or _Registry()
         run = registry.runs.pop((progress.node, progress.run), None) or _Run()
-        usual = median([other.received / other.seconds for other in registry.runs.values()] or [0.0])
+        speeds = sorted(other.received / other.seconds for other in registry.runs.values() if not other.is_replaced)
+        usual = speeds[len(speeds) // 4] if speeds else 0.0
         # Nodes that download at the same time may share an uplink.
         sharing = {node for (node, _), other in registry.runs.items() if now - other.heard_at < _SLOW_S}
         least_bytes = period_s * usual / len(sharing | {progress.node}) / SLOW_FACTOR
@@ -62,7 +66,8 @@ class Speeds:
         unseen_bytes = max(_LEAST_DOWNLOADS, progress.downloads) * PIECE_BYTES
         is_slow = progress.received < least_bytes and run.behind > unseen_bytes and run.behind_s >= _SLOW_S
         is_needed = progress.awaited > _LEFT_S * progress.received / period_s
-        if not is_slow or not is_needed or now - registry.replaced_at < _PAUSE_S:
+        is_tolerated = run.behind_s * usual < _TOLERATED * progress.awaited
+        if not is_slow or not is_needed or is_tolerated or now - registry.replaced_at < _PAUSE_S:
             return False
-        registry.replaced_at = now
+        registry.replaced_at, run.is_replaced = now, True
         return True

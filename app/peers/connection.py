@@ -141,10 +141,10 @@ class PeerStream:
         self.left -= count
         return count
 
-    def wait_readable(self, timeout_s: float) -> None:
-        """Let other greenlets run until the first bytes or a batch are here. May return earlier: call it in a loop."""
+    def wait_readable(self, timeout_s: float, most: int = _BATCH_BYTES) -> None:
+        """Wait for the body's first bytes, or for a batch of up to `most`. May return earlier: call it in a loop."""
         if self.received:
-            self.connection.wake_at(min(self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
+            self.connection.wake_at(min(most, self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
             timeout_s = min(timeout_s, _BATCH_S)
         with suppress(TimeoutError):
             socket.wait_read(self.connection.socket.fileno(), timeout_s)
@@ -156,7 +156,7 @@ class PeerStream:
             while (count := self.read_into(buffer[: most - len(body)])) is None:
                 if time.monotonic() >= deadline:
                     raise PeerError("timeout", self.member.name, f"did not send the last {self.left} bytes in time")
-                self.wait_readable(deadline - time.monotonic())
+                self.wait_readable(deadline - time.monotonic(), most - len(body))
             body += buffer[:count]
         return bytes(body)
 

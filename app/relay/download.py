@@ -93,7 +93,8 @@ class Download:
         self._health = self.network.health
         self._opened: PeerStream | None = None
         self._step_s = 0.0
-        self._strikes: Counter[str] = Counter()  # after two, the coordinator must not name this parent again
+        #: Counts the failures of parents. At two, the coordinator must not name the parent again.
+        self._strikes: Counter[str] = Counter()
         self._line = self._candidates(self.holders)
         self._asked: set[str] = set()
         self._worth_asking_again: list[Member] = []

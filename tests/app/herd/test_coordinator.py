@@ -384,14 +384,14 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
             assert herd.downloaders <= herd.rows.keys()
 
 
-def test_an_image_is_pulled_again(bench: Bench) -> None:
-    """If nodes delete an image and pull it again, the coordinator has forgotten the first pull."""
+def test_a_node_joins_a_long_download(bench: Bench) -> None:
+    """Minutes after the last message about a manifest, its root is still known. A new download has a new root."""
     bench.ask("a")
     bench.report("a", SIZE, upstream=True, complete=True)
+    bench.clock.now += 600
     assert bench.coordinator.replace_root(DIGEST, "", "b") == "a"
-    bench.clock.now += 60
-    assert bench.coordinator.replace_root(DIGEST, "", "b") == "b"
-    assert not bench.coordinator._herds[DIGEST].rows
+    assert bench.ask("c") == Upstream()
+    assert bench.coordinator.known(DIGEST)[0] == "c"
 
 
 def _slow_nodes(bench: Bench, speeds: dict[str, int]) -> list[str]:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import count, cycle
+from itertools import count
 
 import gevent
 import pytest
@@ -143,11 +143,11 @@ def test_pulls_that_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gevent, "sleep", lambda _seconds: None)
     bench = Bench(Service(HerdReply("again", total=len(CONTENT))))
     bench.pulls.pending[Digest.of(b"other")] = 0
-    for number in range(300):
+    for number in range(4100):
         digest = Digest.of(b"%d" % number)
         with pytest.raises(LaterPlease):
             bench.finder.find(replace(query(Kind.MANIFEST, shares_slots=True), key=Key("reg.test", "a", digest)))
-    assert len(bench.finder._empty) == 256
+    assert len(bench.finder._empty) == 4096
 
 
 @pytest.mark.parametrize(("ends_after_s", "waits_s", "pause_ms"), [(60, 8, 0), (60, 8, 9000), (4, 60, 0)])
@@ -253,6 +253,18 @@ def test_few_empty_responses(start: int, most: int, needs_slot: list[bool]) -> N
         assert 0 < empty <= most
 
 
+def test_count_survives_other_searches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search that ends at once may belong to a response without a byte. Only a new offset starts a new count."""
+    bench, layer = _waiting_layer(monkeypatch, FakeClock(), other_grows_s=0)
+    bench.pulls.pending[Digest.of(b"other")] = 0
+    layer = replace(layer, shares_slots=True)
+    for _ in range(2):
+        _head(bench, layer)
+        assert bench.finder.find(replace(layer, client_left=lambda: True)) is None
+    assert bench.finder.find(layer) is None
+    _head(bench, replace(layer, start=5))
+
+
 def test_no_empty_response_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """A layer of an unknown image gets no empty response, since an earlier process may have sent some."""
     clock = FakeClock()
@@ -263,13 +275,20 @@ def test_no_empty_response_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_parent_refuses_a_layer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a parent keeps refusing a layer, the request waits for a minute at most, although other layers arrive."""
+    """If a parent keeps refusing a layer, the request waits for a minute at most. A few refusals don't matter."""
     clock = FakeClock()
     began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500)
-    replies = cycle([HerdReply("parent", "unknown"), HerdReply("again")])
-    monkeypatch.setattr(bench.finder._service, "send", lambda _message: next(replies))
+    refuses = True
+
+    def send(ask: ParentRequest) -> HerdReply:
+        return HerdReply("parent", "unknown") if not ask.avoid and (refuses or next(asks) < 3) else HerdReply("again")
+
+    monkeypatch.setattr(bench.finder._service, "send", send)
     assert bench.finder.find(replace(layer, shares_slots=True)) is None
     assert clock.now - began == pytest.approx(GIVE_UP_S, abs=3)
+    refuses, asks = False, count()
+    assert _head(bench, layer).resume() is None
+    assert clock.now - began > 500
 
 
 def test_busy_holder() -> None:

@@ -20,7 +20,7 @@ class Bench:
         self.run("earlier", [usual] * 5)
         self.clock.now += 100
 
-    def send(self, node: str, received: int, *, run: int = 0, awaited: int = 1000 * MB, registry: str = "r") -> bool:
+    def send(self, node: str, received: int, *, run: int = 0, awaited: int = 300 * MB, registry: str = "r") -> bool:
         progress = Progress(Digest.of(b"r"), node, run, received, 1000, 3, awaited, registry=registry)
         return self.speeds.is_too_slow(progress)
 
@@ -37,6 +37,29 @@ class Bench:
 def test_a_slow_root(fast_s: int) -> None:
     """A root is replaced after three slow seconds, however long it was fast before."""
     assert Bench().run("a", [USUAL] * fast_s + [USUAL // 10] * 9) == fast_s + 3
+
+
+def test_a_large_image() -> None:
+    """The root of a large image may be slow for a fifth of the time that the rest usually takes."""
+    assert Bench().run("a", [0] * 99, awaited=100 * USUAL) == 20
+
+
+def test_some_downloads_are_much_faster() -> None:
+    """A proxy sends the images in its cache much faster than others. This does not make the others slow."""
+    bench = Bench()
+    for node in "abc":
+        bench.run(node, [20 * USUAL] * 2)
+    bench.run("d", [USUAL] * 2)
+    bench.clock.now += 100
+    assert bench.run("e", [USUAL] * 30) is None
+
+
+def test_a_replaced_root_does_not_count() -> None:
+    """The speed of a replaced root does not become the usual one."""
+    bench = Bench()
+    for run in range(3):
+        assert bench.run("a", [USUAL // 10] * 9, run=run) == 3
+        bench.clock.now += 100
 
 
 def test_own_earlier_speed() -> None:
@@ -80,7 +103,7 @@ def test_roots_share_an_uplink() -> None:
 
 
 def test_the_registry_has_become_slow() -> None:
-    """Only one root is replaced in a minute. After several slow runs, this speed is the usual one."""
+    """Only one root is replaced in a minute. After that, this speed is the usual one."""
     bench = Bench()
     assert bench.run("a", [USUAL // 10] * 9) == 3
     for node in "bc":
