@@ -11,6 +11,7 @@ Usage: python -m bench.cold [--pairs 60]; needs root and `make setup`.
 import argparse
 import json
 import random
+import time
 from collections.abc import Iterator
 from itertools import count
 from statistics import median
@@ -22,6 +23,8 @@ from tests.real.lab.node import Node
 
 _LAYER_BYTES = 100_000
 _COLUMNS = ("pull", "index", "manifest", "config", "layers")
+#: After this time, a mirror has no open connection to a coordinator.
+_IDLE_S = 5.0
 _numbers = count()
 
 
@@ -44,11 +47,15 @@ def main() -> None:
             for _ in range(pairs // 2):
                 for name, node in random.sample([("herd", with_herd), ("off", without)], 2):
                     times[name].append(pull(lab, node))
+        time.sleep(_IDLE_S)
+        lab.nodes["n5"].namespace.cut()
+        after_cut = sorted(pull(lab, with_herd)["pull"] for _ in range(20))
     print(f"{'':10}" + "".join(f"{column:>10}" for column in _COLUMNS))
     pairs_of_rows = list(zip(*times.values(), strict=True))
     times["longer"] = [{column: on[column] - off[column] for column in _COLUMNS} for on, off in pairs_of_rows]
     for name, rows in times.items():
         print(f"{name:10}" + "".join(f"{median(row[column] for row in rows):10.1f}" for column in _COLUMNS))
+    print("the longest of 20 pulls after a coordinator's network was cut:", *(f"{ms:.0f}" for ms in after_cut[-3:]))
 
 
 def pull(lab: Lab, node: Node) -> dict[str, float]:

@@ -1,7 +1,7 @@
 """Many nodes pull the same new image at the same time: measures how often it is downloaded, and how long it takes.
 
 Method: real containerds run in network namespaces. The registry sends 200 Mbit/s. Each case runs with a single node
-(`alone`) and with the mirrors (`herd`). All times are in seconds. The columns are:
+(`alone`, unless an earlier case had the same) and with the mirrors (`herd`). Times are in seconds. The columns:
 
   uplink    the number of bytes from the registry, divided by the size of the images
   on disk   the time until the last node has the last blob
@@ -13,9 +13,8 @@ Method: real containerds run in network namespaces. The registry sends 200 Mbit/
 All nodes share this machine's CPUs. If little is idle, the CPUs limit the speed. Then use `--scale 4`: it divides all
 sizes and speeds by four, so the links need the same time, and the CPUs a quarter.
 
-Only the cases `far` and `small-far` have a round trip of 20 ms to the registry: each packet for the registry arrives 20
-ms later (tests/real/lab/latency.py). In the other cases, the network has no latency of its own. But packets wait up to
-100 ms while the registry's link is full.
+The round trip to the registry takes 20 ms (tests/real/lab/latency.py), and up to 100 ms more while its link is full. A
+registry without a speed limit has no latency.
 
 Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale 1]; needs root and `make setup`.
 """
@@ -40,6 +39,7 @@ from tests.real.lab.waiting import eventually
 
 _MB = 1_000_000
 _LIMIT_S = 900.0
+_ROUND_TRIP_MS = 20
 _SAMPLE_S = 0.1
 #: If fewer bytes move between two samples, they are only gossip and messages.
 _MOVING_BYTES = 32_000
@@ -60,8 +60,6 @@ class Case:
     uplink: int = 200
     #: The speed of each node's link in Mbit/s; 0 is unlimited.
     links: int = 0
-    #: The round trip between the nodes and the registry.
-    round_trip_ms: int = 0
     #: Returns how many seconds after the start a node pulls an image. The arguments are the indexes of the node and the
     #: image.
     start_s: Callable[[int, int], float] = lambda _node, _image: 0.0
@@ -80,8 +78,8 @@ class Case:
     is_lost: bool = False
 
     def scaled(self, divisor: int) -> "Case":
-        """Return this case with smaller layers and slower links."""
-        images = [[size / divisor for size in sizes] for sizes in self.images]
+        """Return this case with slower links, and with smaller layers except for the small image."""
+        images = [sizes if sizes is _SMALL else [size / divisor for size in sizes] for sizes in self.images]
         base = [size / divisor for size in self.base]
         return replace(self, images=images, base=base, uplink=self.uplink // divisor, links=self.links // divisor)
 
@@ -115,9 +113,7 @@ CASES = {
     "four": Case(4, [_IMAGE]),
     "eight": Case(8, [_IMAGE]),
     "two-layers": Case(8, [[500] * 2]),
-    "far": Case(4, [_IMAGE], round_trip_ms=20),
     "small": Case(4, [_SMALL]),
-    "small-far": Case(4, [_SMALL], round_trip_ms=20),
     "two-images": Case(4, [_IMAGE] * 2),
     "four-images": Case(4, [[5] * 6] * 4, base=[10] * 3),
     "eight-images": Case(4, [[5] * 4] * 8, base=[10] * 3),
@@ -147,6 +143,7 @@ CASES = {
 }
 _ROOT_LINE = "downloading an image from the registry for the cluster"
 _numbers = count()
+_shown_alone: set[str] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,8 +179,8 @@ def pull_all(lab: Lab, case: Case) -> Result:
     if case.slow and not case.slow[1]:
         nodes[case.slow[0]].namespace.slow_down(case.uplink // 10, both_ways=True)
     with ExitStack() as conditions:
-        if case.round_trip_ms:
-            conditions.enter_context(lab.upstream.far_away(case.round_trip_ms))
+        if case.uplink:
+            conditions.enter_context(lab.upstream.far_away(_ROUND_TRIP_MS))
         if case.refused:
             conditions.enter_context(lab.upstream.refusing(nodes[0].namespace, *case.refused))
         moved_at = conditions.enter_context(_watch_traffic(nodes))
@@ -367,8 +364,10 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
             config.write_text(config.read_text().replace("  snapshotter =", setting))
         lab.heal()
         lab.without_mirrors()
-        single = Case(1, case.images, case.base, uplink=case.uplink, links=case.links, round_trip_ms=case.round_trip_ms)
-        show("alone", single)
+        single = Case(1, case.images, case.base, uplink=case.uplink, links=case.links)
+        if repr(single) not in _shown_alone:
+            _shown_alone.add(repr(single))
+            show("alone", single)
         if without:
             show("without", case)
         for options in ((), ("--no-herd",)) if off else ((),):

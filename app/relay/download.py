@@ -287,6 +287,8 @@ class Download:
             # A parent that has delivered may only lack further bytes, so it may be asked again.
             received = 0 if stream is None or error.reason == "corrupt" else stream.received
             self._strikes[self.peer] += 0 if received >= LEAST_BYTES else 1 if received >= PROOF_BYTES else 2
+            if received >= LEAST_BYTES and error.reason == "stalled":
+                return  # such pauses are normal on a slow uplink
         self.network.metrics.relay_failovers.labels(error.reason).inc()
         where = {"peer": self.peer, "digest": str(self.descriptor.digest), "offset": self.offset}
         log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
