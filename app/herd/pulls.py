@@ -13,7 +13,7 @@ from gevent.pool import Group
 
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
-from app.herd.coordinator import MOST_PAUSE_S, SMALL_BYTES
+from app.herd.coordinator import LEASE_S, MOST_PAUSE_S, SMALL_BYTES
 from app.herd.growth import Growth
 from app.herd.images import Images
 from app.herd.messages import HerdReply, Progress, Report
@@ -68,6 +68,7 @@ class Pulls:
         #: For each registry, the downloads whose speed is being measured -> their bytes at the last measurement.
         self._measured: dict[str, dict[Digest, int]] = {}
         self._runs = count()
+        self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
         self._received_at = 0.0  # when a download last began, grew or was complete
         self._greenlets = Group()
         #: Runs a function in the background until `stop`.
@@ -85,7 +86,7 @@ class Pulls:
             return HerdReply("has", total=size)
         is_pulled = self.images.is_pulled(digest, registry)
         if is_pulled is None:  # the mirror has restarted since containerd requested the manifest
-            is_pulled = bool(self.sources)
+            is_pulled = bool(self.sources) or self._clock() < self._resuming_until
         return HerdReply("yes" if is_pulled else "no")
 
     def follow(self, digest: Digest, parent: str = "", registry: str = "") -> None:
@@ -113,6 +114,7 @@ class Pulls:
         """Follow the downloads that started before this process, because other nodes may wait for them."""
         for digest in self._store.ingests():
             if (ingest := self._store.ingest(digest)) is not None:
+                self._resuming_until = self._clock() + LEASE_S
                 self._greenlets.spawn(self._follow_if_growing, ingest)
 
     def stop(self) -> None:

@@ -10,7 +10,7 @@ import gevent
 import structlog
 from gevent.event import Event
 
-from app.herd.coordinator import PATIENCE_S, Coordinator, Parent, Upstream, Wait
+from app.herd.coordinator import LEASE_S, PATIENCE_S, Coordinator, Parent, Upstream, Wait
 from app.herd.messages import (
     MAX_BYTES,
     PREFIX,
@@ -26,6 +26,7 @@ from app.herd.messages import (
 from app.herd.pulls import Pulls
 from app.herd.speeds import Speeds
 from app.key import Digest
+from app.limited_dict import LimitedDict
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from app.tags import node_name, sharing_since, zone
@@ -75,9 +76,11 @@ class HerdService:
         self._confirming: set[Digest] = set()
         self._held = 0
         self._dead: dict[str, float] = {}
+        self._refused_at: LimitedDict[str, float] = LimitedDict(_MOST_HELD)  # roots whose mirror may be restarting
         self._alone_until = self._look_at = float("-inf")
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
+        self._node_names: dict[str, str] = {}  # of all members, also failed ones
         self._able: list[Member] = []  # the possible coordinators
         self._sharing: dict[str, str] = {}  # the nodes that share downloads: node name -> member name
 
@@ -165,24 +168,29 @@ class HerdService:
         return HerdReply(name, parent.node, root, total, int(pace_s * 1000), depth=parent.depth)
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
-        """Ask the root once whether it will download the digest, for all nodes that wait."""
-        member = self.member(root)
+        """Ask the root once whether it will download the digest, for all nodes that wait.
+
+        The root's containerd goes on while its mirror restarts. So a mirror that refuses connections gets `LEASE_S` to
+        come back, and then responds under a new member name.
+        """
+        member = self.member(self.member_name(self._node_names.get(root, "")) or root)
         if member is None:
             return False
         self._confirming.add(ask.herd)
         try:
             reply = (
                 self._pulls.wants(ask.digest, ask.registry)
-                if root == self.own
+                if member.name == self.own
                 else self._post(member, "wants", Wants(ask.digest, ask.registry), _CALL_S)
             )
-        except PeerError:
-            return False
+        except PeerError as error:
+            is_new = self._clock() - self._refused_at.setdefault(root, self._clock()) < LEASE_S
+            reply = HerdReply("yes" if is_new and error.reason in ("refused", "closed") else "no")
         finally:
             self._confirming.discard(ask.herd)
         if reply.decision == "has":  # don't wait for the root's own report
             size = reply.total
-            done = Report(ask.digest, root, size, size, upstream=False, children=0, complete=True, ended=False)
+            done = Report(ask.digest, member.name, size, size, upstream=False, children=0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))
         if reply.decision not in ("yes", "has"):
             return False
@@ -239,10 +247,11 @@ class HerdService:
             return
         self._look_at = now + len(members) // 1000 * 0.02  # the rest takes 9 ms with 5,000 members
         self._members = members
+        self._node_names = {member.name: node_name(member) for member in members}
         self._live = {member.name: member for member in members if member.state.takes_part}
         sharing = [(since, name) for name, each in self._live.items() if (since := sharing_since(each)) is not None]
         self._able = [self._live[name] for _, name in heapq.nsmallest(_COORDINATORS, sharing)]
-        self._sharing = {node_name(self._live[name]): name for _, name in sorted(sharing)}
+        self._sharing = {self._node_names[name]: name for _, name in sorted(sharing)}
 
     def can_share(self, node: str) -> bool:
         """Return whether the node with this name shares downloads in progress, and so asks coordinators."""

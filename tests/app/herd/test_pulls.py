@@ -151,6 +151,7 @@ def test_resumed(bench: Bench) -> None:
     bench.file.grow(1_000_000)
     bench.pulls.resume()
     gevent.sleep(0.01)
+    assert bench.pulls.wants(Digest.of(b"next layer")).decision == "yes"
     assert bench.reports.empty()  # only growth shows that the download was not cancelled
     bench.file.grow(500_000)
     report = bench.next_report()

@@ -8,10 +8,11 @@ import gevent
 import pytest
 
 from app.herd import service
+from app.herd.coordinator import LEASE_S
 from app.herd.messages import PREFIX, BadMessage, HerdReply, ParentRequest, Progress, ReplaceRoot, Report, Wants
 from app.herd.service import HerdService
 from app.key import Digest
-from app.peers.errors import Declined, PeerError
+from app.peers.errors import Declined, PeerError, Reason
 from gossip.membership import Member, MemberState
 from tests.fake_clock import FakeClock
 from tests.fake_membership import FakeCluster
@@ -41,6 +42,7 @@ class Network:
 
     def __init__(self, *names: str) -> None:
         self.down: set[str] = set()
+        self.failure: Reason = "timeout"
         self.sent: list[tuple[str, str]] = []
         self.pulls = {name: FakePulls() for name in names}
         self.cluster = cluster = FakeCluster()
@@ -65,7 +67,7 @@ class Client:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))
         if member.name in self._network.down:
-            raise PeerError("timeout", member.name, "did not answer in time")
+            raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
             return self._network.services[member.name].answer(
                 what, body, self._network.members[self._sender].local().host
@@ -143,6 +145,24 @@ def test_root_is_gone(network: Network) -> None:
     assert decision(network.services["b"].send(ask("b", root="gone"))) == "lost"
     roots = [network.services[name].send(ReplaceRoot(DIGEST, name, "gone")) for name in "bcd"]
     assert [reply.node for reply in roots if reply is not None] == ["b"] * 3
+
+
+@pytest.mark.parametrize(("failure", "restarts"), [("timeout", False), ("refused", False), ("refused", True)])
+def test_mirror_of_the_root_restarts(failure: Reason, restarts: bool) -> None:
+    """If the root's mirror refuses connections, the nodes wait some seconds. If it comes back, it stays the root."""
+    network, clock = Network("a", "b", "new"), FakeClock()
+    own, address = network.members["a"], network.members["a"].local().host
+    it = HerdService(own, network.client("a"), network.pulls["a"], clock, most_downloads=1)
+    network.down, network.failure, network.pulls["new"].wanted = {"b"}, failure, "yes"
+
+    def decide() -> str:
+        return HerdReply.parse(it.answer("ask", ask("a", root="b").to_json(), address)).decision
+
+    assert decide() == ("again" if failure == "refused" else "lost")
+    if restarts:
+        network.members["new"].set_tags({"http": "7950", "node": "b", "herd": "1"})
+    clock.now += LEASE_S
+    assert decide() == ("again" if restarts else "lost")
 
 
 def test_dead_coordinators() -> None:
