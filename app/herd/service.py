@@ -1,7 +1,6 @@
 """Runs this node's coordinator, and sends this node's requests to the coordinators that are responsible for them."""
 
 import hashlib
-import heapq
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -80,7 +79,6 @@ class HerdService:
         self._alone_until = self._look_at = float("-inf")
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
-        self._node_names: dict[str, str] = {}  # of all members, also failed ones
         self._able: list[Member] = []  # the possible coordinators
         self._sharing: dict[str, str] = {}  # the nodes that share downloads: node name -> member name
 
@@ -173,7 +171,8 @@ class HerdService:
         The root's containerd goes on while its mirror restarts. So a mirror that refuses connections gets `LEASE_S` to
         come back, and then responds under a new member name.
         """
-        member = self.member(self.member_name(self._node_names.get(root, "")) or root)
+        old = self.member(root)  # a new process may not know it; its name is the node's name with a suffix
+        member = self.member(self.member_name(root.rpartition("-")[0] if old is None else node_name(old))) or old
         if member is None:
             return False
         self._confirming.add(ask.herd)
@@ -247,11 +246,12 @@ class HerdService:
             return
         self._look_at = now + len(members) // 1000 * 0.02  # the rest takes 9 ms with 5,000 members
         self._members = members
-        self._node_names = {member.name: node_name(member) for member in members}
         self._live = {member.name: member for member in members if member.state.takes_part}
         sharing = [(since, name) for name, each in self._live.items() if (since := sharing_since(each)) is not None]
-        self._able = [self._live[name] for _, name in heapq.nsmallest(_COORDINATORS, sharing)]
-        self._sharing = {self._node_names[name]: name for _, name in sorted(sharing)}
+        # After a crash, a node's old and new member are both live for a while. Only the new one counts.
+        newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
+        self._able = [self._live[name] for _, name in sorted(newest.values())[:_COORDINATORS]]
+        self._sharing = {node: name for node, (_, name) in newest.items()}
 
     def can_share(self, node: str) -> bool:
         """Return whether the node with this name shares downloads in progress, and so asks coordinators."""

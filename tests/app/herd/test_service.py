@@ -165,6 +165,16 @@ def test_mirror_of_the_root_restarts(failure: Reason, restarts: bool) -> None:
     assert decide() == ("again" if restarts else "lost")
 
 
+def test_old_member_of_a_restarted_node() -> None:
+    """The old member of a restarted node is no coordinator, and any old name leads to the new member."""
+    network = Network("a", "b-1", "b-2")
+    for start in "12":
+        network.members[f"b-{start}"].set_tags({"http": "7950", "node": "b", "herd": start})
+    it, network.pulls["b-2"].wanted = network.services["a"], "yes"
+    assert {member.name for member in it._coordinators(DIGEST)} == {"a", "b-2"}
+    assert decision(it.send(ask("a", root="b-0"))) == "again"
+
+
 def test_dead_coordinators() -> None:
     """If a coordinator does not respond, the next one is asked. After three, the registry is used."""
     network = Network(*"abcdef")
