@@ -11,7 +11,8 @@ Method: real containerds run in network namespaces. The registry sends 200 Mbit/
   idle      the share of the machine's CPU time that nothing used
 
 All nodes share this machine's CPUs. If little is idle, the CPUs limit the speed. Then use `--scale 4`: it divides all
-sizes and speeds by four, so the links need the same time, and the CPUs a quarter.
+sizes and speeds by four, so the links need the same time, and the CPUs a quarter. Much smaller layers would distort the
+result, since nodes pass them on in pieces of 1 MiB.
 
 The round trip to the registry takes 20 ms (tests/real/lab/latency.py), and up to 100 ms more while its link is full. A
 registry without a speed limit has no latency.

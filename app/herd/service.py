@@ -50,6 +50,9 @@ _MOST_TRIED = 3
 #: nothing to coordinators.
 _ALONE_S = 30.0
 _CALL_S = 1.0
+#: A request that may be held uses no connection that was idle for this long. If the coordinator's machine has crashed,
+#: a new connection fails after 0.3 s, but a request on an old one waits for `HOLD_S` and `_CALL_S`.
+_IDLE_S = 1.0
 _MESSAGES: dict[str, type[ToCoordinator]] = {
     "ask": ParentRequest,
     "report": Report,
@@ -207,6 +210,8 @@ class HerdService:
         for member in self._coordinators(message.digest):
             if member.name == self.own:
                 return self._handle(message)
+            if hold_s:
+                self._peers.forget(member, _IDLE_S)
             what = next(name for name, kind in _MESSAGES.items() if isinstance(message, kind))
             try:
                 return self._post(member, what, message, hold_s + _CALL_S)

@@ -73,9 +73,10 @@ class Peers:
             raise PeerError("corrupt", member.name, f"sent a body for {path} that does not match its Content-Digest")
         return received
 
-    def forget(self, member: Member) -> None:
-        """The member left or failed: close its idle connections. Running requests end by themselves."""
-        self._drop([each for each in self.idle if each.peer == member.name])
+    def forget(self, member: Member, idle_s: float = 0.0) -> None:
+        """Close the connections to the member that have been idle for `idle_s`. Running requests end by themselves."""
+        before = time.monotonic() - idle_s
+        self._drop([each for each in self.idle if each.peer == member.name and each.idle_since <= before])
 
     def close(self) -> None:
         """Close all idle connections, and keep none from now on. Idempotent."""

@@ -63,6 +63,9 @@ class Client:
         self._network = network
         self._sender = sender
 
+    def forget(self, member: Member, idle_s: float) -> None:
+        """There are no connections."""
+
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))

@@ -71,6 +71,16 @@ def test_body_is_read_in_batches(peers: Peers) -> None:
         assert peers.idle == [stream.connection]
 
 
+def test_old_connections_are_forgotten(peers: Peers) -> None:
+    """A caller can close only those connections to a peer that have been idle for some time."""
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        read_body(peers, peer.member)
+        peers.forget(peer.member, LONG)
+        peers.idle[0].idle_since -= LONG
+        peers.forget(peer.member, LONG)
+        assert not peers.idle
+
+
 def test_head_request(peers: Peers) -> None:
     """The request carries the path, the headers and this node's name."""
     with FakePeer(fake_peers.good(CONTENT)) as peer:
