@@ -228,9 +228,10 @@ def pull_all(lab: Lab, case: Case) -> Result:
     failures = [outcome for outcome in outcomes.values() if not outcome.ok]
     for problem in (*failures, *(f"{name} lacks a blob, or has a wrong one" for name in wrong)):
         print(problem)
-    still_s = max((later - earlier - _SAMPLE_S for earlier, later in pairwise(moved_at)), default=0.0)
     late_s = max((outcome.seconds for each, outcome in outcomes.items() if case.start_s(*each)), default=0.0)
     on_disk_s = max(landed, default=began) - began
+    moves = pairwise(at for at in moved_at if at < began + on_disk_s + _SAMPLE_S)
+    still_s = max((later - earlier - _SAMPLE_S for earlier, later in moves), default=0.0)
     failed = len(failures) + len(wrong)
     return Result(sent / size, on_disk_s, done_s, late_s, still_s, mirrors, containerds, idle / total, failed)
 
