@@ -196,14 +196,18 @@ def test_containerd_restarted(lab: Lab):
 
 def test_new_layer_is_found_during_the_pull(lab: Lab):
     """Other nodes find a layer after its download, while the pull still runs. `bench.landing` measures how soon."""
-    image, node = Image.of("landing", 1000, 8 * MEBIBYTE), lab.nodes["n1"]
+    image, node = Image.of("landing", 1000, 2000), lab.nodes["n1"]
+    first, second = (layer.digest for layer in image.layers)
     lab.upstream.push(image, "team/landing", "v1")
-    lab.upstream.namespace.slow_down(megabit_per_s=1)  # needs 67 s for the second layer
-    call = node.start_pull("team/landing:v1")
-    wait_until_told(lab, node, image.layers[0].digest, 10, held=True)
-    assert not call.is_done()
-    lab.upstream.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
-    assert call.outcome().ok
+    # A slow link would not do: the chunks of a large layer may take all download slots, and then the small one waits.
+    with lab.upstream.refusing(node.namespace, 600, second, kind="wait"):
+        call = node.start_pull("team/landing:v1")
+        try:
+            wait_until_told(lab, node, first, 10, held=True)
+            assert not node.has_file(second)
+        finally:
+            call.cancel()
+            call.outcome()
 
 
 def test_late_joiner(lab: Lab):
