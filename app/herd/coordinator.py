@@ -34,6 +34,9 @@ SMALL_BYTES = 1024 * 1024
 _SMALL_CHILDREN = 64
 #: Maximum number of children of a node: for one digest, and for all digests together. They share the node's link.
 CHILDREN, CHILDREN_IN_ALL = 2, 3
+#: `CHILDREN_IN_ALL` applies only to this many levels of a tree, because their speed matters to all nodes below. It
+#: allows about one child for each layer, so it would turn the lower levels into long chains.
+TOP_LEVELS = 4
 #: Up to `CHAIN` nodes form a chain: each has one child for a digest, so each link carries the content only once. But a
 #: node accepts a second child if no node has got its first bytes for `PATIENCE_S`. If a node waited for its first bytes
 #: `_SLOW_START` times as long as the fastest one, it gets only children that have waited for `_CHAIN_S`. In a chain,
@@ -382,7 +385,8 @@ class Coordinator:
     def _offer(self, herd: _Herd, node: str, now: float) -> None:
         """Record whether a node can have another child, under the normal and under the higher limits."""
         row = herd.rows[node]
-        most_in_all = CHILDREN_IN_ALL if row.children and len(herd.rows) > CHAIN else MOST_CHILDREN_IN_ALL
+        is_limited = row.children and len(herd.rows) > CHAIN and row.depth < TOP_LEVELS
+        most_in_all = CHILDREN_IN_ALL if is_limited else MOST_CHILDREN_IN_ALL
         reserve = inf if row.complete else MOST_CHILDREN_IN_ALL  # it reports no more, so `_find_parent` checks the load
         limits = (herd.parents, CHILDREN, most_in_all), (herd.reserve, MOST_CHILDREN, reserve)
         for table, children, in_all in limits:

@@ -14,6 +14,7 @@ _UPLINK = 25 * MB
 _LINK = 125 * MB
 _IMAGE = [25 * MB] * 12
 _SMALL_IMAGE = [5 * MB] * 6
+_UNEVEN_IMAGE = [int(size * MB) for size in (30, 0.1, 5, 120, 0.1, 0.1, 60, 2, 0.1, 80, 3, 0.1)]
 
 
 of_all_releases = pytest.mark.parametrize(
@@ -29,20 +30,29 @@ def test_one_image(nodes: int, most: float, shared_slots: list[bool]) -> None:
     seconds = model.run(limit_s=60)
     assert model.from_registry == pytest.approx(sum(_IMAGE), rel=0.02)
     assert seconds < most * sum(_IMAGE) / _UPLINK
-    assert model.depth <= 20
+    assert model.depth <= 14
+
+
+@of_all_releases
+def test_layers_of_different_sizes(shared_slots: list[bool]) -> None:
+    """If layers begin at different times, most nodes already have children for other layers. The trees stay flat."""
+    model = HerdModel(100, [_UNEVEN_IMAGE], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots)
+    assert model.run(limit_s=60) < 1.1 * sum(_UNEVEN_IMAGE) / _UPLINK
+    assert model.depth <= 14
 
 
 @pytest.mark.parametrize(("nodes", "images"), [(100, 3), (1000, 2)])
 def test_many_nodes(nodes: int, images: int) -> None:
     """Many nodes with both kinds of containerd pull several images. The registry sends each once.
 
-    In theory, the last node is later than the root by the time in which one piece passes all levels of the tree.
+    In theory, the last node is later than the root by the time in which one piece passes all levels of the tree, and
+    in which it copies the layers that it has requested in another order than the root: at most all of them.
     """
     model = HerdModel(nodes, [_IMAGE[:6]] * images, uplink=_UPLINK, link=_LINK, shared_slots=[False, True])
     seconds, size = model.run(limit_s=60), images * sum(_IMAGE[:6])
     assert model.from_registry == pytest.approx(size, rel=0.02)
-    assert model.depth <= 50
-    assert seconds < size / _UPLINK + model.depth * PIECE_BYTES / (_UPLINK / 3)
+    assert model.depth <= 22
+    assert seconds < size / _UPLINK + model.depth * PIECE_BYTES / (_UPLINK / 3) + size / _LINK
     assert seconds < 1.2 * size / _UPLINK
 
 

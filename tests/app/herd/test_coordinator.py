@@ -20,6 +20,7 @@ from app.herd.coordinator import (
     MOST_ROWS,
     OVERDUE_S,
     PATIENCE_S,
+    TOP_LEVELS,
     Coordinator,
     Decision,
     Parent,
@@ -146,6 +147,16 @@ def test_the_first_child_for_a_layer(bench: Bench) -> None:
     assert bench.ask("b") == Wait()
     bench.report("a", 9 * MIB, children=CHILDREN_IN_ALL)
     assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
+
+
+def test_lower_levels_branch(bench: Bench) -> None:
+    """Below the top levels of a large tree, a node accepts two children for a layer although it sends other layers."""
+    for node in ("n0", *(f"x{number}" for number in range(CHAIN))):
+        bench.ask(node)
+    for depth in range(TOP_LEVELS + 1):
+        bench.report(f"n{depth}", MIB, children=CHILDREN_IN_ALL)
+        assert bench.ask(f"n{depth + 1}") == Parent(f"n{depth}")
+        assert bench.ask("other") == (Wait() if depth < TOP_LEVELS else Parent(f"n{depth}"))
 
 
 def test_child_asks_for_a_new_parent(bench: Bench) -> None:
