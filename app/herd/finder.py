@@ -41,10 +41,12 @@ _HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent
 #: gets a response after this time. This frees its slot.
 _SHORT_HOLD_S = 0.1
-#: containerd fails a pull after four responses in a row that end without a byte. After two of them, this node holds the
-#: request for some seconds, and then sends containerd to the registry. A head that is sent early may end without a byte
-#: too. It may be the third, unless the request continues a body: containerd counts the end of that body as well.
-#: A restart loses the counts, so a layer gets such responses only if its manifest was requested from this process.
+#: containerd fails a pull if four responses in a row for a layer end without a byte. So a layer gets only this many
+#: empty responses. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to the registry.
+#: A response with an early head may end without a byte too, so it counts. From offset 0, it may be a third one. From a
+#: later offset it may not, because containerd has also counted the end of the body before.
+#: The counts stay after a pull has ended: a count that is too high only costs bytes from the registry. A restart loses
+#: them, so a layer gets empty responses only if this process has seen the request for its manifest.
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
@@ -194,6 +196,8 @@ class HerdFinder:
                 waiting.refused_until = inf
                 if (found := self._resolver.find(query)) is not None:
                     return found  # a node has got it in a way that the coordinator does not know
+        if not waiting.has_head:  # containerd now needs a slot for the registry, and other nodes can copy from here
+            self._pulls.follow(digest, registry=query.key.registry)
         return None
 
     def _goes_on(self, waiting: _Waiting, is_pending: bool) -> bool:

@@ -1,7 +1,7 @@
 """Requests for new content wait for another node, or go to the registry."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import count
 
@@ -33,6 +33,15 @@ from tests.fake_store import FakeStore
 from tests.images import build_image, build_index
 
 CONTENT = b"new content"
+_all_pulls: list[Pulls] = []
+
+
+@pytest.fixture(autouse=True)
+def _stop_pulls() -> Iterator[None]:
+    """End the greenlets that report downloads, before the next test replaces `gevent.sleep`."""
+    yield
+    while _all_pulls:
+        _all_pulls.pop().stop()
 
 
 class Resolver:
@@ -84,6 +93,7 @@ class Bench:
         self.resolver = Resolver()
         now = clock or time.monotonic
         self.pulls = Pulls(self.store, Growth(), now, lambda: "n1", list, service.send)
+        _all_pulls.append(self.pulls)
         self.peers = Peers("n1", Access((), float))
         self.health = PeerHealth(now)
         self.finder = HerdFinder(
@@ -214,6 +224,16 @@ def test_other_layers_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     assert clock.now - began < 500 + GIVE_UP_S + 15
 
 
+def test_node_that_gives_up_shares_its_download(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request that gives up waiting counts as a download from the registry, but only once containerd goes there."""
+    bench, layer = _waiting_layer(monkeypatch, FakeClock(), other_grows_s=0)
+    assert _head(bench, layer).resume() is None
+    assert not bench.pulls.sources
+    assert bench.finder.find(layer) is None
+    assert bench.pulls.sources == {layer.key.reference: ""}
+    assert layer.key.reference in bench.pulls.pending
+
+
 def test_all_slots_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """If an image has got no byte for three minutes, its requests free their slots for its other layers.
 
@@ -316,7 +336,6 @@ def test_root_does_not_deliver() -> None:
     bench.finder._images.requested(manifest.key.reference, manifest.key.registry, is_manifest=True)
     bench.finder._images.set_root(manifest.key.reference, "n2")
     assert bench.finder.find(query(Kind.MANIFEST, avoid=("n2",))) is None
-    bench.pulls.stop()
     assert service.replaced == ["n2"]
     assert [ask.root for ask in service.asked] == ["n1"]
 
@@ -330,7 +349,6 @@ def test_former_root_does_not_deliver() -> None:
     bench.finder._images.requested(image.digest, "registry.example", is_manifest=True)
     layer = Query(Kind.BLOB, Key("registry.example", "app", image.layers[0].digest), start=0, avoid=("n2",))
     assert bench.finder.find(layer) is None
-    bench.pulls.stop()
     assert [ask.root for ask in service.asked] == ["n1"]
 
 
@@ -356,7 +374,6 @@ def test_the_first_node_loses_no_time(decision: str, root: str) -> None:
         gevent.sleep(0)
     assert [ask.digest for ask in service.asked] == [index.digest, image.digest]
     assert bench.pulls.images.root(image.digest) == root
-    bench.pulls.stop()
 
 
 def test_client_disconnects() -> None:
@@ -408,7 +425,6 @@ def test_only_small_responses_arrive() -> None:
         service.asked.clear()
         assert bench.finder.find(large) is None
         assert len(service.asked) == 1
-    bench.pulls.stop()
 
 
 def test_holder_that_did_not_deliver() -> None:
@@ -421,4 +437,3 @@ def test_holder_that_did_not_deliver() -> None:
     bench.health.did_not_deliver("n3", Digest.of(b"other content"))
     assert bench.finder.find(query()) is None
     assert [ask.avoid for ask in service.asked] == [("n2",)]
-    bench.pulls.stop()
