@@ -1,5 +1,6 @@
 """Nodes that pull the same new image at the same time share one download from the registry."""
 
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +14,8 @@ from tests.real.lab.waiting import eventually
 #: Large enough that all nodes start to pull before the registry has sent them.
 _LAYERS = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)
 _UPLINK_MEGABIT_PER_S = 100
+#: containerd 2 goes to the registry if a mirror sends no response head for this long.
+_HEAD_TIMEOUT_S = 30
 
 
 @pytest.fixture
@@ -57,6 +60,22 @@ def test_each_layer_is_downloaded_once(herd: Lab) -> None:
         assert all(node.has_whole(image) for image in images)
     for image in images:
         assert set(_sent_times(herd, image).values()) == {1}
+
+
+def test_long_wait_for_a_layer(herd: Lab) -> None:
+    """Nodes wait for a layer even if the downloading node begins it only after containerd's time limit for a head."""
+    for node in herd.nodes.values():
+        node.rykte.stop()  # so that they forget the usual speed, and don't replace the downloading node
+    herd.start_mirrors()
+    image, uplink = Image.of(f"herd/{herd.release.label}-long", *[13 * MEBIBYTE] * 6), herd.upstream.namespace
+    uplink.slow_down(8)  # needs 41 s for the first three layers
+    pulls = _pull(herd, image)
+    time.sleep(_HEAD_TIMEOUT_S + 4)
+    uplink.slow_down(_UPLINK_MEGABIT_PER_S)
+    for node, (pull,) in pulls.items():
+        assert pull.outcome().message == ""
+        assert node.has_whole(image)
+    assert set(_sent_times(herd, image).values()) == {1}
 
 
 def test_the_downloading_node_fails(herd: Lab) -> None:

@@ -44,6 +44,7 @@ class Network:
         self.down: set[str] = set()
         self.failure: Reason = "timeout"
         self.sent: list[tuple[str, str]] = []
+        self.renewed: list[str] = []
         self.pulls = {name: FakePulls() for name in names}
         self.cluster = cluster = FakeCluster()
         self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
@@ -64,7 +65,7 @@ class Client:
         self._sender = sender
 
     def forget(self, member: Member, idle_s: float) -> None:
-        """There are no connections."""
+        self._network.renewed.append(member.name)
 
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:
         what = path.removeprefix(f"{PREFIX}/")
@@ -176,6 +177,16 @@ def test_old_member_of_a_restarted_node() -> None:
     it, network.pulls["b-2"].wanted = network.services["a"], "yes"
     assert {member.name for member in it._coordinators(DIGEST)} == {"a", "b-2"}
     assert decision(it.send(ask("a", root="b-0"))) == "again"
+
+
+def test_old_connections(network: Network) -> None:
+    """Only a request that may be held avoids old connections: on them, it would wait long for a crashed machine."""
+    for name in NAMES:
+        network.services[name].send(report(name, MIB))
+    assert not network.renewed
+    for name in NAMES:
+        network.services[name].send(ask(name, hold_ms=1))
+    assert network.renewed == [name for name, what in network.sent if what == "ask"] != []
 
 
 def test_dead_coordinators() -> None:
