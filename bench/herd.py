@@ -107,6 +107,11 @@ def _in_turn(node: int, _image: int) -> float:
     return min(node, 2) / 20
 
 
+def _each_on_another_node(node: int, image: int) -> float:
+    """Start the images 25 s apart, each first on a different node, and 20 s later on the others."""
+    return 25 * image + 20 * (node != image)
+
+
 _IDLE = "idle"
 _IMAGE = [25.0] * 12
 _SMALL = [5 / 3] * 3
@@ -118,12 +123,15 @@ CASES = {
     "two-images": Case(4, [_IMAGE] * 2),
     "four-images": Case(4, [[5] * 6] * 4, base=[10] * 3),
     "eight-images": Case(4, [[5] * 4] * 8, base=[10] * 3),
+    "three-long": Case(4, [[10] * 12, [5] * 12, [2] * 12], uplink=16, start_s=_each_on_another_node),
     "small-held": Case(4, [_IMAGE, _SMALL], held=[1], start_s=lambda _, image: 4 * image),
     "slow": Case(4, [_SMALL], uplink=10),
     "slow-24": Case(4, [[8] * 3], uplink=10),
     "long": Case(4, [_IMAGE], uplink=8),
     "links": Case(4, [_IMAGE], uplink=0, links=1000),
     "slow-links": Case(4, [_IMAGE], uplink=0, links=200),
+    "hit": Case(1, [_IMAGE], held=[0], uplink=0, links=1000),
+    "relay": Case(2, [_IMAGE], uplink=1000),
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
