@@ -79,7 +79,7 @@ $(E2E):
 	$(SECTION) "$@" $(PYTEST) $@ $(ARGS)
 
 # The first build of containerd 2.4 takes minutes of CPU time, so it runs beside tests that do not need it.
-containerd-2.4 containerd-2.4-chunks tests/e2e/test_chunks.py: newest-containerd
+containerd-2.4 containerd-2.4-chunks tests/e2e/test_chunks.py tests/e2e/test_long_download.py: newest-containerd
 newest-containerd:
 	$(SECTION) "$@" tests/setup/programs.sh containerd-2.4
 

@@ -35,7 +35,7 @@ GIVE_UP_S = 60.0
 _GIVE_UP_SHARED_S = 180.0
 #: Even after these limits, a new request waits this long, since a parent may have its layer.
 _LEAST_WAIT_S = 5.0
-#: containerd 2 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
+#: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
 #: gets the head, and goes on waiting for the body.
 _HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent

@@ -1,0 +1,29 @@
+"""Pulls of new images on all nodes of a lab at once."""
+
+from tests.real.lab.cri import Call
+from tests.real.lab.image import MEBIBYTE, Image
+from tests.real.lab.lab import Lab
+from tests.real.lab.node import Node
+
+
+def pull_everywhere(lab: Lab, *images: Image) -> dict[Node, list[Call]]:
+    """Start to pull all images on all nodes."""
+    for image in images:
+        lab.upstream.push(image, image.layers[0].seed, "v1")
+    return {
+        node: [node.start_pull(f"{image.layers[0].seed}:v1", timeout_s=240) for image in images]
+        for node in lab.nodes.values()
+    }
+
+
+def sent_times(lab: Lab, image: Image) -> dict[str, int]:
+    """Return how often the registry sent each large layer completely."""
+    sent = {layer.digest: 0 for layer in image.layers if layer.size > MEBIBYTE}
+    for request in lab.upstream.requests():
+        digest = request.path.rpartition("/")[2].partition("?")[0]
+        if digest in sent:
+            sent[digest] += request.sent_bytes
+    return {
+        digest: round(sent[digest] / next(each.size for each in image.layers if each.digest == digest))
+        for digest in sent
+    }
