@@ -18,7 +18,7 @@ from app.transfer.uploads import LEAST_SHARE_BYTES_PER_S, NoSlot, Uploads
 from tests.app.registry.test_views import Registry
 from tests.fake_store import MemoryBlob
 
-LARGE = bytes(SMALL_BYTES + 1)
+LARGE = bytes(4 * SMALL_BYTES)
 LONG = 20.0
 PEER = "node-2"
 MIRROR = {"Rykte-Forwarded-By": PEER}
@@ -163,8 +163,8 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
     ours.sendall(LARGE)
     ours.shutdown(socket.SHUT_WR)
     assert sum(reader.get()) == 2 * len(LARGE)
-    # Without a limit, the 4.2 MB take 4 ms. With it they take over 50 ms, even if a part fits into the socket's buffer.
-    assert time.monotonic() - began > 0.05
+    # The body would fit into the socket's buffer. But the limit applies to most of it, however fast the CPU is.
+    assert time.monotonic() - began > len(LARGE) / 2 / given.bytes_per_s
 
 
 def test_no_free_slot() -> None:
