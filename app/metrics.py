@@ -58,7 +58,7 @@ class Metrics:
         )
         self.requests_inflight = gauge("requests_inflight", "Responses that are being sent.")
         self.sent_bytes = counter("sent_bytes", "Body bytes sent.", source=_FROM, to=("client", "peer"))
-        self.uploads_running = gauge("uploads_running", "Bodies over 4 MiB being sent to other mirrors.")
+        self.uploads_running = gauge("uploads_running", "Bodies over 1 MiB being sent to other mirrors.")
         self.uploads_refused = counter("uploads_refused", "Requests refused because of the upload limit.")
 
         self.access_refused = counter("access_refused", "Refused requests and connections.", reason=_ACCESS_REASONS)

@@ -37,7 +37,9 @@ class Query:
 
 
 #: Content up to this size (manifests, configs, small layers) is verified before its first byte leaves, usually in 2 ms.
-SMALL_BYTES = 4 * 1024 * 1024
+VERIFIED_BYTES = 4 * 1024 * 1024
+#: A node sends content up to this size to many nodes at once, and only when it is complete.
+SMALL_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)

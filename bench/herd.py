@@ -135,6 +135,7 @@ CASES = {
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
+    "seeded-small-layers": Case(7, [[3] * 20], held=[0], links=200),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
     "unauthorized": Case(4, [_IMAGE], start_s=_in_turn, refused=(401, "/blobs/"), is_lost=True),
     "rate-limited": Case(4, [_IMAGE], start_s=_in_turn, refused=(429, "/manifests/"), is_lost=True),

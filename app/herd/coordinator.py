@@ -28,9 +28,9 @@ from math import inf
 from app.herd.messages import ParentRequest, Report
 from app.key import Digest
 from app.limited_dict import LimitedDict
+from app.source import SMALL_BYTES
 
-#: Content up to this size is sent only when it is complete. A node that has all of it sends it to many nodes at once.
-SMALL_BYTES = 1024 * 1024
+#: Maximum number of children for content up to `SMALL_BYTES`.
 _SMALL_CHILDREN = 64
 #: Maximum number of children of a node: for one digest, and for all digests together. They share the node's link.
 CHILDREN, CHILDREN_IN_ALL = 2, 3

@@ -11,7 +11,7 @@ import structlog
 from app.access import PLACED
 from app.content.store import ContentStore
 from app.content.values import Descriptor
-from app.herd.coordinator import LEASE_S, MOST_PAUSE_S, SMALL_BYTES
+from app.herd.coordinator import LEASE_S, MOST_PAUSE_S
 from app.herd.messages import HerdReply, ParentRequest, ReplaceRoot
 from app.herd.pulls import Pulls
 from app.herd.service import HOLD_S, HerdService
@@ -23,7 +23,7 @@ from app.peers.errors import PeerError
 from app.resolver.health import PeerHealth
 from app.resolver.probe import path_of
 from app.resolver.resolver import TRIAL_WAIT_S, Finder, Holders, LaterPlease
-from app.source import Kind, Query
+from app.source import SMALL_BYTES, Kind, Query
 
 log = structlog.get_logger()
 
@@ -196,7 +196,7 @@ class HerdFinder:
                 waiting.refused_until = inf
                 if (found := self._resolver.find(query)) is not None:
                     return found  # a node has got it in a way that the coordinator does not know
-        if not waiting.has_head:  # containerd now needs a slot for the registry, and other nodes can copy from here
+        if not (waiting.has_head or start or query.busy):  # only then is it sure that containerd gets a 404
             self._pulls.follow(digest, registry=query.key.registry)
         return None
 

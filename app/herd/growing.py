@@ -10,10 +10,10 @@ from gevent.socket import socket
 
 from app.content.store import ContentStore
 from app.content.values import Descriptor, StoreError
-from app.herd.coordinator import MOST_CHILDREN_IN_ALL, SMALL_BYTES
+from app.herd.coordinator import MOST_CHILDREN_IN_ALL
 from app.herd.growth import Growth
 from app.key import Digest
-from app.source import Content, Interrupted, Kind, Query, SourceGone, Span
+from app.source import SMALL_BYTES, Content, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.sockets import SLICE_BYTES, wait_writable
 
 _LOOK_S = 0.5  # check the file at least this often; inotify reports most changes sooner

@@ -8,8 +8,8 @@ from math import inf
 from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
-from app.herd.coordinator import SMALL_BYTES
 from app.key import Digest
+from app.source import SMALL_BYTES
 
 _MOST_IMAGES = 256
 #: The longest pause that containerd makes within a pull: between config and layers, or between two layers.

@@ -13,11 +13,12 @@ from gevent.pool import Group
 
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
-from app.herd.coordinator import LEASE_S, MOST_PAUSE_S, SMALL_BYTES
+from app.herd.coordinator import LEASE_S, MOST_PAUSE_S
 from app.herd.growth import Growth
 from app.herd.images import Images
 from app.herd.messages import HerdReply, Progress, Report
 from app.key import Digest
+from app.source import SMALL_BYTES
 
 log = structlog.get_logger()
 

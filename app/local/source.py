@@ -13,7 +13,7 @@ from app.key import Digest, Key
 from app.local.body import LocalBody
 from app.local.verification import Check, Verdict, Verifier
 from app.media_types import MANIFEST_TYPES
-from app.source import SMALL_BYTES, Content, Kind, Query, SourceGone, Span
+from app.source import VERIFIED_BYTES, Content, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
 
 log = structlog.get_logger()
@@ -60,7 +60,7 @@ class LocalSource:
                 return None
         elif query.kind is Kind.MANIFEST:
             return None
-        if descriptor.size <= SMALL_BYTES and not self._is_right(descriptor):
+        if descriptor.size <= VERIFIED_BYTES and not self._is_right(descriptor):
             return None
         return Content(descriptor, partial(self._open, descriptor), age_s)
 
@@ -104,7 +104,7 @@ class LocalSource:
             check = self.verifier.check(digest, blob)
         except StoreError as error:
             raise SourceGone(str(error)) from error
-        is_small = blob.size <= SMALL_BYTES
+        is_small = blob.size <= VERIFIED_BYTES
         verdict = check.wait(_SMALL_TIMEOUT_S if is_small else self.head_start_s)
         if verdict is None and not is_small:
             return check

@@ -22,6 +22,7 @@ from random import Random
 import gevent
 import structlog
 
+from app.access import PLACED
 from app.metrics import Metrics
 from app.peers.client import Peers
 from app.peers.connection import PeerStream
@@ -99,6 +100,7 @@ class Download:
         self._asked: set[str] = set()
         self._worth_asking_again: list[Member] = []
         self._busy: list[Member] = []
+        self._insists = False  # whether busy holders must serve this node although no coordinator has sent it
         self._error: PeerError | None = None
         self._member = self.holders.winner
         self._stream: PeerStream | None = None
@@ -111,6 +113,11 @@ class Download:
         return self._member.name
 
     @property
+    def is_shared(self) -> bool:
+        """Whether that holder is a parent, which a coordinator has named."""
+        return bool(self._step_s)
+
+    @property
     def left(self) -> int:
         """The number of bytes that still have to be downloaded."""
         return self.span.stop - self.offset
@@ -121,12 +128,12 @@ class Download:
             raise SourceGone(f"no holder sends {self.descriptor.digest}")
 
     def verified(self, *, keep: bool) -> bytearray:
-        """Download the whole content and check its digest before anyone gets it. Raises `SourceGone`.
+        """After `begin`, download all content and check its digest before anyone gets it. Raises `SourceGone`.
 
         Each holder starts at the first byte, so that it is clear who sent wrong bytes. Without `keep`, this only finds
         a holder with the right bytes: the result is empty, and the next stream comes from the same holder.
         """
-        while (stream := self._next()) is not None:
+        while (stream := self._stream or self._next()) is not None:
             try:
                 content = self._checked(stream, keep=keep)
             except PeerError as error:
@@ -267,6 +274,7 @@ class Download:
         began = time.monotonic()
         path = path_of(self.query.kind, self.query.key)
         headers = range_header(self.offset, self.span.stop, self.descriptor.size)
+        headers |= {PLACED: "1"} if self._insists else {}
         stream = self.network.peers.get(member, path, headers, self.network.first_byte_s)
         self._health.answered(member.name, time.monotonic() - began)
         return stream
@@ -330,7 +338,7 @@ class Download:
         """
         registry_s = self.descriptor.size / self.network.registry_bytes_per_s
         give_up = time.monotonic() + min(registry_s, SEARCH_S)
-        pause_s = _BUSY_PAUSE_S
+        pause_s, self._insists = _BUSY_PAUSE_S, True
         while self._busy and time.monotonic() < give_up:
             gevent.sleep(self.network.rng.uniform(0.0, pause_s))
             busy, self._busy = self._busy, []

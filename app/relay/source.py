@@ -26,7 +26,7 @@ from app.peers.connection import PeerStream
 from app.relay.download import Download, Downloader
 from app.relay.history import History
 from app.resolver.resolver import Holders, LaterPlease
-from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
+from app.source import VERIFIED_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES, Pipe, SpliceRefused, send_all, wait_writable
 from gossip.membership import Member
@@ -77,7 +77,7 @@ class PeerSource:
     network: Downloader
     history: History
     verify: str = "suspects"  # which large bodies to hash while they are sent, see `--verify-relayed`
-    small_bytes: int = SMALL_BYTES
+    verified_bytes: int = VERIFIED_BYTES
     #: Memory for small bodies. If it is used up, small bodies are hashed while they are sent. There is as much memory
     #: again for bodies that come from several holders at once. If that is used up, such bodies come from one holder.
     buffers_bytes: int = 32 * 1024 * 1024
@@ -129,8 +129,10 @@ class PeerSource:
 
     def _body(self, query: Query, holders: Holders, download: Download) -> Body:
         digest, size = holders.descriptor.digest, holders.descriptor.size
-        whole, small = download.span == Span(0, size), size <= self.small_bytes
-        if whole and small and not holders.step_s and self.buffers.take(size):
+        whole, small = download.span == Span(0, size), size <= self.verified_bytes
+        download.begin()
+        # Bytes from a parent go to containerd at once, because children of this node may wait for them.
+        if whole and small and not download.is_shared and self.buffers.take(size):
             with ExitStack() as ending:
                 ending.callback(self.buffers.give_back, size)
                 content = memoryview(download.verified(keep=True))
@@ -139,7 +141,7 @@ class PeerSource:
         if whole and self.verify != "never" and self.history.is_doubtful(digest):
             download.verified(keep=False)
             self.history.right(digest, download.peer)
-        download.begin()
+            download.begin()
         is_hashed = small or query.kind is Kind.MANIFEST or self.verify == "always"
         is_suspect = self.verify == "suspects" and self.network.health.on_probation(download.peer)
         if whole and (is_hashed or is_suspect):

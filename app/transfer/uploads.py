@@ -1,11 +1,11 @@
 """Limits what this node sends to its peers: how many large bodies at the same time, and their rate together.
 
-Clients on this node are never limited. Small content needs no slot: sending it costs less than refusing it.
+Clients on this node are never limited. Small content is not even counted: sending it costs less than refusing it.
 """
 
 import socket as native
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
 import structlog
@@ -23,6 +23,8 @@ _UNPACED = 2**64 - 1
 #: The rate limit ends when a body's last byte is in the socket's buffer, which may hold 4 MiB. So while a socket is
 #: limited, only about this many unsent bytes may wait there.
 _UNSENT_BYTES = 256 * 1024
+#: Content up to this size needs no slot. A peer would soon stop waiting for one, since the registry sends it quickly.
+WITHOUT_SLOT_BYTES = 4 * 1024 * 1024
 #: Minimum rate for each body. Other mirrors see less than 128 kB per second as a stall.
 LEAST_SHARE_BYTES_PER_S = 1_000_000
 
@@ -56,7 +58,7 @@ class Uploads:
         self._paced: set[socket] = set()
 
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, placed: bool = False) -> Body:
-        """Return a body for content of `size` bytes. The body keeps a slot until it is closed.
+        """Return a body for content of `size` bytes. The body counts as running until it is closed.
 
         Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `placed`: a
         coordinator has told the peer to ask this node, or the peer requests only a range.
@@ -65,21 +67,23 @@ class Uploads:
             return open_body()
         if not placed and 0 < self.before_sharing <= self.running and self.can_share(peer):
             raise NoSlot
-        if not self._free.acquire(timeout=self.wait_s):
+        has_slot = size > WITHOUT_SLOT_BYTES
+        if has_slot and not self._free.acquire(timeout=self.wait_s):
             self.metrics.uploads_refused.inc()
             raise NoSlot
         self.running += 1
         self.metrics.uploads_running.inc()
         try:
-            return _Upload(open_body(), self)
+            return _Upload(open_body(), self, has_slot)
         except BaseException:
-            self.give_back()
+            self.give_back(has_slot=has_slot)
             raise
 
-    def give_back(self) -> None:
+    def give_back(self, *, has_slot: bool) -> None:
         self.running -= 1
         self.metrics.uploads_running.dec()
-        self._free.release()
+        if has_slot:
+            self._free.release()
 
     @contextmanager
     def paced(self, client: socket) -> Iterator[None]:
@@ -103,10 +107,11 @@ class Uploads:
 
 @dataclass(eq=False, slots=True)
 class _Upload:
-    """A `Body` that has a slot."""
+    """A `Body` that counts as running."""
 
     body: Body
     uploads: Uploads
+    has_slot: bool
     closed: bool = False
 
     @property
@@ -114,13 +119,13 @@ class _Upload:
         return self.body.sent
 
     def send_to(self, client: socket) -> None:
-        with self.uploads.paced(client):
+        with self.uploads.paced(client) if self.has_slot else nullcontext():
             self.body.send_to(client)
 
     def close(self) -> None:
         if not self.closed:
             self.closed = True
-            self.uploads.give_back()
+            self.uploads.give_back(has_slot=self.has_slot)
         self.body.close()
 
 

@@ -228,6 +228,7 @@ def test_node_that_gives_up_shares_its_download(monkeypatch: pytest.MonkeyPatch)
     """A request that gives up waiting counts as a download from the registry, but only once containerd goes there."""
     bench, layer = _waiting_layer(monkeypatch, FakeClock(), other_grows_s=0)
     assert _head(bench, layer).resume() is None
+    assert bench.finder.find(replace(layer, start=5)) is None  # perhaps within a body: containerd then asks again
     assert not bench.pulls.sources
     assert bench.finder.find(layer) is None
     assert bench.pulls.sources == {layer.key.reference: ""}

@@ -17,7 +17,7 @@ from app.local.source import LocalSource
 from app.local.verification import STEP_BYTES, Check, Verdict, Verifier
 from app.media_types import OCI_INDEX, OCI_MANIFEST
 from app.metrics import Metrics
-from app.source import SMALL_BYTES, Interrupted, Kind, Query, SourceGone, Span
+from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
 from tests.app.relay.clients import receive
 from tests.fake_store import FakeStore, MemoryBlob
@@ -198,7 +198,7 @@ def test_small_file_with_a_wrong_size() -> None:
 def test_a_large_file_of_another_size_can_not_be_opened() -> None:
     """If a large file has another size than expected, opening it raises an error."""
     store = ShrunkenStore()
-    content = source_of(store).find(query(Kind.BLOB, str(store.put_blob(bytes(SMALL_BYTES + 1)))))
+    content = source_of(store).find(query(Kind.BLOB, str(store.put_blob(bytes(VERIFIED_BYTES + 1)))))
     assert content is not None
     with pytest.raises(SourceGone, match="5 bytes"):
         content.open(Span(0, 14))
@@ -229,8 +229,8 @@ def test_changed_content_is_checked_again_when_it_is_opened() -> None:
 def test_damaged_large_content_can_not_be_opened() -> None:
     """If damage is found before the first byte is sent, `open` fails. Afterwards, the content is not found."""
     store, metrics = FakeStore(), Metrics()
-    digest = store.put_blob(bytes(SMALL_BYTES + 1))
-    store.damage(digest, bytes(SMALL_BYTES) + b"x")
+    digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
+    store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
     source = source_of(store, metrics, head_start_s=60.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
@@ -243,7 +243,7 @@ def test_damaged_large_content_can_not_be_opened() -> None:
 def test_large_content_is_hashed_once() -> None:
     """Large content is hashed for the first reader only."""
     store, metrics = FakeStore(), Metrics()
-    large = bytes(SMALL_BYTES + 1)
+    large = bytes(VERIFIED_BYTES + 1)
     content = source_of(store, metrics).find(query(Kind.BLOB, str(store.put_blob(large))))
     assert content is not None
     for _ in range(2):
@@ -254,14 +254,14 @@ def test_large_content_is_hashed_once() -> None:
 def test_damaged_content_with_a_slow_check_ends_early() -> None:
     """If hashing takes long and the content is damaged, the response ends early. Then the content is hidden."""
     store = FakeStore()
-    digest = store.put_blob(bytes(SMALL_BYTES + 1))
-    store.damage(digest, bytes(SMALL_BYTES) + b"x")
+    digest = store.put_blob(bytes(VERIFIED_BYTES + 1))
+    store.damage(digest, bytes(VERIFIED_BYTES) + b"x")
     source = source_of(store, head_start_s=0.0)
     content = source.find(query(Kind.BLOB, str(digest)))
     assert content is not None
-    body = content.open(Span(0, SMALL_BYTES + 1))
+    body = content.open(Span(0, VERIFIED_BYTES + 1))
     assert isinstance(receive(body)[1], Interrupted)
-    assert body.sent < SMALL_BYTES + 1
+    assert body.sent < VERIFIED_BYTES + 1
     assert source.find(query(Kind.BLOB, str(digest))) is None
 
 

@@ -32,6 +32,30 @@ def test_pauses_for_a_busy_holder() -> None:
         assert bench.rng.limits_s == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0, 0.1, 0.2]
 
 
+def test_busy_holder_without_a_coordinator() -> None:
+    """If a holder wants a coordinator to be asked, and none names a parent, the holder must send the content itself."""
+
+    def refuse(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        behave = fake_peers.good(CONTENT) if "rykte-placed" in request.headers else fake_peers.status(503)
+        return behave(peer, connection, request)
+
+    with FakePeer(refuse) as peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:
+        assert receive(bench.open(CONTENT)) == (CONTENT, None)
+        assert len(peer.requests) == 2
+        assert bench.finder.queries[1].busy == (peer.member.name, len(CONTENT))
+
+
+def test_parent_instead_of_a_busy_holder() -> None:
+    """A small body from a parent is not kept in memory until it is complete, since children may wait for it."""
+    with FakePeer(fake_peers.status(503)) as holder, FakePeer(fake_peers.good(CONTENT), "parent") as parent:
+        shared = replace(holders(CONTENT, [parent.member]), step_s=20.0)
+        with RelayBench(holders(CONTENT, [holder.member]), shared) as bench:
+            free = bench.source.buffers.left
+            body = bench.open(CONTENT)
+            assert bench.source.buffers.left == free
+            assert receive(body) == (CONTENT, None)
+
+
 FLOOR, WINDOW_S = 100, 2.0
 
 
@@ -100,7 +124,7 @@ LYING = fake_peers.good(WRONG, digest=DIGEST)
 
 def relay(*peers: FakePeer, questions: int = 2, **options: object) -> RelayBench:
     """Return a relay for large bodies, in which each search finds these peers."""
-    return RelayBench(*[holders(CONTENT, members(peers))] * questions, small_bytes=0, **options)
+    return RelayBench(*[holders(CONTENT, members(peers))] * questions, verified_bytes=0, **options)
 
 
 def test_repeated_request_gets_the_right_bytes() -> None:
@@ -123,7 +147,7 @@ def test_only_holder_sends_wrong_bytes() -> None:
 
 def test_parent_sends_wrong_bytes() -> None:
     """If a parent sends wrong bytes, the coordinator is asked for another one."""
-    with FakePeer(LYING) as peer, RelayBench(small_bytes=0) as bench:
+    with FakePeer(LYING) as peer, RelayBench(verified_bytes=0) as bench:
         for _ in range(2):
             stream = bench.peers.get(peer.member, "/", {}, 20.0)
             bench.finder.answers.append(replace(holders(CONTENT, [peer.member]), opened=stream, step_s=20.0))
@@ -139,7 +163,7 @@ def test_parent_sends_wrong_bytes() -> None:
 def test_parent_ends_early(cuts: list[int], avoided: list[bool]) -> None:
     """A parent that has delivered may only lack further bytes. It is avoided only if it sends little."""
     content = CONTENT * 4
-    with FakePeer(fake_peers.closing) as peer, RelayBench(small_bytes=0) as bench:
+    with FakePeer(fake_peers.closing) as peer, RelayBench(verified_bytes=0) as bench:
         for number, after in enumerate(cuts):
             peer.behave = Breaking(content, after=after, end=fake_peers.closing)
             stream = bench.peers.get(peer.member, "/", {"Range": f"bytes={number * after}-"} if number else {}, 20.0)
@@ -154,7 +178,7 @@ def test_long_search_within_a_body() -> None:
         Breaking(CONTENT, after=1000, end=fake_peers.closing), fake_peers.good(CONTENT)
     ) as peers:
         later = LaterPlease(len(CONTENT), lambda: holders(CONTENT, members(peers[1:])))
-        with RelayBench(holders(CONTENT, members(peers[:1])), later, small_bytes=0) as bench:
+        with RelayBench(holders(CONTENT, members(peers[:1])), later, verified_bytes=0) as bench:
             assert receive(bench.open(CONTENT)) == (CONTENT, None)
         assert len(peers[0].requests) == 1
 

@@ -42,7 +42,7 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Way:
 
 def relay(*peers: FakePeer, content: bytes = CONTENT, **options: object) -> RelayBench:
     """Return a relay that never buffers a body. Its first search finds these peers, and further searches find none."""
-    return RelayBench(holders(content, members(peers)), small_bytes=0, **options)
+    return RelayBench(holders(content, members(peers)), verified_bytes=0, **options)
 
 
 def test_a_whole_body(way: Way) -> None:
@@ -143,7 +143,7 @@ def test_directory_is_searched_again() -> None:
     breaking = Breaking(CONTENT, after=MIB, end=fake_peers.closing)
     with fake_peers.fake_peers(breaking, fake_peers.good(CONTENT)) as peers:
         first, later = members(peers)
-        with RelayBench(holders(CONTENT, [first]), holders(CONTENT, [first, later]), small_bytes=0) as bench:
+        with RelayBench(holders(CONTENT, [first]), holders(CONTENT, [first, later]), verified_bytes=0) as bench:
             assert receive(bench.open(CONTENT)) == (CONTENT, None)
             assert len(bench.finder.queries) == 2
         assert len(peers[0].requests) == 1

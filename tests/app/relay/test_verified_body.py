@@ -102,7 +102,7 @@ def test_relayed_while_hashed_without_free_memory() -> None:
 
 def test_large_manifest() -> None:
     """Manifests are verified whatever their size."""
-    with FakePeer(LYING) as peer, relay(peer, small_bytes=10) as bench:
+    with FakePeer(LYING) as peer, relay(peer, verified_bytes=10) as bench:
         received, failure = receive(bench.open(CONTENT, Kind.MANIFEST))
         assert isinstance(failure, Interrupted)
         assert len(received) < len(CONTENT)
@@ -136,7 +136,7 @@ def test_holder_fails_while_a_body_is_hashed() -> None:
 @pytest.mark.parametrize("suspect", [True, False], ids=["suspect", "trusted"])
 def test_verify_relayed(verify: str, suspect: bool) -> None:
     """`--verify-relayed` decides whether large bodies of all peers, of suspected ones or of none are hashed."""
-    with FakePeer(LYING) as peer, relay(peer, small_bytes=10, verify=verify) as bench:
+    with FakePeer(LYING) as peer, relay(peer, verified_bytes=10, verify=verify) as bench:
         if suspect:
             bench.health.broke_off(peer.member.name)
         received, failure = receive(bench.open(CONTENT))
@@ -149,13 +149,13 @@ def test_verify_relayed(verify: str, suspect: bool) -> None:
 
 def test_suspicious_peer_sends_the_right_bytes() -> None:
     """If a peer is suspected of sending wrong bytes, but sends the right ones, they arrive as usual."""
-    with FakePeer(fake_peers.good(CONTENT)) as peer, relay(peer, small_bytes=10, verify="always") as bench:
+    with FakePeer(fake_peers.good(CONTENT)) as peer, relay(peer, verified_bytes=10, verify="always") as bench:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)
 
 
 def test_range_is_not_verified() -> None:
     """Ranges are not verified, because only the whole content has a digest."""
-    with FakePeer(LYING) as peer, relay(peer, small_bytes=10, verify="always") as bench:
+    with FakePeer(LYING) as peer, relay(peer, verified_bytes=10, verify="always") as bench:
         assert receive(bench.open(CONTENT, span=Span(10, len(CONTENT)))) == (WRONG[10:], None)
         assert bench.count("rykte_verified_bytes_total", source="peer") == 0
 
@@ -163,7 +163,7 @@ def test_range_is_not_verified() -> None:
 def test_log_names_peers_with_wrong_bytes() -> None:
     """If a body is wrong, the log says how many of its bytes came from each peer."""
     breaking = Breaking(CONTENT, after=300_000, end=fake_peers.closing)
-    with fake_peers.fake_peers(breaking, LYING) as peers, relay(*peers, small_bytes=10, verify="always") as bench:
+    with fake_peers.fake_peers(breaking, LYING) as peers, relay(*peers, verified_bytes=10, verify="always") as bench:
         with capture_logs() as logs:
             receive(bench.open(CONTENT))
         (line,) = [line for line in logs if "wrong bytes" in line.get("problem", "")]

@@ -14,11 +14,11 @@ from app.local.body import LocalBody
 from app.metrics import Metrics
 from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
-from app.transfer.uploads import LEAST_SHARE_BYTES_PER_S, NoSlot, Uploads
+from app.transfer.uploads import LEAST_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
 from tests.app.registry.test_views import Registry
 from tests.fake_store import MemoryBlob
 
-LARGE = bytes(4 * SMALL_BYTES)
+LARGE = bytes(WITHOUT_SLOT_BYTES + 1)
 LONG = 20.0
 PEER = "node-2"
 MIRROR = {"Rykte-Forwarded-By": PEER}
@@ -123,11 +123,18 @@ def test_killed_request_passes_its_slot_on() -> None:
 
 
 def test_small_content_needs_no_slot() -> None:
-    """Small content is sent without a slot."""
-    given = uploads(slots=1)
+    """Small content is sent without a slot. Above `SMALL_BYTES` it counts as running, and peers must share it."""
+    given = uploads(slots=1, before_sharing=3, wait_s=0.0)
     start(given, LARGE)
     start(given, bytes(SMALL_BYTES), 5)
     assert given.running == 1
+    first, _ = start(given, bytes(WITHOUT_SLOT_BYTES), 2)
+    with pytest.raises(NoSlot):
+        start(given, bytes(SMALL_BYTES + 1))
+    first.close()
+    assert given.running == 2
+    with pytest.raises(NoSlot):
+        start(given, LARGE)
 
 
 @pytest.mark.parametrize(("slots", "rate", "most"), [(0, 5, 5), (3, 5, 3), (9, 5, 5), (0, 0.5, 1)])
@@ -163,7 +170,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
     ours.sendall(LARGE)
     ours.shutdown(socket.SHUT_WR)
     assert sum(reader.get()) == 2 * len(LARGE)
-    # The body would fit into the socket's buffer. But the limit applies to most of it, however fast the CPU is.
+    # Nearly all of the body fits into the socket's buffer. But the limit applies to it, however fast the CPU is.
     assert time.monotonic() - began > len(LARGE) / 2 / given.bytes_per_s
 
 
