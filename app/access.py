@@ -34,6 +34,7 @@ TAG_AGE = "Rykte-Tag-Age"
 #: `upstream.health.Known`. Absent if it knows nothing.
 REGISTRY = "Rykte-Registry"
 #: In a mirror's request to its parent in a herd: the parent may also serve a download in progress.
+#: Also in a request to a busy holder, if no coordinator has named a parent; see `Uploads.before_sharing`.
 PLACED = "Rykte-Placed"
 #: In the response to a mirror: the number of large bodies that the responding node is sending to mirrors.
 LOAD = "Rykte-Load"

@@ -43,8 +43,8 @@ _HEAD_S = 15.0
 _SHORT_HOLD_S = 0.1
 #: containerd fails a pull if four responses in a row for a layer end without a byte. So a layer gets only this many
 #: empty responses. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to the registry.
-#: A response with an early head may end without a byte too, so it counts. From offset 0, it may be a third one. From a
-#: later offset it may not, because containerd has also counted the end of the body before.
+#: A response with an early head may also end without a byte, so it is counted too. One such response may exceed this
+#: limit, but only at offset 0: at a later offset, containerd has already counted the body that ended there.
 #: The counts stay after a pull has ended: a count that is too high only costs bytes from the registry. A restart loses
 #: them, so a layer gets empty responses only if this process has seen the request for its manifest.
 _MOST_EMPTY = 2

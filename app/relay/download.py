@@ -114,7 +114,7 @@ class Download:
 
     @property
     def is_shared(self) -> bool:
-        """Whether that holder is a parent, which a coordinator has named."""
+        """Whether the bytes come from a parent in a shared download."""
         return bool(self._step_s)
 
     @property

@@ -60,8 +60,8 @@ class Uploads:
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, placed: bool = False) -> Body:
         """Return a body for content of `size` bytes. The body counts as running until it is closed.
 
-        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `placed`: a
-        coordinator has told the peer to ask this node, or the peer requests only a range.
+        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `placed`: the
+        peer has already asked a coordinator, or requests only a range.
         """
         if peer is None or size <= SMALL_BYTES:
             return open_body()
