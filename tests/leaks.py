@@ -21,6 +21,8 @@ from gevent import Greenlet
 # Threads that belong to the process instead of a test. gevent's thread pool grows when needed, and gRPC has its own
 # threads.
 _SHARED_THREADS = ("gevent/threadpool.py", "gevent/_threading.py", "grpc/", "pytest_timeout.py")
+# gRPC's own greenlet, which all channels share. It may outlive the last one. An open channel is found by its socket.
+_SHARED_GREENLET = ": spawn_greenlets>"
 
 
 class GreenletRegister:
@@ -75,7 +77,8 @@ class Census:
         return found
 
     def _compare(self, register: GreenletRegister) -> list[str]:
-        lines = [f"greenlet {_told(g)}" for g in register.alive() if id(g) not in self.greenlets]
+        new = [g for g in register.alive() if id(g) not in self.greenlets and not repr(g).endswith(_SHARED_GREENLET)]
+        lines = [f"greenlet {_told(g)}" for g in new]
         lines += [f"thread in {where}" for ident, where in _threads().items() if ident not in self.threads]
         lines += [
             f"file descriptor {number}: {_target(number)}"
