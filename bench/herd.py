@@ -61,6 +61,9 @@ class Case:
     uplink: int = 200
     #: The speed of each node's link in Mbit/s; 0 is unlimited.
     links: int = 0
+    #: How long packets wait at most if a node's link is full. A long queue also delays the acknowledgements for the
+    #: other direction, so a node that receives at full speed sends more slowly.
+    queue_ms: int = 10
     #: Returns how many seconds after the start a node pulls an image. The arguments are the indexes of the node and the
     #: image.
     start_s: Callable[[int, int], float] = lambda _node, _image: 0.0
@@ -130,6 +133,7 @@ CASES = {
     "long": Case(4, [_IMAGE], uplink=8),
     "links": Case(4, [_IMAGE], uplink=0, links=1000),
     "slow-links": Case(4, [_IMAGE], uplink=0, links=200),
+    "long-queues": Case(4, [_IMAGE], uplink=0, links=200, queue_ms=100),
     "hit": Case(1, [_IMAGE], held=[0], uplink=0, links=1000),
     "relay": Case(2, [_IMAGE], uplink=1000),
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
@@ -182,7 +186,7 @@ def pull_all(lab: Lab, case: Case) -> Result:
     if case.uplink:
         lab.upstream.namespace.slow_down(case.uplink)
     for node in lab.nodes.values() if case.links else ():
-        node.namespace.slow_down(case.links, both_ways=True)
+        node.namespace.slow_down(case.links, both_ways=True, queue_ms=case.queue_ms)
     requests = len(lab.upstream.requests())
     pulls: dict[Node, dict[str, Call]] = {node: {} for node in nodes}
     lost = nodes[case.slow[0]] if case.slow else nodes[0] if case.is_lost else None
@@ -375,7 +379,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
             config.write_text(config.read_text().replace("  snapshotter =", setting))
         lab.heal()
         lab.without_mirrors()
-        single = Case(1, case.images, case.base, uplink=case.uplink, links=case.links)
+        single = Case(1, case.images, case.base, uplink=case.uplink, links=case.links, queue_ms=case.queue_ms)
         if repr(single) not in _shown_alone:
             _shown_alone.add(repr(single))
             show("alone", single)

@@ -70,9 +70,12 @@ class Namespace:
         """Delete the namespace and its link."""
         run("ip", "netns", "delete", self.name)
 
-    def slow_down(self, megabit_per_s: int, *, both_ways: bool = False) -> None:
-        """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set."""
-        limit = ("tbf", "rate", f"{megabit_per_s}mbit", "burst", "128kb", "latency", "100ms")
+    def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
+        """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.
+
+        While the link is full, packets wait for up to `queue_ms`.
+        """
+        limit = ("tbf", "rate", f"{megabit_per_s}mbit", "burst", "128kb", "latency", f"{queue_ms}ms")
         for namespace, device in self._ends if both_ways else self._ends[:1]:
             run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *limit)
             self._slow.add((namespace, device))
