@@ -111,6 +111,8 @@ class Record:
         recorder, metrics, query = self.recorder, self.recorder.metrics, self.query
         source, content = self.found or ("none", None)
         outcome = "refused" if self.refusal is not None else "miss" if content is None else "hit"
+        if source == "peer" and problem and content is not None and not content.peers():
+            outcome = "refused"  # an empty response: containerd repeats its request, see `LateBody`
         is_tag = isinstance(query.key.reference, Tag)
         kind = "blob" if query.kind is Kind.BLOB else "tag" if is_tag else "manifest"
         registry = recorder.label(query.key.registry, outcome)

@@ -1,11 +1,16 @@
-"""Tests which registries get their own metric label, and that `Later` lets other greenlets run first."""
+"""Tests the labels with which requests are counted, and that `Later` lets other greenlets run first."""
 
 from functools import partial
 
 import gevent
+import pytest
 
+from app.content.values import Descriptor
+from app.key import Digest
 from app.metrics import Metrics
-from app.registry.record import Later, Recorder
+from app.registry.record import Later, Record, Recorder
+from app.source import Content
+from tests.fake_peers import query_for
 
 LONG = 5.0
 
@@ -51,3 +56,13 @@ def test_limited_number_of_labels() -> None:
     assert len(labels) < 50
     assert "other" in labels
     assert recorder.label("docker.io", "hit") == "docker.io"
+
+
+@pytest.mark.parametrize(("peers", "outcome"), [((), "refused"), (("n2",), "hit")])
+def test_empty_response_is_no_hit(peers: tuple[str, ...], outcome: str) -> None:
+    """A response that ends before any peer is found counts as refused, since the client will repeat its request."""
+    metrics, query = Metrics(), query_for(b"layer")
+    content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"), peers=lambda: peers)
+    Record(Recorder(metrics, [query.key.registry]), query, "GET", ("peer", content)).close(problem="ended early")
+    labels = {"registry": query.key.registry, "kind": "blob", "source": "peer", "outcome": outcome}
+    assert metrics.registry.get_sample_value("rykte_mirror_requests_total", labels) == 1
