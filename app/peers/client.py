@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from math import inf
 
 from app.access import CONTENT_DIGEST, FORWARDED_BY, REGISTRY, Access, content_digest
 from app.address import Address, host_port
@@ -57,11 +58,16 @@ class Peers:
         """Send a GET request. Return when the head of a response has arrived. The caller must close the stream."""
         return self._request("GET", member, path, headers, b"", first_byte_timeout_s)
 
-    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0) -> bytes:
-        """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`."""
+    def post(
+        self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0, connect_s: float = inf
+    ) -> bytes:
+        """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`.
+
+        `connect_s` lowers `connect_timeout_s` for this request.
+        """
         deadline = time.monotonic() + timeout_s
         headers = {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
-        with closing(self._request("POST", member, path, headers, body, timeout_s)) as stream:
+        with closing(self._request("POST", member, path, headers, body, timeout_s, connect_s)) as stream:
             head = stream.head
             if head.status != 200:
                 raise Declined(member.name, head.status, f"does not answer {path}")
@@ -84,7 +90,14 @@ class Peers:
         self._drop(self.idle[:])
 
     def _request(
-        self, method: str, member: Member, path: str, headers: Mapping[str, str], body: bytes, timeout_s: float
+        self,
+        method: str,
+        member: Member,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        timeout_s: float,
+        connect_s: float = inf,
     ) -> PeerStream:
         """Sign and send a request. Return when the head of a response that can be trusted has arrived."""
         address = address_of(member)
@@ -99,12 +112,12 @@ class Peers:
             raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
         asked_at = time.monotonic()
         try:
-            connection, head, early = self._send(member.name, address, message, timeout_s)
+            connection, head, early = self._send(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
             # If this took 0.2 s longer than the limit, this process stood still, and the peer had no time to respond.
             if error.reason != "timeout" or time.monotonic() < asked_at + timeout_s + 0.2:
                 raise
-            connection, head, early = self._send(member.name, address, message, timeout_s)
+            connection, head, early = self._send(member.name, address, message, timeout_s, connect_s)
         length = 0 if method == "HEAD" else head.content_length
         try:
             self._check(member.name, authorization, head)
@@ -129,7 +142,7 @@ class Peers:
             raise PeerError("denied", peer, problem)
 
     def _send(
-        self, peer: str, address: Address, message: bytes, timeout_s: float
+        self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float
     ) -> tuple[PeerConnection, ResponseHead, bytes]:
         """Send one request and read the head of its response. Replaces a pooled connection that is dead."""
         deadline = time.monotonic() + timeout_s
@@ -141,7 +154,7 @@ class Peers:
                 # The peer may have closed the pooled connection while it was idle. Then open a new one.
                 if error.reason != "closed":
                     raise
-        connect_s = min(self.connect_timeout_s, max(0.001, deadline - time.monotonic()))
+        connect_s = min(connect_s, self.connect_timeout_s, max(0.001, deadline - time.monotonic()))
         connection = PeerConnection(peer, *address, connect_s)
         return connection, *connection.request(message, deadline)
 
