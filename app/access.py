@@ -34,8 +34,9 @@ TAG_AGE = "Rykte-Tag-Age"
 #: `upstream.health.Known`. Absent if it knows nothing.
 REGISTRY = "Rykte-Registry"
 #: In a mirror's request to its parent in a herd: the parent may also serve a download in progress.
-#: Also in a request to a busy holder, if no coordinator has named a parent; see `Uploads.before_sharing`.
 PLACED = "Rykte-Placed"
+#: In a mirror's request: the mirror has no better source, so even a busy node must send the content; see `Uploads`.
+INSIST = "Rykte-Insist"
 #: In the response to a mirror: the number of large bodies that the responding node is sending to mirrors.
 LOAD = "Rykte-Load"
 #: The hash of the body (RFC 9530), in requests and responses of the directory.

@@ -12,6 +12,9 @@ how many bytes each node has. If a node asks where to get the content, the first
 Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
+A node's children for all digests share its link, and only the node itself knows whether that is full. So a busy parent
+may refuse a child, which then asks again; see `Parent.may_refuse`.
+
 A child that can't keep up with its parent loses its own children; see `delays_others`.
 
 A parent must have strictly more bytes than its child. So parents never form a cycle, even if coordinators are wrong.
@@ -32,20 +35,15 @@ from app.source import SMALL_BYTES
 
 #: Maximum number of children for content up to `SMALL_BYTES`.
 _SMALL_CHILDREN = 64
-#: Maximum number of children of a node: for one digest, and for all digests together. They share the node's link.
-CHILDREN, CHILDREN_IN_ALL = 2, 3
-#: `CHILDREN_IN_ALL` applies only to this many levels of a tree, because their speed matters to all nodes below. It
-#: allows about one child for each layer, so it would turn the lower levels into long chains.
-TOP_LEVELS = 4
+#: Maximum number of children of a node for one digest.
+CHILDREN = 2
 #: Up to `CHAIN` nodes form a chain: each has one child for a digest, so each link carries the content only once. But a
 #: node accepts a second child if no node has got its first bytes for `PATIENCE_S`. If a node waited for its first bytes
-#: `_SLOW_START` times as long as the fastest one, it gets only children that have waited for `_CHAIN_S`. In a chain,
-#: `MOST_CHILDREN_IN_ALL` replaces `CHILDREN_IN_ALL`.
+#: `_SLOW_START` times as long as the fastest one, it gets only children that have waited for `_CHAIN_S`.
+#: A node that has refused a child gets no other one for `PATIENCE_S`.
 CHAIN, PATIENCE_S, _CHAIN_S, _SLOW_START = 8, 0.4, 1.0, 3.0
-#: Higher limits for a child that has waited for a parent for `OVERDUE_S`. `MOST_CHILDREN_IN_ALL` also applies to a
-#: node's first child for a digest, even if that child has not waited.
-MOST_CHILDREN, MOST_CHILDREN_IN_ALL = 4, 8
-OVERDUE_S = 2.0
+#: A child that has waited for a parent for `OVERDUE_S` is accepted up to this higher limit, also by a busy parent.
+MOST_CHILDREN, OVERDUE_S = 4, 2.0
 #: A node that downloads from the registry reports every 0.5 s. Another node takes over if no report arrives for this
 #: long. A pause of the download is no reason: only the node knows whether its other downloads use up the link.
 LEASE_S = 3.0
@@ -77,7 +75,7 @@ _COMPARED = 16
 
 @dataclass(slots=True)
 class _Row:
-    """What a node has of a digest. `children` counts its children for this digest, `children_in_all` for all."""
+    """What a node has of a digest."""
 
     heard_at: float
     offset: int = 0
@@ -85,35 +83,34 @@ class _Row:
     parent: str = ""
     depth: int = 0
     children: int = 0
-    children_in_all: int = 0
-    reported_at: float = float("-inf")
+    refused_at: float = -inf
     #: When the node was sent to the registry, when it last got a parent or bytes, and how long the first ones took.
     upstream_since: float | None = None
     grew_at: float = 0.0
     start_s: float = 0.0
+    #: When the node first asked for its next byte.
     waits_since: float | None = None
     #: The root that the node waits for.
     root: str = ""
     #: The node's offset when it was sent to the registry.
     granted_offset: int = 0
-    #: The latest speed in bytes per second, and the time and offset at which the next measurement began.
+    #: The latest speeds in bytes per second: of this download, and of all downloads of the node.
     speed: float | None = None
-    measured: tuple[float, int] | None = None
+    speed_in_all: float = 0.0
+    #: The time at which the next measurement began, the offset at that time, and `Report.received`.
+    measured: tuple[float, int, int] | None = None
     #: Whether one of the node's children was found too slow.
     had_slow_child: bool = False
 
-    def load(self, now: float) -> int:
-        """The number of the node's children: for all digests if the node has reported lately, else for this digest."""
-        return self.children_in_all if now - self.reported_at < LEASE_S else self.children
-
-    def measure(self, now: float) -> None:
-        """Update `speed` after a report. It includes one piece that containerd may not have written yet."""
-        since, offset = self.measured or (now, self.offset)
+    def measure(self, now: float, received: int) -> None:
+        """Update the speeds after a report. They include one piece that containerd may not have written yet."""
+        since, offset, received_before = self.measured or (now, self.offset, received)
         is_over = now - since >= _PERIOD_S or (self.complete and self.speed is None and now > since)
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
+            self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)
         if is_over or self.measured is None:
-            self.measured = (now, self.offset) if self.offset else None
+            self.measured = (now, self.offset, received) if self.offset else None
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
@@ -125,7 +122,7 @@ class _Herd:
     """The nodes that need one digest."""
 
     rows: dict[str, _Row] = field(default_factory=dict)
-    #: The nodes with bytes and capacity: `parents` by the normal limits, `reserve` by those after `OVERDUE_S`. And
+    #: The nodes with bytes and capacity: `parents` by the normal limit, `reserve` by the one after `OVERDUE_S`. And
     #: `downloaders`, which were sent to the registry.
     parents: dict[str, None] = field(default_factory=dict)
     reserve: dict[str, None] = field(default_factory=dict)
@@ -155,10 +152,14 @@ class Upstream:
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The node must get the content from the parent `node`. `depth` is the node's number of ancestors."""
+    """The node must get the content from the parent `node`. `depth` is the node's number of ancestors.
+
+    `may_refuse`: the parent need not accept the node if it is busy, because the node can wait for another one.
+    """
 
     node: str
     depth: int = field(default=1, compare=False)
+    may_refuse: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,21 +203,16 @@ class Coordinator:
         herd.total = max(herd.total, ask.total)
         if ask.holder and ask.holder != ask.node:
             self._update(herd, ask.holder, now, herd.total, complete=True)
-            self._offer(herd, ask.holder, now)
+            self._offer(herd, ask.holder)
         own = self._update(herd, ask.node, now, ask.offset)
         own.root = ask.root
-        self._leave_parent(herd, own, now)
+        if own.parent in herd.rows and own.waits_since is not None:  # the parent has sent no byte
+            herd.rows[own.parent].refused_at = now
+        self._leave_parent(herd, own)
         if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
             own.waits_since = now
-        parent = self._find_parent(herd, ask, now, waited_s=now - own.waits_since)
-        if parent:
-            own.parent, own.waits_since, own.grew_at = parent, None, now
-            row = herd.rows[parent]
-            own.depth, own.speed, own.measured = row.depth + 1, None, None
-            row.children += 1
-            row.children_in_all += 1
-            self._offer(herd, parent, now)
-            return Parent(parent, own.depth)
+        if parent := self._find_parent(herd, ask, now, waited_s=now - own.waits_since):
+            return self._adopt(herd, own, parent, now, is_overdue=now - own.waits_since >= OVERDUE_S)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < _REFUSED_S:
             return self._grant(herd, ask, now)
         if downloads := sum(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
@@ -228,6 +224,20 @@ class Coordinator:
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
         return Wait("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
+
+    def _adopt(self, herd: _Herd, child: _Row, parent: str, now: float, *, is_overdue: bool) -> Parent:
+        """Record a new child.
+
+        Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
+        sends no more than it receives. And if no other node has the content, waiting would be useless.
+        """
+        row = herd.rows[parent]
+        is_needed = not row.children and (not row.complete or len(herd.parents) == 1)
+        child.parent, child.grew_at = parent, now
+        child.depth, child.speed, child.measured = row.depth + 1, None, None
+        row.children += 1
+        self._offer(herd, parent)
+        return Parent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
 
     def _is_useless(self, herd: _Herd, root: str, ask: ParentRequest, now: float) -> bool:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
@@ -241,7 +251,7 @@ class Coordinator:
                 return False
             if ask.offset > 0 or root == ask.node:
                 return True
-            if row.waits_since is None:
+            if row.waits_since is None or row.parent:
                 return False
             root = row.root
         return True
@@ -268,7 +278,7 @@ class Coordinator:
         now = self._clock()
         herd = self._use(report.herd, now)
         if report.ended:
-            row = self._forget(herd, report.node, now)
+            row = self._forget(herd, report.node)
             herd.confirmed = "" if herd.confirmed == report.node else herd.confirmed
             if row is not None and row.upstream_since is not None and not row.offset:
                 herd.refused_at = [*herd.refused_at[-1:], now]
@@ -276,17 +286,16 @@ class Coordinator:
         herd.total = max(herd.total, report.total)
         had_capacity = report.node in herd.parents
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
-        row.children_in_all, row.reported_at = report.children, now
-        row.measure(now)
+        row.measure(now, report.received)
         # The download is not recorded yet if this coordinator has restarted, or if another coordinator allowed it.
         if report.upstream and row.upstream_since is None:
             row.upstream_since = now
             herd.downloaders.add(report.node)
         if report.complete:
-            self._leave_parent(herd, row, now)
+            self._leave_parent(herd, row)
             row.upstream_since = None
             herd.downloaders.discard(report.node)
-        self._offer(herd, report.node, now)
+        self._offer(herd, report.node)
         return report.complete or (report.node in herd.parents and not had_capacity)
 
     def delays_others(self, report: Report) -> bool:
@@ -294,6 +303,9 @@ class Coordinator:
 
         Its children then get another parent, often the slow node's own. If that parent is what is slow, more children
         make it even slower. So this returns True for only one child of each parent.
+
+        The node must also get less than half as many bytes as its parent by all its downloads together. TCP may divide
+        a full link very unevenly, so one slow download does not show that the node is slow.
         """
         rows = self._herds.get(report.herd, _Herd()).rows
         row = rows.get(report.node)
@@ -301,7 +313,8 @@ class Coordinator:
         if row is None or parent is None or not (row.children and row.speed and parent.speed) or parent.had_slow_child:
             return False
         is_behind = (parent.offset - row.offset) / row.speed > _BEHIND_S
-        parent.had_slow_child = is_behind and row.speed < parent.speed / SLOW_FACTOR
+        is_slow = row.speed < parent.speed / SLOW_FACTOR and row.speed_in_all < parent.speed_in_all / 2
+        parent.had_slow_child = is_behind and is_slow
         return parent.had_slow_child
 
     def pause_s(self) -> float:
@@ -331,7 +344,7 @@ class Coordinator:
                 return False
             if is_chain and ((row.children and is_growing) or row.start_s > _SLOW_START * herd.start_s):
                 return False
-            is_free = herd.is_small or row.load(now) < MOST_CHILDREN_IN_ALL
+            is_free = herd.is_small or now - row.refused_at >= PATIENCE_S or waited_s >= OVERDUE_S
             return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
 
         zone, able = self._zone(ask.node), islice(filter(is_able, list(names)), _COMPARED)
@@ -370,7 +383,7 @@ class Coordinator:
             row = herd.rows[node] = _Row(now, grew_at=now)
             self._rows += 1
         if offset > row.offset:
-            pause_s, row.grew_at = now - row.grew_at, now
+            pause_s, row.grew_at, row.waits_since = now - row.grew_at, now, None
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 row.start_s = pause_s if row.upstream_since is None else 0.0
@@ -382,36 +395,31 @@ class Coordinator:
             herd.front = node
         return row
 
-    def _offer(self, herd: _Herd, node: str, now: float) -> None:
-        """Record whether a node can have another child, under the normal and under the higher limits."""
+    def _offer(self, herd: _Herd, node: str) -> None:
+        """Record whether a node can have another child, under the normal and under the higher limit."""
         row = herd.rows[node]
-        is_limited = row.children and len(herd.rows) > CHAIN and row.depth < TOP_LEVELS
-        most_in_all = CHILDREN_IN_ALL if is_limited else MOST_CHILDREN_IN_ALL
-        reserve = inf if row.complete else MOST_CHILDREN_IN_ALL  # it reports no more, so `_find_parent` checks the load
-        limits = (herd.parents, CHILDREN, most_in_all), (herd.reserve, MOST_CHILDREN, reserve)
-        for table, children, in_all in limits:
+        for table, most in (herd.parents, CHILDREN), (herd.reserve, MOST_CHILDREN):
             if herd.is_small:
                 able = row.complete and row.children < _SMALL_CHILDREN
             else:
-                able = row.offset > 0 and row.children < children and row.load(now) < in_all
+                able = row.offset > 0 and row.children < most
             if able:
                 table.setdefault(node)
             else:
                 table.pop(node, None)
 
-    def _leave_parent(self, herd: _Herd, row: _Row, now: float) -> None:
+    def _leave_parent(self, herd: _Herd, row: _Row) -> None:
         parent = herd.rows.get(row.parent)
         if parent is not None:
             parent.children -= 1
-            parent.children_in_all = max(0, parent.children_in_all - 1)
-            self._offer(herd, row.parent, now)
+            self._offer(herd, row.parent)
         row.parent = ""
 
-    def _forget(self, herd: _Herd, node: str, now: float) -> _Row | None:
+    def _forget(self, herd: _Herd, node: str) -> _Row | None:
         row = herd.rows.get(node)
         if row is None:
             return None
-        self._leave_parent(herd, row, now)
+        self._leave_parent(herd, row)
         for child in herd.rows.values() if row.children else ():
             if child.parent == node:
                 child.parent = ""

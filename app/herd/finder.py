@@ -8,7 +8,7 @@ from math import inf
 import gevent
 import structlog
 
-from app.access import PLACED
+from app.access import INSIST, PLACED
 from app.content.store import ContentStore
 from app.content.values import Descriptor
 from app.herd.coordinator import LEASE_S, MOST_PAUSE_S
@@ -41,6 +41,11 @@ _HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent
 #: gets a response after this time. This frees its slot.
 _SHORT_HOLD_S = 0.1
+#: containerd 2.1 and later request layers in random order, so all `_SLOTS` download slots of a child may wait for
+#: layers that the root downloads last. So a layer that has waited for this long gets one empty response. That moves it
+#: to the end of containerd's queue, behind layers that may be available.
+_REQUEUE_S = 0.6
+_SLOTS = 3
 #: containerd fails a pull if four responses in a row for a layer end without a byte. So a layer gets only this many
 #: empty responses. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to the registry.
 #: A response with an early head may also end without a byte, so it is counted too. One such response may exceed this
@@ -165,7 +170,7 @@ class HerdFinder:
         query, digest, image = waiting.query, waiting.digest, waiting.image
         start, avoid, pause_s = query.start or 0, dict.fromkeys(query.avoid, inf), _FIRST_PAUSE_S
         while self._goes_on(waiting, is_pending := self._needs_slot(query, digest, image)):
-            hold_s = _SHORT_HOLD_S if is_pending and self._empty.get(waiting.position, 0) < _MOST_EMPTY else HOLD_S
+            hold_s = self._hold_s(waiting, is_pending)
             avoided = tuple(name for name, until in avoid.items() if until > self._clock())
             hold_s = min(hold_s, pause_s) if avoided else hold_s  # ask again soon: an avoided parent may deliver then
             reply = self._ask(query, digest, image, start, avoided[-16:], hold_s)
@@ -182,7 +187,7 @@ class HerdFinder:
                 if holders is not None or self._is_hopeless(query, reply.node, pause_s):
                     return holders
                 avoid[reply.node] = self._clock() + pause_s
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                pause_s = pause_s if reply.may_refuse else min(2 * pause_s, _LONGEST_PAUSE_S)
                 waiting.refused_until = min(waiting.refused_until, self._clock() + GIVE_UP_S)
             elif 0 < reply.total <= start:
                 return None
@@ -196,6 +201,7 @@ class HerdFinder:
                 waiting.refused_until = inf
                 if (found := self._resolver.find(query)) is not None:
                     return found  # a node has got it in a way that the coordinator does not know
+                self._requeue(waiting)
         if not (waiting.has_head or start or query.busy):  # only then is it sure that containerd gets a 404
             self._pulls.follow(digest, registry=query.key.registry)
         return None
@@ -218,6 +224,24 @@ class HerdFinder:
             later = LaterPlease(waiting.size, partial(self._share, replace(waiting, has_head=True)))
             self._raise_within_limit(waiting, later, _MOST_EMPTY + (query.start == 0))
         return True
+
+    def _hold_s(self, waiting: _Waiting, is_pending: bool) -> float:
+        """Return how long the coordinator may hold the next request."""
+        if is_pending and self._empty.get(waiting.position, 0) < _MOST_EMPTY:
+            return _SHORT_HOLD_S
+        return _REQUEUE_S if self._may_requeue(waiting) else HOLD_S
+
+    def _may_requeue(self, waiting: _Waiting) -> bool:
+        """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
+        query = waiting.query
+        is_first = not (query.start or query.busy or query.avoid or waiting.position in self._empty)
+        return query.shares_slots and is_first and waiting.size > 0 and self._images.lacks(waiting.image) > _SLOTS
+
+    def _requeue(self, waiting: _Waiting) -> None:
+        """Raise `LaterPlease` if containerd should request other layers first; see `_REQUEUE_S`."""
+        if self._may_requeue(waiting):
+            self._pulls.cancelled(waiting.digest, waiting.query.key.registry)  # or the pause would count as waiting
+            self._raise_within_limit(waiting, LaterPlease(waiting.size), _MOST_EMPTY)
 
     def _raise_within_limit(self, waiting: _Waiting, later: LaterPlease, most: int) -> None:
         """Raise `later`, unless the client has already had `most` responses that may have been empty."""
@@ -288,7 +312,8 @@ class HerdFinder:
             self._note_failure(member.name)
             return None
         wait_s = TRIAL_WAIT_S if self._health.unresponsive(member.name) else _PARENT_HEAD_S
-        headers = {PLACED: "1"} | ({"Range": f"bytes={start}-"} if start else {})
+        headers = {PLACED: "1"} | ({} if reply.may_refuse else {INSIST: "1"})
+        headers |= {"Range": f"bytes={start}-"} if start else {}
         try:
             stream = self._peers.get(member, path_of(query.kind, query.key), headers, wait_s)
         except PeerError as error:

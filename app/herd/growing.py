@@ -10,7 +10,6 @@ from gevent.socket import socket
 
 from app.content.store import ContentStore
 from app.content.values import Descriptor, StoreError
-from app.herd.coordinator import MOST_CHILDREN_IN_ALL
 from app.herd.growth import Growth
 from app.key import Digest
 from app.source import SMALL_BYTES, Content, Interrupted, Kind, Query, SourceGone, Span
@@ -19,6 +18,8 @@ from app.transfer.sockets import SLICE_BYTES, wait_writable
 _LOOK_S = 0.5  # check the file at least this often; inotify reports most changes sooner
 #: Give up after this many seconds without a new byte. Clients give up earlier.
 _STALLED_S = 60.0
+#: Maximum number of growing files that a node sends at the same time.
+MOST_CHILDREN_IN_ALL = 8
 
 
 class GrowingSource:
@@ -115,7 +116,11 @@ class GrowingBody:
                 continue
             if self._file.abandoned or self._store.problem is not None or time.monotonic() > give_up:
                 raise Interrupted("the download was given up")
-            self._file.wait(_LOOK_S)
+            self._growth.waiting += 1
+            try:
+                self._file.wait(_LOOK_S)
+            finally:
+                self._growth.waiting -= 1
         if status.st_size < self._offset:
             raise Interrupted("the download has started again from the beginning")
         return min(status.st_size, self._span.stop)

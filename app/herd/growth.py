@@ -28,6 +28,8 @@ class Growth:
         self._watches: dict[int, set[GrowingFile]] = {}
         #: The numbers of the watches for the files that were passed to `keep_private`.
         self.private: set[int] = set()
+        #: The number of bodies that have sent all bytes of their file, and wait for more.
+        self.waiting = 0
 
     def watch(self, path: str) -> "GrowingFile":
         """Start to watch a file. The caller must close the result."""

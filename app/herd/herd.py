@@ -56,6 +56,10 @@ class Herd:
         parents = {names.get(name, name) for name in self._pulls.sources.values() if name}
         return {"parents": sorted(parents), "children": sorted({node for node, _ in self.source.children})}
 
+    def caught_up(self) -> int:
+        """Return how many children have got all bytes that this node has of their content."""
+        return self._growth.waiting
+
     def start(self) -> None:
         """Call this when the store has listed its content."""
         self._pulls.resume()

@@ -119,6 +119,11 @@ class Images:
         """Return how many bytes of these blobs this node lacks. `blobs` has their sizes."""
         return sum(max(0, size - self.offset(blob)) for blob, size in blobs.items())
 
+    def lacks(self, image: Digest) -> int:
+        """Return how many blobs of the image are not complete on this node; 0 if the image is unknown."""
+        blobs = self._blobs(image) if image in self._images else None
+        return sum(blob not in self._store.contents for blob in blobs or ())
+
     def silent_s(self, image: Digest) -> float:
         """Return for how long no byte of the image has arrived; 0 if the image is unknown.
 

@@ -112,14 +112,14 @@ class ParentRequest(_AboutDownload):
 class Report(_AboutDownload):
     """How far `node` is with its download of `digest`. `total` is 0 if the size is not known.
 
-    `upstream`: the content comes from the registry. `children`: how many growing files the node sends to others now.
+    `upstream`: the content comes from the registry. `received`: the bytes of all downloads of the node so far.
     `complete`: containerd has stored the content. `ended`: the download was given up.
     """
 
     offset: int
     total: int
     upstream: bool
-    children: int
+    received: int
     complete: bool
     ended: bool
 
@@ -172,7 +172,7 @@ class HerdReply(_HerdMessage):
     Later versions may add decisions. A node that asked for a parent treats an unknown decision like `again`.
 
     `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
-    `pause_ms`: see `Coordinator.pause_s`. `depth`: see `Parent`.
+    `pause_ms`: see `Coordinator.pause_s`. `depth` and `may_refuse`: see `Parent`.
     """
 
     decision: str
@@ -182,3 +182,4 @@ class HerdReply(_HerdMessage):
     pace_ms: int = 0
     pause_ms: int = 0
     depth: int = 0
+    may_refuse: bool = False

@@ -71,6 +71,7 @@ class Pulls:
         self._runs = count()
         self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
         self._received_at = 0.0  # when a download last began, grew or was complete
+        self._received = 0  # see `Report.received`
         self._greenlets = Group()
         #: Runs a function in the background until `stop`.
         self.spawn = self._greenlets.spawn
@@ -194,10 +195,13 @@ class Pulls:
                 try:
                     offset = os.stat(ingest.path).st_size  # noqa: PTH116 - the path is a text
                 except OSError:  # the download is complete and was renamed, or it was cancelled and deleted
-                    return not os.fstat(data.fileno()).st_nlink and self._size(ingest.digest) is None
+                    status = os.fstat(data.fileno())
+                    self._received += max(0, status.st_size - max(size, ingest.offset))
+                    return not status.st_nlink and self._size(ingest.digest) is None
                 if offset > self.pending.get(ingest.digest, offset):
                     del self.pending[ingest.digest]
                 if offset > size:
+                    self._received += max(0, offset - max(size, ingest.offset))
                     size, grew_at = offset, self._clock()
                     self._received_at = grew_at
                     self.images.downloaded(ingest.digest, self._registries[ingest.digest])
@@ -217,7 +221,7 @@ class Pulls:
     ) -> float:
         """Send a report. Return after how many seconds the coordinator wants the next one."""
         upstream = self.sources.get(digest) == ""
-        report = Report(digest, self._own_name(), offset, total, upstream, len(self._children()), complete, ended)
+        report = Report(digest, self._own_name(), offset, total, upstream, self._received, complete, ended)
         if complete or ended:
             self._forget(digest)  # before `_send` blocks, since containerd may request the digest again meanwhile
         is_slow, pause_s = self._tell(replace(report, registry=registry))

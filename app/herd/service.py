@@ -50,8 +50,10 @@ _MOST_TRIED = 3
 #: nothing to coordinators.
 _ALONE_S = 30.0
 _CALL_S = 1.0
+#: Time limit for a new connection. A crashed coordinator delays a pull by this time.
+_CONNECT_S = 0.2
 #: A request that may be held uses no connection that was idle for this long. If the coordinator's machine has crashed,
-#: a new connection fails after 0.3 s, but a request on an old one waits for `HOLD_S` and `_CALL_S`.
+#: a new connection fails after `_CONNECT_S`, but a request on an old one waits for `HOLD_S` and `_CALL_S`.
 _IDLE_S = 1.0
 _MESSAGES: dict[str, type[ToCoordinator]] = {
     "ask": ParentRequest,
@@ -166,7 +168,8 @@ class HerdService:
         root, total, pace_s = self._coordinator.known(ask.herd)
         name = {Upstream: "upstream", Parent: "parent", Wait: "again"}[type(decision)]
         parent = decision if isinstance(decision, Parent) else Parent("", 0)
-        return HerdReply(name, parent.node, root, total, int(pace_s * 1000), depth=parent.depth)
+        pace_ms = int(pace_s * 1000)
+        return HerdReply(name, parent.node, root, total, pace_ms, depth=parent.depth, may_refuse=parent.may_refuse)
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
         """Ask the root once whether it will download the digest, for all nodes that wait.
@@ -192,7 +195,7 @@ class HerdService:
             self._confirming.discard(ask.herd)
         if reply.decision == "has":  # don't wait for the root's own report
             size = reply.total
-            done = Report(ask.digest, member.name, size, size, upstream=False, children=0, complete=True, ended=False)
+            done = Report(ask.digest, member.name, size, size, upstream=False, received=0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))
         if reply.decision not in ("yes", "has"):
             return False
@@ -226,7 +229,7 @@ class HerdService:
 
     def _post(self, member: Member, what: str, message: ToCoordinator | Wants, timeout_s: float) -> HerdReply:
         """Send a message to a member, and return the reply. Raises `PeerError`."""
-        body = self._peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s)
+        body = self._peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s, _CONNECT_S)
         try:
             return HerdReply.parse(body)
         except BadMessage as error:

@@ -31,7 +31,6 @@ from app.directory.antientropy import MAX_ANSWER_BYTES, MAX_REQUEST_BYTES
 from app.directory.service import DirectoryService
 from app.doctor.containerd import ContainerdSettings, Unreadable
 from app.doctor.regular import node_doctor
-from app.herd.coordinator import CHILDREN_IN_ALL
 from app.herd.herd import Herd
 from app.herd.messages import MAX_BYTES
 from app.herd.messages import PREFIX as HERD_PREFIX
@@ -323,7 +322,7 @@ class Node:
                 self.metrics,
                 slots=config.upload_slots,
                 bytes_per_s=config.upload_rate,
-                before_sharing=0 if herd is None else CHILDREN_IN_ALL,
+                caught_up=lambda: 0 if herd is None else herd.caught_up(),
                 can_share=lambda peer: herd is not None and herd.service.can_share(peer),
             ),
             self._tag_rule,

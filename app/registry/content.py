@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl
 import structlog
 from werkzeug.http import parse_etags
 
-from app.access import FORWARDED_BY, LOAD, PLACED, PLATFORM, REGISTRY, TAG_AGE, variable
+from app.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, REGISTRY, TAG_AGE, variable
 from app.key import Digest, Key, Tag
 from app.media_types import MANIFEST_TYPES
 from app.platform import PLATFORM_SYNTAX
@@ -29,7 +29,7 @@ from app.upstream.rule import Choice, TagRule
 #: WSGI's environment (PEP 3333).
 Environ: TypeAlias = Mapping[str, Any]
 
-_FORWARDED_BY, _PLATFORM, _PLACED = map(variable, (FORWARDED_BY, PLATFORM, PLACED))
+_FORWARDED_BY, _PLATFORM, _PLACED, _INSIST = map(variable, (FORWARDED_BY, PLATFORM, PLACED, INSIST))
 _NODE_NAME_SHOWN = 128
 _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
 #: From version 2.1 on, containerd has three download slots, which all its pulls share.
@@ -139,11 +139,10 @@ class ContentHandler:
             headers += [(LOAD, str(self.uploads.running)), *self._registry_state(query)]
         if span is None:
             return OciResponse(status, headers)
-        # Treat a mirror that requests a range as if a coordinator had sent it here: it usually continues a download.
-        placed = query.placed or "HTTP_RANGE" in environ
+        insists = _INSIST in environ or "HTTP_RANGE" in environ  # a range usually continues a download
         size = content.descriptor.size
         try:
-            body = self.uploads.open(partial(content.open, span), size, peer=query.forwarded_by, placed=placed)
+            body = self.uploads.open(partial(content.open, span), size, peer=query.forwarded_by, insists=insists)
         except NoSlot:
             record.refusal = "sending too much already (--upload-slots, --upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None

@@ -22,7 +22,7 @@ from random import Random
 import gevent
 import structlog
 
-from app.access import PLACED
+from app.access import INSIST
 from app.metrics import Metrics
 from app.peers.client import Peers
 from app.peers.connection import PeerStream
@@ -274,7 +274,7 @@ class Download:
         began = time.monotonic()
         path = path_of(self.query.kind, self.query.key)
         headers = range_header(self.offset, self.span.stop, self.descriptor.size)
-        headers |= {PLACED: "1"} if self._insists else {}
+        headers |= {INSIST: "1"} if self._insists else {}
         stream = self.network.peers.get(member, path, headers, self.network.first_byte_s)
         self._health.answered(member.name, time.monotonic() - began)
         return stream

@@ -27,6 +27,9 @@ _UNSENT_BYTES = 256 * 1024
 WITHOUT_SLOT_BYTES = 4 * 1024 * 1024
 #: Minimum rate for each body. Other mirrors see less than 128 kB per second as a stall.
 LEAST_SHARE_BYTES_PER_S = 1_000_000
+#: A node is *busy* if it sends at least this many bodies, and not all of them wait for their file to grow. Its link is
+#: then probably full. containerd downloads three layers at once, so this is the load of one child.
+BUSY_BODIES = 3
 
 
 class NoSlot(Exception):
@@ -43,11 +46,11 @@ class Uploads:
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as unresponsive; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
-    #: While at least this many bodies are running, peers that no coordinator has sent here are refused. They then ask
-    #: the coordinator, which may know another peer that is just downloading the same content.
-    before_sharing: int = 0
-    #: Returns whether this peer asks coordinators. Other peers are not refused because of `before_sharing`.
-    can_share: Callable[[str], bool] = lambda _peer: True
+    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they insist. The coordinator
+    #: may know another node that has the content, or that is just downloading it.
+    can_share: Callable[[str], bool] = lambda _peer: False
+    #: Returns how many running bodies wait for their file to grow.
+    caught_up: Callable[[], int] = lambda: 0
     running: int = 0
 
     def __post_init__(self) -> None:
@@ -57,15 +60,15 @@ class Uploads:
         self._free: Semaphore | DummySemaphore = Semaphore(slots) if slots else DummySemaphore()
         self._paced: set[socket] = set()
 
-    def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, placed: bool = False) -> Body:
+    def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, insists: bool = False) -> Body:
         """Return a body for content of `size` bytes. The body counts as running until it is closed.
 
-        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `placed`: the
-        peer has already asked a coordinator, or requests only a range.
+        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `insists`: the
+        peer has no better source.
         """
         if peer is None or size <= SMALL_BYTES:
             return open_body()
-        if not placed and 0 < self.before_sharing <= self.running and self.can_share(peer):
+        if not insists and self.running >= BUSY_BODIES and self.running > self.caught_up() and self.can_share(peer):
             raise NoSlot
         has_slot = size > WITHOUT_SLOT_BYTES
         if has_slot and not self._free.acquire(timeout=self.wait_s):

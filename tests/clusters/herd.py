@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from math import inf
 from types import MappingProxyType
 
-from app.herd.coordinator import CHILDREN_IN_ALL, MOST_CHILDREN_IN_ALL, PIECE_BYTES, Coordinator, Parent, Upstream, Wait
+from app.herd.coordinator import PIECE_BYTES, Coordinator, Parent, Upstream, Wait
+from app.herd.growing import MOST_CHILDREN_IN_ALL
 from app.herd.messages import ParentRequest, Progress, Report
 from app.herd.speeds import Speeds
 from app.key import Digest
+from app.transfer.uploads import BUSY_BODIES
 from tests.fake_clock import FakeClock
 
 _STEP_S = 0.02
@@ -24,7 +26,10 @@ _REGISTRY = Digest.of(b"registry")
 #: Number of rounds in which `_transfer` divides the bandwidth of a step. Each round divides what the last one left.
 _ROUNDS = 3
 _SLOTS = 3
-#: These three have the same values and meaning as in `app.herd.finder`.
+#: A socket's buffer takes this many bytes, so a body that is no further behind its file counts as caught up.
+_BUFFER_BYTES = 3_000_000
+#: These four have the same values and meaning as in `app.herd.finder`.
+_REQUEUE_S = 0.6
 _SHORT_HOLD_S = 0.1
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
@@ -136,6 +141,7 @@ class HerdModel:
         self._complete: dict[Digest, list[str]] = {}
         self._dead: set[str] = set()
         self._uploads: Counter[str] = Counter()
+        self._lagging: set[str] = set()  # the nodes with an upload that has not caught up
         self._handed_over: set[int] = set()
         self.from_registry = 0.0
         self.depth = 0
@@ -228,10 +234,8 @@ class HerdModel:
         holders = self._complete.get(layer.digest, ())
         holder = min(holders, key=lambda name: (1 + self._uploads[name]) / self.nodes[name].link, default="")
         total = layer.size if holder else 0
-        # With this many uploads, a holder refuses nodes that no coordinator has sent to it (`Uploads.before_sharing`).
-        if holder and self._uploads[holder] < CHILDREN_IN_ALL:
-            layer.source, layer.depth = self.nodes[holder], 1
-            self._uploads[holder] += 1
+        if holder and not self._is_busy(holder):
+            self._copy(layer, self.nodes[holder], depth=1)
             return
         ask = ParentRequest(layer.digest, node.name, layer.on_disk, root, layer.avoid, holder, total, 0)
         coordinator = self._coordinators[node.view]
@@ -245,18 +249,7 @@ class HerdModel:
         if isinstance(decision, Parent) and decision.node in self._dead:
             layer.avoid = (decision.node,)  # it does not respond
         elif isinstance(decision, Parent):
-            parent = self.nodes[decision.node]
-            theirs = parent.layers[layer.digest]
-            assert theirs.on_disk, "a parent has bytes"
-            if (
-                theirs.on_disk <= layer.on_disk
-                or theirs.is_private
-                or self._uploads[parent.name] >= MOST_CHILDREN_IN_ALL
-            ):
-                return  # the parent refuses, as `GrowingSource` does
-            layer.source, layer.depth = parent, theirs.depth + 1
-            self._uploads[parent.name] += 1
-            self.depth = max(self.depth, layer.depth)
+            self._join(layer, decision)
         elif isinstance(decision, Upstream) and node.shares_slots:
             layer.is_pending = True  # the layer gives its download slot back, and waits for another
             self._requeue(node, layer)
@@ -270,6 +263,34 @@ class HerdModel:
             elif held_s >= _HELD_AFTER_EMPTY_S:
                 layer.is_pending = True
                 self._requeue(node, layer)
+        elif node.shares_slots and node.queue and not layer.empty and self.clock.now - layer.held_since >= _REQUEUE_S:
+            layer.empty += 1
+            self._requeue(node, layer)
+            coordinator.report(Report(layer.digest, node.name, 0, 0, False, 0, complete=False, ended=True))
+
+    def _join(self, layer: Layer, decision: Parent) -> None:
+        """Copy the layer from its parent, unless that refuses, as `GrowingSource` and `Uploads` do."""
+        parent = self.nodes[decision.node]
+        theirs = parent.layers[layer.digest]
+        assert theirs.on_disk, "a parent has bytes"
+        is_busy = decision.may_refuse and self._is_busy(parent.name)
+        is_full = is_busy or self._uploads[parent.name] >= MOST_CHILDREN_IN_ALL
+        if theirs.on_disk > layer.on_disk and not theirs.is_private and not is_full:
+            self._copy(layer, parent, theirs.depth + 1)
+
+    def _copy(self, layer: Layer, parent: Node, depth: int) -> None:
+        layer.source, layer.depth = parent, depth
+        self.depth = max(self.depth, depth)
+        self._count_upload(layer, parent)
+
+    def _count_upload(self, layer: Layer, parent: Node) -> None:
+        self._uploads[parent.name] += 1
+        on_disk = parent.layers[layer.digest].on_disk
+        if on_disk == layer.size or on_disk - layer.received > _BUFFER_BYTES:
+            self._lagging.add(parent.name)
+
+    def _is_busy(self, name: str) -> bool:
+        return self._uploads[name] >= BUSY_BODIES and name in self._lagging
 
     def _confirm(self, coordinator: Coordinator, root: Node, wanted: Layer) -> None:
         """Let the root confirm that it will download a layer, or say that it has the layer."""
@@ -299,8 +320,8 @@ class HerdModel:
         ):
             return
         layer.reported, layer.reported_at = bytes_now, self.clock.now
-        children, coordinator = self._uploads[node.name], self._coordinators[node.view]
-        report = Report(layer.digest, node.name, bytes_now, layer.size, is_upstream, children, last, ended=False)
+        received, coordinator = sum(each.on_disk for each in node.layers.values()), self._coordinators[node.view]
+        report = Report(layer.digest, node.name, bytes_now, layer.size, is_upstream, received, last, ended=False)
         if not layer.is_private and self._rng.random() >= self._faults.lost:
             coordinator.report(report)
             if coordinator.delays_others(report):
@@ -336,7 +357,7 @@ class HerdModel:
     def _stop_sharing(self, slow: Node, layer: Layer) -> None:
         """Let the other nodes go on without the node `slow`."""
         layer.is_private = True
-        ended = Report(layer.digest, slow.name, 0, 0, upstream=True, children=0, complete=False, ended=True)
+        ended = Report(layer.digest, slow.name, 0, 0, upstream=True, received=0, complete=False, ended=True)
         self._coordinators[slow.view].report(ended)
         for node in self.nodes.values():
             if node is not slow and node.layers[layer.digest].source is slow and layer.on_disk < layer.size:
@@ -345,6 +366,7 @@ class HerdModel:
     def _transfer(self, nodes: Sequence[Node]) -> None:
         """Transfer the bytes of one step. Each link is shared fairly; what one download can't use, others get."""
         self._uploads.clear()
+        self._lagging.clear()
         downloads = []
         left = {"registry": _STEP_S * self._uplink}
         for node in nodes:
@@ -355,7 +377,8 @@ class HerdModel:
                     left.setdefault(sender, _STEP_S * source.link)
                     left[node.name] = _STEP_S * node.link
                     downloads.append((layer, sender, node.name, limit))
-                    self._uploads[source.name] += source is not node
+                    if source is not node:
+                        self._count_upload(layer, source)
         for _ in range(_ROUNDS):
             downloads = [
                 each for each in downloads if each[0].received < each[3] and min(left[each[1]], left[each[2]]) > 1

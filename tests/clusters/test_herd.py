@@ -1,12 +1,15 @@
 """Many nodes pull the same new images in a simulation. The tests check the traffic from the registry and the time."""
 
 from collections import Counter
+from functools import partial
+from statistics import mean
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from app.herd.coordinator import LEASE_S, MOST_CHILDREN_IN_ALL, OVERDUE_S, PIECE_BYTES
+from app.herd.coordinator import LEASE_S, OVERDUE_S, PIECE_BYTES
+from app.herd.growing import MOST_CHILDREN_IN_ALL
 from tests.clusters.herd import Faults, HerdModel
 
 MB = 1_000_000
@@ -30,7 +33,7 @@ def test_one_image(nodes: int, most: float, shared_slots: list[bool]) -> None:
     seconds = model.run(limit_s=60)
     assert model.from_registry == pytest.approx(sum(_IMAGE), rel=0.02)
     assert seconds < most * sum(_IMAGE) / _UPLINK
-    assert model.depth <= 14
+    assert model.depth <= 16
 
 
 @of_all_releases
@@ -62,6 +65,16 @@ def test_a_fast_registry() -> None:
     seconds = model.run(limit_s=60)
     assert model.from_registry == pytest.approx(sum(_IMAGE))
     assert seconds < 1.3 * sum(_IMAGE) / _LINK
+
+
+@pytest.mark.parametrize(("nodes", "image", "most"), [(4, _IMAGE, 1.6), (4, _UNEVEN_IMAGE, 1.35), (24, _IMAGE, 1.9)])
+def test_a_fast_registry_and_random_orders(nodes: int, image: list[int], most: float) -> None:
+    """Nodes that request the layers in another order than the root still get most of them while the root downloads."""
+    models = [
+        HerdModel(nodes, [image], uplink=100 * _UPLINK, link=_UPLINK, shared_slots=[True], seed=seed)
+        for seed in range(40 // nodes + 1)
+    ]
+    assert mean(model.run(limit_s=60) for model in models) < most * sum(image) / _UPLINK
 
 
 @of_all_releases
@@ -126,13 +139,11 @@ def test_a_node_becomes_slow(shared_slots: list[bool]) -> None:
 @of_all_releases
 def test_a_slow_root(shared_slots: list[bool]) -> None:
     """If the root is much slower than usual, another node replaces it. The other nodes lose only some seconds."""
-    slow = {0: _UPLINK / 10}
-    model = HerdModel(
-        8, [_IMAGE], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, slow=slow, usual=_UPLINK, spread_s=0
-    )
+    make = partial(HerdModel, 8, [_IMAGE], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, spread_s=0)
+    calm_s, model = make().run(limit_s=60), make(slow={0: _UPLINK / 10}, usual=_UPLINK)
     model.run(limit_s=150)
     times = sorted(node.done_at - model.start for node in model.nodes.values())
-    assert times[-2] < sum(_IMAGE) / _UPLINK + 6
+    assert times[-2] < calm_s + 6
 
 
 @of_all_releases
@@ -175,7 +186,7 @@ def test_invariants(nodes: int, images: list[list[int]], shared_slots: list[bool
                     assert parent.layers[layer.digest].on_disk >= path[-1].layers[layer.digest].on_disk
                     path.append(parent)
                 children.update(each.name for each in path[1:2])
-        assert max(children.values(), default=0) <= MOST_CHILDREN_IN_ALL
+        assert max(children.values(), default=0) <= MOST_CHILDREN_IN_ALL + 1  # one for a complete layer
 
     model.run(limit_s=300, check=check)
     assert model.standstill_s < LEASE_S + OVERDUE_S

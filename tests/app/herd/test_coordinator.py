@@ -11,16 +11,13 @@ from hypothesis import strategies as st
 from app.herd.coordinator import (
     CHAIN,
     CHILDREN,
-    CHILDREN_IN_ALL,
     CONFIRMED_S,
     LEASE_S,
     MOST_CHILDREN,
-    MOST_CHILDREN_IN_ALL,
     MOST_DIGESTS,
     MOST_ROWS,
     OVERDUE_S,
     PATIENCE_S,
-    TOP_LEVELS,
     Coordinator,
     Decision,
     Parent,
@@ -50,19 +47,18 @@ class Bench:
         return self.coordinator.decide(ask)
 
     def report(
-        self,
-        node: str,
-        offset: int,
-        *,
-        size: int = SIZE,
-        upstream: bool = False,
-        complete: bool = False,
-        children: int = 0,
+        self, node: str, offset: int, *, size: int = SIZE, upstream: bool = False, complete: bool = False
     ) -> bool:
-        return self.coordinator.report(Report(DIGEST, node, offset, size, upstream, children, complete, ended=False))
+        return self.coordinator.report(Report(DIGEST, node, offset, size, upstream, offset, complete, ended=False))
+
+    def may_refuse(self, node: str) -> tuple[str, bool]:
+        """Return the node's parent, and whether it may refuse the node."""
+        decision = self.ask(node)
+        assert isinstance(decision, Parent)
+        return decision.node, decision.may_refuse
 
     def end(self, node: str) -> None:
-        self.coordinator.report(Report(DIGEST, node, 0, 0, upstream=False, children=0, complete=False, ended=True))
+        self.coordinator.report(Report(DIGEST, node, 0, 0, upstream=False, received=0, complete=False, ended=True))
 
 
 @pytest.fixture
@@ -131,7 +127,7 @@ def test_limited_number_of_children(bench: Bench) -> None:
     assert [bench.ask(f"n{number}") for number in range(CHILDREN + 1)] == [Parent("a")] * CHILDREN + [Wait()]
     bench.report("n0", MIB)
     assert bench.ask(f"n{CHILDREN}") == Parent("n0")
-    bench.report("n0", MIB, children=3)
+    assert bench.ask("x0") == Parent("n0")
     waiting = [f"m{number}" for number in range(MOST_CHILDREN)]
     assert {bench.ask(node) for node in waiting} == {Wait()}
     bench.clock.now += OVERDUE_S
@@ -140,32 +136,36 @@ def test_limited_number_of_children(bench: Bench) -> None:
     assert given_parents.count(Parent("a")) == MOST_CHILDREN - CHILDREN
 
 
-def test_the_first_child_for_a_layer(bench: Bench) -> None:
-    """A node with `CHILDREN_IN_ALL` children for other layers still accepts one child for this layer, but not two."""
-    bench.ask("a")
-    bench.report("a", 9 * MIB, children=MOST_CHILDREN_IN_ALL)
-    assert bench.ask("b") == Wait()
-    bench.report("a", 9 * MIB, children=CHILDREN_IN_ALL)
-    assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
-
-
-def test_lower_levels_branch(bench: Bench) -> None:
-    """Below the top levels of a large tree, a node accepts two children for a layer although it sends other layers."""
-    for node in ("n0", *(f"x{number}" for number in range(CHAIN))):
+def test_a_busy_parent(bench: Bench) -> None:
+    """A parent may refuse its second child. It then gets no other one for a while, until a node is overdue."""
+    for node in ("a", *(f"x{number}" for number in range(CHAIN))):
         bench.ask(node)
-    for depth in range(TOP_LEVELS + 1):
-        bench.report(f"n{depth}", MIB, children=CHILDREN_IN_ALL)
-        assert bench.ask(f"n{depth + 1}") == Parent(f"n{depth}")
-        assert bench.ask("other") == (Wait() if depth < TOP_LEVELS else Parent(f"n{depth}"))
+    bench.report("a", 9 * MIB)
+    assert [bench.may_refuse("b"), bench.may_refuse("c")] == [("a", False), ("a", True)]
+    for _ in range(3):
+        assert [bench.ask("c"), bench.ask("d")] == [Wait(), Wait()]
+        bench.clock.now += OVERDUE_S / 3 - 0.01
+        assert bench.may_refuse("c") == ("a", True)
+    bench.clock.now += 0.1
+    assert bench.may_refuse("c") == ("a", False)
+
+
+def test_a_busy_holder(bench: Bench) -> None:
+    """A node with the complete content may refuse even its first child, but only if another node has bytes too."""
+    bench.report("a", SIZE, complete=True)
+    assert bench.may_refuse("b") == ("a", False)
+    bench.report("b", SIZE, complete=True)
+    assert bench.may_refuse("c") == ("a", True)
+    assert bench.may_refuse("c") == ("b", True)
 
 
 def test_child_asks_for_a_new_parent(bench: Bench) -> None:
     """If a child asks again, it no longer counts for its old parent. A parent in `avoid` is not chosen again."""
     bench.ask("a")
-    bench.report("a", 9 * MIB)
-    for _ in range(10):
-        assert bench.ask("b", avoid=()) == Parent("a")
-    assert bench.ask("b", avoid=("a",)) != Parent("a")
+    bench.report("a", 20 * MIB)
+    for number in range(10):
+        assert bench.ask("b", number * MIB) == Parent("a")
+    assert bench.ask("b", 10 * MIB, avoid=("a",)) != Parent("a")
 
 
 def test_parent_in_the_same_zone(bench: Bench) -> None:
@@ -210,7 +210,7 @@ def test_root_fails(bench: Bench) -> None:
 
 def test_the_downloader_forgets_the_registry(bench: Bench) -> None:
     """If the mirror of the downloading node restarts, the others wait for that node as long as it sends reports."""
-    bench.coordinator.report(Report(DIGEST, "a", MIB, SIZE, upstream=True, children=0, complete=False, ended=False))
+    bench.coordinator.report(Report(DIGEST, "a", MIB, SIZE, upstream=True, received=0, complete=False, ended=False))
     ask = ParentRequest(DIGEST, "b", 0, "", (), "", 0, 0, registry="registry.example")
     assert bench.coordinator.decide(ask) == Wait(confirm="a")
     bench.clock.now += LEASE_S
@@ -321,14 +321,14 @@ def test_large_herds(crowd: str) -> None:
     def steps(nodes: int) -> int:
         bench = Bench()
         bench.ask("a")
-        bench.report("a", MIB, children=MOST_CHILDREN_IN_ALL)
+        bench.report("a", MIB)
         for number in range(nodes):
-            bench.ask(f"n{number}")
+            bench.ask(f"n{number}", avoid=("a",))
             if crowd == "silent":
                 bench.report(f"n{number}", SIZE, complete=True)
         bench.clock.now += 15 if crowd == "silent" else OVERDUE_S
-        bench.report("a", MIB, children=MOST_CHILDREN_IN_ALL)
-        for node in ("n1", "n0"):  # the first requests remove the silent nodes from both tables
+        bench.report("a", MIB)
+        for node in ("n1", "n2", "n3", "n4", "n0"):  # the first requests remove the silent nodes from both tables
             bench.ask(node)
         calls: list[str] = []
         sys.setprofile(lambda _frame, event, _argument: calls.append(event))
@@ -339,20 +339,11 @@ def test_large_herds(crowd: str) -> None:
     assert steps(500) == steps(50)
 
 
-def test_a_complete_node_that_was_busy(bench: Bench) -> None:
-    """A complete node sends no more reports. If it was busy at its last one, it still becomes a parent soon."""
-    bench.ask("a", root="a")
-    bench.report("a", SIZE, complete=True, children=MOST_CHILDREN_IN_ALL)
-    assert bench.ask("b", root="a") == Wait()
-    bench.clock.now += LEASE_S
-    assert bench.ask("b", root="a") == Parent("a")
-
-
 def test_bounded(bench: Bench) -> None:
     """The size of the tables is limited, whatever nodes report."""
     for number in range(MOST_DIGESTS + 10):
         digest = Digest.of(str(number).encode())
-        bench.coordinator.report(Report(digest, "a", 1, 1, upstream=False, children=0, complete=False, ended=False))
+        bench.coordinator.report(Report(digest, "a", 1, 1, upstream=False, received=0, complete=False, ended=False))
     assert len(bench.coordinator._herds) == MOST_DIGESTS
     for number in range(MOST_ROWS + 10):
         bench.report(f"n{number}", 1)
@@ -382,7 +373,7 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
                 assert bench.coordinator._herds[DIGEST].rows[decision.node].offset > number * MIB
                 assert decision.node not in (f"n{node}", f"n{other}")
         elif what == "report":
-            bench.report(f"n{node}", number * MIB, complete=number == 30, upstream=other == 0, children=other)
+            bench.report(f"n{node}", number * MIB, complete=number == 30, upstream=other == 0)
         elif what == "end":
             bench.end(f"n{node}")
         else:
@@ -405,8 +396,11 @@ def test_a_node_joins_a_long_download(bench: Bench) -> None:
     assert bench.coordinator.known(DIGEST)[0] == "c"
 
 
-def _slow_nodes(bench: Bench, speeds: dict[str, int]) -> list[str]:
-    """Let a chain of nodes download at these speeds, in MiB per second. Return those that must stop sharing."""
+def _slow_nodes(bench: Bench, speeds: dict[str, int], other_speed: int = 0) -> list[str]:
+    """Let a chain of nodes download at these speeds, in MiB per second. Return those that must stop sharing.
+
+    Each node also gets other layers at `other_speed`.
+    """
     slow = []
     for node in speeds:
         bench.ask(node)
@@ -414,7 +408,9 @@ def _slow_nodes(bench: Bench, speeds: dict[str, int]) -> list[str]:
     for second in range(1, 10):
         bench.clock.now += 1
         for node, speed in speeds.items():
-            report = Report(DIGEST, node, (1 + second * speed) * MIB, 1000 * MIB, node == "a", 1, False, ended=False)
+            offset = (1 + second * speed) * MIB
+            received = offset + second * other_speed * MIB
+            report = Report(DIGEST, node, offset, 1000 * MIB, node == "a", received, complete=False, ended=False)
             bench.coordinator.report(report)
             slow += [node] * bench.coordinator.delays_others(report)
     return slow
@@ -427,6 +423,11 @@ def _slow_nodes(bench: Bench, speeds: dict[str, int]) -> list[str]:
 def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) -> None:
     """A node that is much slower than its parent loses its children, once. The nodes behind it are not blamed."""
     assert _slow_nodes(bench, dict(zip("abcd", speeds, strict=True))) == slow
+
+
+def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
+    """A node keeps its children if one download is slow only because its other downloads use up its link."""
+    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, other_speed=20) == []
 
 
 def test_depth(bench: Bench) -> None:

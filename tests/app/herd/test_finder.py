@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import count
+from typing import Any
 
 import gevent
 import pytest
@@ -89,6 +90,7 @@ class Bench:
     """A finder that uses the coordinator `service`."""
 
     def __init__(self, service: Service, clock: Callable[[], float] | None = None) -> None:
+        self.service = service
         self.store = FakeStore()
         self.resolver = Resolver()
         now = clock or time.monotonic
@@ -185,10 +187,12 @@ def test_containerd_needs_its_slot(
     assert clock.now - began == pytest.approx(waits_s, abs=1)
 
 
-def _waiting_layer(monkeypatch: pytest.MonkeyPatch, clock: FakeClock, *, other_grows_s: float) -> tuple[Bench, Query]:
+def _waiting_layer(
+    monkeypatch: pytest.MonkeyPatch, clock: FakeClock, *, other_grows_s: float, layers: int = 2
+) -> tuple[Bench, Query]:
     """Return a request for a layer that the root has not begun. Another layer of the image grows for some time."""
-    image, began = build_image([CONTENT, bytes(10_000)]), clock.now
-    wanted, other = (layer.digest for layer in image.layers)
+    image, began = build_image([CONTENT, *(bytes(10_000 + number) for number in range(1, layers))]), clock.now
+    wanted, other, *_ = (layer.digest for layer in image.layers)
     bench = Bench(Service(HerdReply("again"), root="n2"), clock)
     bench.store.put_blob(image.manifest.content)
     bench.pulls.images.requested(image.digest, "registry.example", is_manifest=True)
@@ -235,6 +239,31 @@ def test_node_that_gives_up_shares_its_download(monkeypatch: pytest.MonkeyPatch)
     assert layer.key.reference in bench.pulls.pending
 
 
+def test_other_layers_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If more layers are missing than containerd has shared slots, a waiting one soon gets a single empty response."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500, layers=6)
+    layer = replace(layer, shares_slots=True)
+    assert _head(bench, layer).resume() is None
+    assert clock.now - began < 1
+    assert [report.ended for report in bench.service.reports] == [True]
+    _head(bench, layer)
+    assert clock.now - began > 15
+
+
+@pytest.mark.parametrize(
+    ("layers", "changes"),
+    [(2, {}), (6, {"shares_slots": False}), (6, {"start": 5}), (6, {"busy": ("n2", len(CONTENT))})],
+    ids=["few layers", "a slot for each layer", "within a body", "after a busy holder"],
+)
+def test_layer_keeps_its_slot(monkeypatch: pytest.MonkeyPatch, layers: int, changes: dict[str, Any]) -> None:
+    """A waiting layer gets no empty response if that would not let containerd request another layer."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500, layers=layers)
+    _head(bench, replace(replace(layer, shares_slots=True), **changes))
+    assert clock.now - began > 15
+
+
 def test_all_slots_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """If an image has got no byte for three minutes, its requests free their slots for its other layers.
 
@@ -251,12 +280,12 @@ def test_all_slots_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("start", "most"), [(0, 3), (5, 2)])
-@given(needs_slot=st.lists(st.booleans(), max_size=40))
-def test_few_empty_responses(start: int, most: int, needs_slot: list[bool]) -> None:
+@given(needs_slot=st.lists(st.booleans(), max_size=40), layers=st.sampled_from([2, 6]))
+def test_few_empty_responses(start: int, most: int, needs_slot: list[bool], layers: int) -> None:
     """However often containerd needs its slot, a layer never gets so many empty responses that the pull fails."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         clock = FakeClock()
-        began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=300)
+        began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=300, layers=layers)
         sleep, empty = gevent.sleep, 0
 
         def sleep_and_change(seconds: float) -> None:
@@ -317,6 +346,27 @@ def test_busy_holder() -> None:
     bench = Bench(Service(None))
     assert bench.finder.find(query(busy=("n2", len(CONTENT)))) is None
     assert bench.resolver.searches == 1
+
+
+def test_busy_parent() -> None:
+    """A node asks the coordinator again as long as its parent may refuse it. After that, it insists."""
+
+    def respond(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        if len(peer.requests) == 10:
+            service.reply = HerdReply("parent", "n2")
+        return (good(CONTENT) if "rykte-insist" in request.headers else fake_peers.status(503))(
+            peer, connection, request
+        )
+
+    with FakePeer(respond) as peer:
+        service = Service(HerdReply("parent", "n2", may_refuse=True), peer.member)
+        bench = Bench(service)
+        holders = bench.finder.find(query(busy=("n2", len(CONTENT))))
+        assert holders is not None
+        assert holders.opened is not None
+        holders.opened.close()
+        assert len(peer.requests) == 11
+        bench.peers.close()
 
 
 def test_a_store_with_a_problem() -> None:

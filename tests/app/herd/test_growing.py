@@ -8,8 +8,7 @@ from random import Random
 import gevent
 import pytest
 
-from app.herd.coordinator import MOST_CHILDREN_IN_ALL
-from app.herd.growing import GrowingSource
+from app.herd.growing import MOST_CHILDREN_IN_ALL, GrowingSource
 from app.herd.growth import Growth
 from app.source import Interrupted, SourceGone, Span
 from tests.app.herd.growing_file import GrowingFile
@@ -48,14 +47,17 @@ def test_growing_file_is_sent_completely(bench: Bench, start: int) -> None:
     assert content.descriptor.size == len(CONTENT)
     body = content.open(Span(start, len(CONTENT)))
     assert bench.source.children == [("n2", bench.file.digest)]
+    assert bench.growth.waiting == 0
     receiving = gevent.spawn(receive, body)
     while body.sent < 1_000_000 - start:
         gevent.sleep(0)
+    assert bench.growth.waiting == 1
     bench.file.grow(1_000_000)
     gevent.sleep(0)
     bench.file.finish()
     assert receiving.get(timeout=10) == (CONTENT[start:], None)
     assert not bench.source.children
+    assert bench.growth.waiting == 0
 
 
 def test_a_cancelled_download(bench: Bench) -> None:

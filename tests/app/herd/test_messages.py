@@ -11,7 +11,7 @@ DIGEST = Digest.of(b"layer")
 ASK = ParentRequest(DIGEST, "n1", 1, "n2", ("n3", "n4"), "n5", 10, 2000)
 MESSAGES = [
     ASK,
-    Report(DIGEST, "n1", 5, 10, upstream=True, children=2, complete=False, ended=True),
+    Report(DIGEST, "n1", 5, 10, upstream=True, received=2, complete=False, ended=True),
     ReplaceRoot(DIGEST, "n1", "n2"),
     Progress(DIGEST, "n1", 1, 2, 3, 4, 5),
     Wants(DIGEST),

@@ -57,7 +57,7 @@ def test_first_bytes_and_end(bench: Bench) -> None:
     """The first bytes and the end of a download are reported at once."""
     digest = bench.file.digest
     bench.pulls.follow(digest)
-    assert bench.next_report() == Report(digest, "n1", 0, len(CONTENT), True, 2, complete=False, ended=False)
+    assert bench.next_report() == Report(digest, "n1", 0, len(CONTENT), True, 0, complete=False, ended=False)
     assert bench.pulls.pending.keys() == {digest}
     bench.file.grow(1_000_000)
     assert bench.next_report().offset == 1_000_000
@@ -65,7 +65,7 @@ def test_first_bytes_and_end(bench: Bench) -> None:
     bench.file.finish()
     while not (report := bench.next_report()).complete:
         assert not report.ended
-    assert report.offset == report.total == len(CONTENT)
+    assert report.offset == report.total == report.received == len(CONTENT)
 
 
 def test_continued(bench: Bench) -> None:
@@ -75,7 +75,8 @@ def test_continued(bench: Bench) -> None:
     assert bench.next_report().offset == 1_000_000
     assert bench.pulls.pending
     bench.file.grow(500_000)
-    assert bench.next_report().offset == 1_500_000
+    report = bench.next_report()
+    assert (report.offset, report.received) == (1_500_000, 500_000)
     assert not bench.pulls.pending
 
 

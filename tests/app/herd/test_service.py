@@ -67,7 +67,7 @@ class Client:
     def forget(self, member: Member, idle_s: float) -> None:
         self._network.renewed.append(member.name)
 
-    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:
+    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float, connect_s: float) -> bytes:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))
         if member.name in self._network.down:
@@ -94,7 +94,7 @@ def ask(node: str, **changes: object) -> ParentRequest:
 
 
 def report(node: str, offset: int, *, ended: bool = False) -> Report:
-    return Report(DIGEST, node, offset, 10 * MIB, upstream=True, children=0, complete=False, ended=ended)
+    return Report(DIGEST, node, offset, 10 * MIB, upstream=True, received=0, complete=False, ended=ended)
 
 
 def decision(reply: HerdReply | None) -> str:
@@ -180,7 +180,7 @@ def test_old_member_of_a_restarted_node() -> None:
 
 
 def test_old_connections(network: Network) -> None:
-    """Only a request that may be held avoids old connections: on them, it would wait long for a crashed machine."""
+    """A request that may be held uses no idle connection, so that it soon notices a crashed machine."""
     for name in NAMES:
         network.services[name].send(report(name, MIB))
     assert not network.renewed

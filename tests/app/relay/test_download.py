@@ -36,7 +36,7 @@ def test_busy_holder_without_a_coordinator() -> None:
     """If a holder wants a coordinator to be asked, and none names a parent, the holder must send the content itself."""
 
     def refuse(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
-        behave = fake_peers.good(CONTENT) if "rykte-placed" in request.headers else fake_peers.status(503)
+        behave = fake_peers.good(CONTENT) if "rykte-insist" in request.headers else fake_peers.status(503)
         return behave(peer, connection, request)
 
     with FakePeer(refuse) as peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:

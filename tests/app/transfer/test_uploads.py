@@ -1,6 +1,6 @@
 """Limits for bodies that are sent to peers."""
 
-import time
+import socket as native
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -14,12 +14,13 @@ from app.local.body import LocalBody
 from app.metrics import Metrics
 from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
-from app.transfer.uploads import LEAST_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
+from app.transfer.uploads import BUSY_BODIES, LEAST_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
 from tests.app.registry.test_views import Registry
 from tests.fake_store import MemoryBlob
 
 LARGE = bytes(WITHOUT_SLOT_BYTES + 1)
 LONG = 20.0
+_SO_MAX_PACING_RATE = 47
 PEER = "node-2"
 MIRROR = {"Rykte-Forwarded-By": PEER}
 PATH = f"/v2/library/nginx/blobs/{Digest.of(LARGE)}"
@@ -124,7 +125,7 @@ def test_killed_request_passes_its_slot_on() -> None:
 
 def test_small_content_needs_no_slot() -> None:
     """Small content is sent without a slot. Above `SMALL_BYTES` it counts as running, and peers must share it."""
-    given = uploads(slots=1, before_sharing=3, wait_s=0.0)
+    given = uploads(slots=1, can_share=lambda _peer: True, wait_s=0.0)
     start(given, LARGE)
     start(given, bytes(SMALL_BYTES), 5)
     assert given.running == 1
@@ -159,19 +160,24 @@ def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
-    """A body is sent at the configured rate. Later responses on the same connection are not limited."""
+    """Running bodies share the rate, and only few bytes wait in a socket. Later responses are not limited."""
+
+    def limits(client: socket.socket) -> tuple[int, int]:
+        rate = client.getsockopt(native.SOL_SOCKET, _SO_MAX_PACING_RATE, 8)
+        return int.from_bytes(rate, "little"), client.getsockopt(native.IPPROTO_TCP, native.TCP_NOTSENT_LOWAT)
+
     ours, theirs = connection
-    given = uploads(bytes_per_s=10_000_000)
-    reader = gevent.spawn(lambda: [len(piece) for piece in iter(lambda: theirs.recv(1 << 20), b"")])
-    (sent,) = start(given, LARGE)
-    began = time.monotonic()
-    sent.send_to(ours)
-    sent.close()
-    ours.sendall(LARGE)
-    ours.shutdown(socket.SHUT_WR)
-    assert sum(reader.get()) == 2 * len(LARGE)
-    # Nearly all of the body fits into the socket's buffer. But the limit applies to it, however fast the CPU is.
-    assert time.monotonic() - began > len(LARGE) / 2 / given.bytes_per_s
+    given, unlimited = uploads(bytes_per_s=10_000_000), limits(ours)
+    (first,) = start(given, LARGE)
+    sending = gevent.spawn(first.send_to, ours)
+    received = len(theirs.recv(1))
+    assert limits(ours) == (10_000_000, 256 * 1024)
+    with given.paced(theirs):
+        assert limits(ours)[0] == limits(theirs)[0] == 5_000_000
+    while received < len(LARGE):
+        received += len(theirs.recv(1 << 20))
+    sending.get()
+    assert limits(ours) == unlimited
 
 
 def test_no_free_slot() -> None:
@@ -206,18 +212,25 @@ def test_load_header() -> None:
 
 
 def test_coordinator_decides_if_many_bodies_run() -> None:
-    """If many bodies run, a peer is refused until a coordinator has sent it here.
+    """If many bodies run, a peer is refused unless it insists, or all bodies wait for their files to grow.
 
     Parts of content are never refused, and neither are nodes that ask no coordinators.
     """
-    registry = Registry()
-    registry.uploads = uploads(before_sharing=1, can_share=lambda peer: peer != "old")
+    registry, caught_up = Registry(), BUSY_BODIES - 1
+    registry.uploads = uploads(can_share=lambda peer: peer != "old", caught_up=lambda: caught_up)
     registry.store.put_blob(LARGE)
     client = registry.client()
-    running = start(registry.uploads, LARGE)
-    assert client.get(PATH, headers=MIRROR).status_code == 503
-    assert client.get(PATH, headers=MIRROR | {"Rykte-Placed": "1"}).status_code == 200
-    assert client.get(PATH, headers=MIRROR | {"Range": "bytes=5-9"}).status_code == 206
-    assert client.get(PATH, headers=MIRROR | {"Rykte-Forwarded-By": "old"}).status_code == 200
+
+    def status(**headers: str) -> int:
+        with client.get(PATH, headers=MIRROR | headers) as response:
+            return response.status_code
+
+    running = start(registry.uploads, LARGE, BUSY_BODIES)
+    assert status() == status(**{"Rykte-Placed": "1"}) == 503
+    assert status(**{"Rykte-Insist": "1"}) == status(**{"Rykte-Forwarded-By": "old"}) == 200
+    assert status(Range="bytes=5-9") == 206
+    caught_up = BUSY_BODIES
+    assert status() == 200
+    caught_up = 0
     running[0].close()
-    assert client.get(PATH, headers=MIRROR).status_code == 200
+    assert status() == 200
