@@ -31,6 +31,7 @@ class Query:
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     busy: tuple[str, int] | None = None  # a holder that gave this node no upload slot, and the content's size
     avoid: tuple[str, ...] = ()  # peers that failed to deliver the content
+    is_failover: bool = False  # an earlier search for this request has found a peer, but that did not deliver
     shares_slots: bool = False  # the client is containerd 2.1 or later, whose pulls share three download slots
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
     client_left: Callable[[], bool] = lambda: False  # returns whether the client has closed its connection

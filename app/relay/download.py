@@ -196,9 +196,10 @@ class Download:
         for piece in self.pieces(HASHED_BYTES):
             state.update(piece)
             metrics.verified_bytes.labels("peer").inc(len(piece))
-            if held:
-                yield held
-            held = piece
+            if self.left:
+                yield piece
+            else:
+                held = piece
         if state.hexdigest() != digest.hex:
             metrics.verification_failures.labels("peer").inc()
             for name in self.bytes_by_peer:
@@ -353,7 +354,7 @@ class Download:
         start = self.offset if self.span.stop == self.descriptor.size else None
         busy = (self._busy[0].name, self.descriptor.size) if self._busy else None
         avoid = tuple(name for name, strikes in self._strikes.items() if strikes >= 2)
-        query = replace(self.query, start=start, busy=busy, avoid=avoid)
+        query = replace(self.query, start=start, busy=busy, avoid=avoid, is_failover=True)
         try:
             return self.network.finder.find(query)
         except LaterPlease as later:

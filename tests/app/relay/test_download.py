@@ -42,6 +42,7 @@ def test_busy_holder_without_a_coordinator() -> None:
     with FakePeer(refuse) as peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)
         assert len(peer.requests) == 2
+        assert [query.is_failover for query in bench.finder.queries[:2]] == [False, True]
         assert bench.finder.queries[1].busy == (peer.member.name, len(CONTENT))
 
 

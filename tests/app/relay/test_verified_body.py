@@ -120,6 +120,14 @@ def test_wrong_relayed_body_is_never_complete() -> None:
         assert bench.count("rykte_relay_interrupted_total") == 1
 
 
+def test_first_bytes_of_a_hashed_body() -> None:
+    """If the only holder breaks off early, the client gets its bytes: too many empty responses would fail the pull."""
+    with FakePeer(Breaking(CONTENT, after=100, end=fake_peers.closing)) as peer, relay(peer, buffers_bytes=0) as bench:
+        received, failure = receive(bench.open(CONTENT))
+        assert isinstance(failure, Interrupted)
+        assert received == CONTENT[: int(bench.count("rykte_verified_bytes_total", source="peer"))] != b""
+
+
 def test_holder_fails_while_a_body_is_hashed() -> None:
     """If a holder breaks off, the hash continues with the bytes of the next one."""
     with (
