@@ -88,8 +88,9 @@ class _Row:
     upstream_since: float | None = None
     grew_at: float = 0.0
     start_s: float = 0.0
-    #: When the node first asked for its next byte.
+    #: When the node first asked for the byte `wanted`. None if it has that byte. Its file may show fewer bytes.
     waits_since: float | None = None
+    wanted: int = 0
     #: The root that the node waits for.
     root: str = ""
     #: The node's offset when it was sent to the registry.
@@ -210,7 +211,7 @@ class Coordinator:
             herd.rows[own.parent].refused_at = now
         self._leave_parent(herd, own)
         if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
-            own.waits_since = now
+            own.waits_since, own.wanted = now, ask.offset
         if parent := self._find_parent(herd, ask, now, waited_s=now - own.waits_since):
             return self._adopt(herd, own, parent, now, is_overdue=now - own.waits_since >= OVERDUE_S)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < _REFUSED_S:
@@ -229,7 +230,7 @@ class Coordinator:
         """Record a new child.
 
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
-        sends no more than it receives. And if no other node has the content, waiting would be useless.
+        sends no more than it receives. And if no other node could be the parent, waiting would be useless.
         """
         row = herd.rows[parent]
         is_needed = not row.children and (not row.complete or len(herd.parents) == 1)
@@ -382,8 +383,10 @@ class Coordinator:
                 self._drop_oldest()
             row = herd.rows[node] = _Row(now, grew_at=now)
             self._rows += 1
+        if offset > row.wanted:
+            row.waits_since = None
         if offset > row.offset:
-            pause_s, row.grew_at, row.waits_since = now - row.grew_at, now, None
+            pause_s, row.grew_at = now - row.grew_at, now
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 row.start_s = pause_s if row.upstream_since is None else 0.0
@@ -391,7 +394,7 @@ class Coordinator:
                 herd.pace_s = max(herd.pace_s, pause_s)
         row.heard_at, row.offset, row.complete = now, offset, complete
         front = herd.rows.get(herd.front)
-        if front is None or not front.is_fresh(now) or offset > front.offset:
+        if front is None or not front.is_fresh(now) or offset >= front.offset:
             herd.front = node
         return row
 
@@ -428,6 +431,6 @@ class Coordinator:
         herd.parents.pop(node, None)
         herd.reserve.pop(node, None)
         herd.downloaders.discard(node)
-        if herd.front == node:
+        if herd.front == node and row.offset:
             herd.front = max(herd.rows, key=lambda name: herd.rows[name].offset, default="")
         return row

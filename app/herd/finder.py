@@ -50,6 +50,8 @@ _SLOTS = 3
 #: empty responses. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to the registry.
 #: A response with an early head may also end without a byte, so it is counted too. One such response may exceed this
 #: limit, but only at offset 0: at a later offset, containerd has already counted the body that ended there.
+#: A layer that was requeued uses that third response too: a download that this node takes over passes containerd's
+#: queue twice, first to the mirror and then to the registry. So each layer must be able to free its slot twice.
 #: The counts stay after a pull has ended: a count that is too high only costs bytes from the registry. A restart loses
 #: them, so a layer gets empty responses only if this process has seen the request for its manifest.
 _MOST_EMPTY = 2
@@ -59,8 +61,8 @@ _MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
 #: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. At least `LEASE_S`.
 _PACES = 3.0
-#: A parent that refused is not asked again for this long, and for twice as long after each further refusal. New content
-#: may be refused for some milliseconds, until containerd has recorded its repository.
+#: A parent that refused is not asked again for this long, and for twice as long each time it refuses although this node
+#: insists. New content may be refused for some milliseconds, until containerd has recorded its repository.
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 2.0
 #: If a manifest is still refused after pauses of this length, it always will be: the parent has it from a different
@@ -114,6 +116,7 @@ class HerdFinder:
         self._images = self._pulls.images
         #: The number of responses that may have been empty, by digest and offset, as containerd counts them.
         self._empty: LimitedDict[tuple[Digest, int], int] = LimitedDict(_MOST_COUNTED)
+        self._requeued: LimitedDict[tuple[Digest, int], None] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
 
@@ -195,7 +198,7 @@ class HerdFinder:
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
             elif is_pending and (size := reply.total if query.kind is Kind.MANIFEST else waiting.size):
-                self._raise_within_limit(waiting, LaterPlease(size), _MOST_EMPTY)
+                self._raise_within_limit(waiting, LaterPlease(size), self._most_empty(waiting))
                 waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
             elif not avoided:
                 waiting.refused_until = inf
@@ -214,7 +217,7 @@ class HerdFinder:
         now, query, deadline = self._clock(), waiting.query, min(waiting.give_up, waiting.refused_until)
         if not is_pending:
             waiting.leave_at = inf
-        elif waiting.has_head and self._empty.get(waiting.position, 0) <= _MOST_EMPTY:
+        elif waiting.has_head and self._empty.get(waiting.position, 0) <= self._most_empty(waiting):
             return False  # the response becomes an empty one
         is_silent = self._images.silent_s(waiting.image) >= (_GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S)
         if now >= min(deadline, waiting.leave_at) or (is_silent and now > waiting.began + _LEAST_WAIT_S):
@@ -227,21 +230,26 @@ class HerdFinder:
 
     def _hold_s(self, waiting: _Waiting, is_pending: bool) -> float:
         """Return how long the coordinator may hold the next request."""
-        if is_pending and self._empty.get(waiting.position, 0) < _MOST_EMPTY:
+        if is_pending and self._empty.get(waiting.position, 0) < self._most_empty(waiting):
             return _SHORT_HOLD_S
         return _REQUEUE_S if self._may_requeue(waiting) else HOLD_S
 
     def _may_requeue(self, waiting: _Waiting) -> bool:
         """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
         query = waiting.query
-        is_first = not (query.start or query.busy or query.avoid or waiting.position in self._empty)
+        is_first = not (query.start or query.is_failover or waiting.position in self._empty)
         return query.shares_slots and is_first and waiting.size > 0 and self._images.lacks(waiting.image) > _SLOTS
 
     def _requeue(self, waiting: _Waiting) -> None:
         """Raise `LaterPlease` if containerd should request other layers first; see `_REQUEUE_S`."""
         if self._may_requeue(waiting):
             self._pulls.cancelled(waiting.digest, waiting.query.key.registry)  # or the pause would count as waiting
+            self._requeued[waiting.position] = None
             self._raise_within_limit(waiting, LaterPlease(waiting.size), _MOST_EMPTY)
+
+    def _most_empty(self, waiting: _Waiting) -> int:
+        """Return up to which count of empty responses this layer may free its slot."""
+        return _MOST_EMPTY + (waiting.position in self._requeued)
 
     def _raise_within_limit(self, waiting: _Waiting, later: LaterPlease, most: int) -> None:
         """Raise `later`, unless the client has already had `most` responses that may have been empty."""

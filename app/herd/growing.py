@@ -18,8 +18,6 @@ from app.transfer.sockets import SLICE_BYTES, wait_writable
 _LOOK_S = 0.5  # check the file at least this often; inotify reports most changes sooner
 #: Give up after this many seconds without a new byte. Clients give up earlier.
 _STALLED_S = 60.0
-#: Maximum number of growing files that a node sends at the same time.
-MOST_CHILDREN_IN_ALL = 8
 
 
 class GrowingSource:
@@ -50,8 +48,6 @@ class GrowingSource:
 
         The file must have more bytes than the client, because parents must not form a cycle.
         """
-        if len(self.children) >= MOST_CHILDREN_IN_ALL:
-            raise SourceGone("this node has too many children")
         try:
             number = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:

@@ -4,6 +4,7 @@ import hashlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from math import inf
 
 import gevent
 import structlog
@@ -50,7 +51,8 @@ _MOST_TRIED = 3
 #: nothing to coordinators.
 _ALONE_S = 30.0
 _CALL_S = 1.0
-#: Time limit for a new connection. A crashed coordinator delays a pull by this time.
+#: A crashed coordinator delays a pull by the time limit for a new connection. So a request for a parent has this lower
+#: limit, unless a coordinator has just failed: then the cause may be a long distance.
 _CONNECT_S = 0.2
 #: A request that may be held uses no connection that was idle for this long. If the coordinator's machine has crashed,
 #: a new connection fails after `_CONNECT_S`, but a request on an old one waits for `HOLD_S` and `_CALL_S`.
@@ -217,7 +219,8 @@ class HerdService:
                 self._peers.forget(member, _IDLE_S)
             what = next(name for name, kind in _MESSAGES.items() if isinstance(message, kind))
             try:
-                return self._post(member, what, message, hold_s + _CALL_S)
+                connect_s = _CONNECT_S if what == "ask" and not self._dead else inf
+                return self._post(member, what, message, hold_s + _CALL_S, connect_s)
             except Declined as error:
                 log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None
@@ -227,9 +230,11 @@ class HerdService:
         self._alone_until = self._clock() + _ALONE_S
         return None
 
-    def _post(self, member: Member, what: str, message: ToCoordinator | Wants, timeout_s: float) -> HerdReply:
+    def _post(
+        self, member: Member, what: str, message: ToCoordinator | Wants, timeout_s: float, connect_s: float = inf
+    ) -> HerdReply:
         """Send a message to a member, and return the reply. Raises `PeerError`."""
-        body = self._peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s, _CONNECT_S)
+        body = self._peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s, connect_s)
         try:
             return HerdReply.parse(body)
         except BadMessage as error:

@@ -12,7 +12,6 @@ from math import inf
 from types import MappingProxyType
 
 from app.herd.coordinator import PIECE_BYTES, Coordinator, Parent, Upstream, Wait
-from app.herd.growing import MOST_CHILDREN_IN_ALL
 from app.herd.messages import ParentRequest, Progress, Report
 from app.herd.speeds import Speeds
 from app.key import Digest
@@ -48,6 +47,7 @@ class Layer:
     source: "Node | None" = None
     is_pending: bool = False
     empty: int = 0
+    was_requeued: bool = False
     held_since: float = 0.0
     reported_at: float = float("-inf")
     reported: int = 0
@@ -257,14 +257,14 @@ class HerdModel:
             layer.source, layer.depth = node, 0
         elif node.shares_slots and self._owes(node, layer):
             held_s = self.clock.now - layer.held_since
-            if layer.empty < _MOST_EMPTY and held_s >= _SHORT_HOLD_S:
+            if layer.empty < _MOST_EMPTY + layer.was_requeued and held_s >= _SHORT_HOLD_S:
                 layer.empty += 1
                 self._requeue(node, layer)
             elif held_s >= _HELD_AFTER_EMPTY_S:
                 layer.is_pending = True
                 self._requeue(node, layer)
         elif node.shares_slots and node.queue and not layer.empty and self.clock.now - layer.held_since >= _REQUEUE_S:
-            layer.empty += 1
+            layer.empty, layer.was_requeued = 1, True
             self._requeue(node, layer)
             coordinator.report(Report(layer.digest, node.name, 0, 0, False, 0, complete=False, ended=True))
 
@@ -274,8 +274,7 @@ class HerdModel:
         theirs = parent.layers[layer.digest]
         assert theirs.on_disk, "a parent has bytes"
         is_busy = decision.may_refuse and self._is_busy(parent.name)
-        is_full = is_busy or self._uploads[parent.name] >= MOST_CHILDREN_IN_ALL
-        if theirs.on_disk > layer.on_disk and not theirs.is_private and not is_full:
+        if theirs.on_disk > layer.on_disk and not theirs.is_private and not is_busy:
             self._copy(layer, parent, theirs.depth + 1)
 
     def _copy(self, layer: Layer, parent: Node, depth: int) -> None:

@@ -1,6 +1,5 @@
 """Many nodes pull the same new images in a simulation. The tests check the traffic from the registry and the time."""
 
-from collections import Counter
 from functools import partial
 from statistics import mean
 
@@ -9,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from app.herd.coordinator import LEASE_S, OVERDUE_S, PIECE_BYTES
-from app.herd.growing import MOST_CHILDREN_IN_ALL
 from tests.clusters.herd import Faults, HerdModel
 
 MB = 1_000_000
@@ -171,13 +169,12 @@ _SHARES = st.sampled_from([0.0, 0.05, 0.3])
 def test_invariants(nodes: int, images: list[list[int]], shared_slots: list[bool], faults: Faults, seed: int) -> None:
     """All nodes get all layers although messages are lost or repeated, and coordinators restart or disagree.
 
-    Parents never form a cycle, and have a limited number of children. While a node waits, some node soon gets a byte.
+    Parents never form a cycle. While a node waits, some node soon gets a byte.
     The registry sends a layer at most once for each view and restart, or after a response was lost.
     """
     model = HerdModel(nodes, images, uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, faults=faults, seed=seed)
 
     def check() -> None:
-        children = Counter[str]()
         for node in model.nodes.values():
             for layer in node.running:
                 path = [node]
@@ -185,8 +182,6 @@ def test_invariants(nodes: int, images: list[list[int]], shared_slots: list[bool
                     assert parent.name not in [each.name for each in path], "parents form a cycle"
                     assert parent.layers[layer.digest].on_disk >= path[-1].layers[layer.digest].on_disk
                     path.append(parent)
-                children.update(each.name for each in path[1:2])
-        assert max(children.values(), default=0) <= MOST_CHILDREN_IN_ALL + 1  # one for a complete layer
 
     model.run(limit_s=300, check=check)
     assert model.standstill_s < LEASE_S + OVERDUE_S

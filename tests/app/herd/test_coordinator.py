@@ -159,6 +159,29 @@ def test_a_busy_holder(bench: Bench) -> None:
     assert bench.may_refuse("c") == ("b", True)
 
 
+def test_all_holders_are_busy(bench: Bench) -> None:
+    """If all nodes with the content refuse a node, it waits for them, even if the first one has long been silent."""
+    bench.report("a", SIZE, complete=True)
+    bench.clock.now += LEASE_S
+    bench.report("b", SIZE, complete=True)
+    assert [bench.ask("c") for _ in range(3)] == [Parent("a"), Parent("b"), Wait()]
+
+
+def test_file_shows_fewer_bytes(bench: Bench) -> None:
+    """A node that continues a download becomes overdue, although it reports fewer bytes than it has received."""
+    bench.report("a", 9 * MIB)
+    for _ in range(4):
+        bench.ask("b", MIB + 5)
+        bench.report("b", MIB)
+        bench.report("a", 9 * MIB)
+        bench.clock.now += OVERDUE_S / 4
+    bench.report("other", 9 * MIB)
+    bench.report("a", SIZE, complete=True)
+    decision = bench.ask("b", MIB + 5)
+    assert isinstance(decision, Parent)
+    assert not decision.may_refuse
+
+
 def test_child_asks_for_a_new_parent(bench: Bench) -> None:
     """If a child asks again, it no longer counts for its old parent. A parent in `avoid` is not chosen again."""
     bench.ask("a")

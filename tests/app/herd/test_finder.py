@@ -251,10 +251,23 @@ def test_other_layers_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
     assert clock.now - began > 15
 
 
+def test_requeued_layer_frees_its_slot_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A layer that has let others go first can still free its slot twice, if this node must take over a download."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500, layers=6)
+    layer = replace(layer, shares_slots=True)
+    _head(bench, layer)
+    bench.pulls.pending[Digest.of(b"other")] = 0
+    for _ in range(2):
+        assert _head(bench, layer).resume() is None
+    assert clock.now - began < 1
+    assert bench.finder.find(layer) is None
+
+
 @pytest.mark.parametrize(
     ("layers", "changes"),
-    [(2, {}), (6, {"shares_slots": False}), (6, {"start": 5}), (6, {"busy": ("n2", len(CONTENT))})],
-    ids=["few layers", "a slot for each layer", "within a body", "after a busy holder"],
+    [(2, {}), (6, {"shares_slots": False}), (6, {"start": 5}), (6, {"is_failover": True})],
+    ids=["few layers", "a slot for each layer", "within a body", "after a peer has failed"],
 )
 def test_layer_keeps_its_slot(monkeypatch: pytest.MonkeyPatch, layers: int, changes: dict[str, Any]) -> None:
     """A waiting layer gets no empty response if that would not let containerd request another layer."""

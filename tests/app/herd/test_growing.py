@@ -8,7 +8,7 @@ from random import Random
 import gevent
 import pytest
 
-from app.herd.growing import MOST_CHILDREN_IN_ALL, GrowingSource
+from app.herd.growing import GrowingSource
 from app.herd.growth import Growth
 from app.source import Interrupted, SourceGone, Span
 from tests.app.herd.growing_file import GrowingFile
@@ -105,13 +105,9 @@ def test_only_for_clients_with_fewer_bytes(bench: Bench) -> None:
 
 
 def test_only_mirrors_from_a_coordinator(bench: Bench) -> None:
-    """Only mirrors that a coordinator has sent are served, and only a limited number of them."""
+    """Only mirrors that a coordinator has sent are served."""
     assert bench.source.find(bench.query) is None
     bench.file.grow(1000)
     assert bench.source.find(replace(bench.query, placed=False)) is None
     assert bench.source.find(replace(bench.query, key=query_for(b"other").key)) is None
-    content = bench.source.find(bench.query)
-    assert content is not None
-    bench.source.children += [("n3", bench.file.digest)] * MOST_CHILDREN_IN_ALL
-    with pytest.raises(SourceGone, match="too many children"):
-        content.open(Span(0, len(CONTENT)))
+    assert bench.source.find(bench.query) is not None

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 
 import gevent
 import pytest
@@ -45,6 +46,7 @@ class Network:
         self.failure: Reason = "timeout"
         self.sent: list[tuple[str, str]] = []
         self.renewed: list[str] = []
+        self.connect_s: list[float] = []
         self.pulls = {name: FakePulls() for name in names}
         self.cluster = cluster = FakeCluster()
         self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
@@ -70,6 +72,7 @@ class Client:
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float, connect_s: float) -> bytes:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))
+        self._network.connect_s.append(connect_s)
         if member.name in self._network.down:
             raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
@@ -187,6 +190,20 @@ def test_old_connections(network: Network) -> None:
     for name in NAMES:
         network.services[name].send(ask(name, hold_ms=1))
     assert network.renewed == [name for name, what in network.sent if what == "ask"] != []
+
+
+def test_time_limit_for_connecting() -> None:
+    """Only a request for a parent has a short time limit for connecting, and only until a coordinator has failed."""
+    network = Network(*"abcdef")
+    for name in "abcdef":
+        network.services[name].send(report(name, MIB))
+    assert set(network.connect_s) == {inf}
+    network.down, limits = set("abcdef"), []
+    for name in "abcdef":
+        network.connect_s.clear()
+        network.services[name].send(ask(name))
+        limits.append(network.connect_s[:])
+    assert max(limits, key=len) == [0.2, inf, inf]
 
 
 def test_dead_coordinators() -> None:
