@@ -236,9 +236,15 @@ class Pulls:
         return reply.decision == "slow", min(reply.pause_ms / 1000, MOST_PAUSE_S)
 
     def _stop_sharing(self, digest: Digest) -> None:
-        """Let the children and `_follow` treat the download as given up. containerd continues it."""
+        """Let the children and `_follow` treat the download as given up. containerd continues it.
+
+        A file stays private only while it is watched. So watch it until all children that the coordinator has already
+        sent here have arrived.
+        """
         if (ingest := self._store.ingest(digest)) is not None:
+            file = self._growth.watch(ingest.path)
             self._growth.keep_private(ingest.path)
+            self._greenlets.spawn(gevent.sleep, LEASE_S).rawlink(lambda _greenlet: file.close())
 
     # -- the speed of downloads from a registry --
 

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -245,6 +246,8 @@ def test_a_slow_child_stops_sharing(bench: Bench) -> None:
     )
     bench.pulls.follow(bench.file.digest, "n2")
     assert [bench.next_report().ended for _ in range(2)] == [False, True]
+    with closing(bench.growth.watch(str(bench.file.path))) as file:  # a child that was already on its way
+        assert file.is_private
 
 
 def test_long_wait_for_a_download_slot(bench: Bench, tmp_path: Path) -> None:
