@@ -211,15 +211,12 @@ class Images:
         known = self._images[image]
         if known.blobs is None:
             try:
-                blob = self._store.open(image)
-            except StoreError:
-                return None  # containerd is still downloading the manifest
-            try:
-                parsed = parse_manifest(blob.pread(MAX_MANIFEST_BYTES + 1, 0), str(image))
+                # Read the file, since on a busy machine containerd requests the config before the store lists it.
+                if (content := self._store.reader.read(image, MAX_MANIFEST_BYTES + 1)) is None:
+                    return None  # containerd is still downloading the manifest
+                parsed = parse_manifest(content, str(image))
                 children = {child.digest: child.size for child in parsed.children}
                 known.blobs, known.manifests = ({}, children) if parsed.is_index else (children, ())
             except (MalformedManifest, StoreError):
                 known.blobs = {}
-            finally:
-                blob.close()
         return known.blobs

@@ -41,6 +41,15 @@ def test_from_the_index_to_a_layer(store: FakeStore, images: Images) -> None:
     assert images.requested(Digest.of(b"stranger"), is_manifest=False) == Digest.of(b"stranger")
 
 
+def test_manifest_that_is_not_listed_yet(store: FakeStore, images: Images) -> None:
+    """The config belongs to its image as soon as the manifest's file exists, so that the node waits for the root."""
+    image = build_image(LAYERS)
+    images.requested(image.digest, is_manifest=True)
+    store.put_blob(image.manifest.content)
+    store.inventory.drop(image.digest)
+    assert images.requested(image.config.digest, is_manifest=False) == image.digest
+
+
 def test_remaining_layers_of_the_root(store: FakeStore, images: Images, clock: FakeClock) -> None:
     """The root still has to download layers until it has all of them, or the pull has ended."""
     image = build_image(LAYERS)
