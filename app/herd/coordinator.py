@@ -42,7 +42,8 @@ CHILDREN = 2
 #: `_SLOW_START` times as long as the fastest one, it gets only children that have waited for `_CHAIN_S`.
 #: A node that has refused a child gets no other one for `PATIENCE_S`.
 CHAIN, PATIENCE_S, _CHAIN_S, _SLOW_START = 8, 0.4, 1.0, 3.0
-#: A child that has waited for a parent for `OVERDUE_S` is accepted up to this higher limit, also by a busy parent.
+#: A node is *overdue* if it has waited for a parent for `OVERDUE_S`. Even a busy parent accepts overdue nodes, until it
+#: has `MOST_CHILDREN` children for the digest.
 MOST_CHILDREN, OVERDUE_S = 4, 2.0
 #: A node that downloads from the registry reports every 0.5 s. Another node takes over if no report arrives for this
 #: long. A pause of the download is no reason: only the node knows whether its other downloads use up the link.

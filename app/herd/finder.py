@@ -46,14 +46,8 @@ _SHORT_HOLD_S = 0.1
 #: to the end of containerd's queue, behind layers that may be available.
 _REQUEUE_S = 0.6
 _SLOTS = 3
-#: containerd fails a pull if four responses in a row for a layer end without a byte. So a layer gets only this many
-#: empty responses. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to the registry.
-#: A response with an early head may also end without a byte, so it is counted too. One such response may exceed this
-#: limit, but only at offset 0: at a later offset, containerd has already counted the body that ended there.
-#: A layer that was requeued uses that third response too: a download that this node takes over passes containerd's
-#: queue twice, first to the mirror and then to the registry. So each layer must be able to free its slot twice.
-#: The counts stay after a pull has ended: a count that is too high only costs bytes from the registry. A restart loses
-#: them, so a layer gets empty responses only if this process has seen the request for its manifest.
+#: A layer may free its download slot this often. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to
+#: the registry. See `_EmptyResponses`.
 _MOST_EMPTY = 2
 _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
@@ -61,8 +55,8 @@ _MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
 #: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. At least `LEASE_S`.
 _PACES = 3.0
-#: A parent that refused is not asked again for this long, and for twice as long each time it refuses although this node
-#: insists. New content may be refused for some milliseconds, until containerd has recorded its repository.
+#: The pause before a parent that has refused a request is asked again. The first pause is short, because a parent
+#: refuses new content until containerd has recorded its repository. It doubles if the parent refuses an insisting node.
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 2.0
 #: If a manifest is still refused after pauses of this length, it always will be: the parent has it from a different
@@ -77,6 +71,29 @@ _OUT_OF_REACH_S, _FORGET_S = 2 * LEASE_S, 60.0
 
 
 @dataclass(slots=True)
+class _EmptyResponses:
+    """Counts the responses for one digest and offset that may have ended without a byte.
+
+    containerd fails a pull after four such responses in a row, or after three at a later offset than 0: there it has
+    also counted the body that ended early. A response with an early head is counted too, since it may get no body.
+
+    The count stays after a pull has ended, because a count that is too high only costs bytes from the registry. A
+    restart loses it, so a layer gets empty responses only if this process has seen the request for its manifest.
+    """
+
+    count: int = 0
+    #: Up to this count, the layer frees its download slot when containerd needs it. It must be able to do so twice: a
+    #: download that this node takes over passes containerd's queue first to the mirror, and then to the registry.
+    most: int = _MOST_EMPTY
+
+    def raise_below(self, most: int, later: LaterPlease) -> None:
+        """Count and raise `later`, unless the count has reached `most`."""
+        if self.count < most:
+            self.count += 1
+            raise later
+
+
+@dataclass(slots=True)
 class _Waiting:
     """A request that waits for a parent. `size` is the one in the image's manifest, or 0."""
 
@@ -84,6 +101,7 @@ class _Waiting:
     digest: Digest
     image: Digest
     size: int
+    empty: _EmptyResponses
     began: float
     #: When the request goes to the registry in any case.
     give_up: float
@@ -92,11 +110,6 @@ class _Waiting:
     refused_until: float = inf
     #: Whether the client has the head of the response.
     has_head: bool = False
-
-    @property
-    def position(self) -> tuple[Digest, int]:
-        """The digest, and the offset of the first byte that the client needs."""
-        return self.digest, self.query.start or 0
 
 
 @dataclass(eq=False)
@@ -114,9 +127,7 @@ class HerdFinder:
 
     def __post_init__(self) -> None:
         self._images = self._pulls.images
-        #: The number of responses that may have been empty, by digest and offset, as containerd counts them.
-        self._empty: LimitedDict[tuple[Digest, int], int] = LimitedDict(_MOST_COUNTED)
-        self._requeued: LimitedDict[tuple[Digest, int], None] = LimitedDict(_MOST_COUNTED)
+        self._empty: LimitedDict[tuple[Digest, int], _EmptyResponses] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
 
@@ -134,7 +145,9 @@ class HerdFinder:
             query = replace(query, avoid=(*query.avoid, *self._health.all_excluded(digest)))
             size, now = self._images.size(digest, image), self._clock()
             limit_s = _AFTER_FAILURE_S if query.avoid else inf if size else GIVE_UP_S
-            found = self._share(_Waiting(query, digest, image, size, now, now + limit_s))
+            position = digest, query.start or 0
+            empty = self._empty[position] = self._empty.get(position, _EmptyResponses())
+            found = self._share(_Waiting(query, digest, image, size, empty, now, now + limit_s))
         elif self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
             self._pulls.follow(digest, found.winner.name, query.key.registry)  # so that others can copy it from here
         return found
@@ -198,7 +211,7 @@ class HerdFinder:
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
             elif is_pending and (size := reply.total if query.kind is Kind.MANIFEST else waiting.size):
-                self._raise_within_limit(waiting, LaterPlease(size), self._most_empty(waiting))
+                waiting.empty.raise_below(waiting.empty.most, LaterPlease(size))
                 waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
             elif not avoided:
                 waiting.refused_until = inf
@@ -217,7 +230,7 @@ class HerdFinder:
         now, query, deadline = self._clock(), waiting.query, min(waiting.give_up, waiting.refused_until)
         if not is_pending:
             waiting.leave_at = inf
-        elif waiting.has_head and self._empty.get(waiting.position, 0) <= self._most_empty(waiting):
+        elif waiting.has_head and waiting.empty.count <= waiting.empty.most:
             return False  # the response becomes an empty one
         is_silent = self._images.silent_s(waiting.image) >= (_GIVE_UP_SHARED_S if query.shares_slots else GIVE_UP_S)
         if now >= min(deadline, waiting.leave_at) or (is_silent and now > waiting.began + _LEAST_WAIT_S):
@@ -225,37 +238,27 @@ class HerdFinder:
         # After a response that ends at a deadline, containerd would repeat the request, and wait once more.
         if deadline == inf and not waiting.has_head and now > waiting.began + _HEAD_S:
             later = LaterPlease(waiting.size, partial(self._share, replace(waiting, has_head=True)))
-            self._raise_within_limit(waiting, later, _MOST_EMPTY + (query.start == 0))
+            waiting.empty.raise_below(_MOST_EMPTY + (query.start == 0), later)
         return True
 
     def _hold_s(self, waiting: _Waiting, is_pending: bool) -> float:
         """Return how long the coordinator may hold the next request."""
-        if is_pending and self._empty.get(waiting.position, 0) < self._most_empty(waiting):
+        if is_pending and waiting.empty.count < waiting.empty.most:
             return _SHORT_HOLD_S
         return _REQUEUE_S if self._may_requeue(waiting) else HOLD_S
 
     def _may_requeue(self, waiting: _Waiting) -> bool:
         """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
         query = waiting.query
-        is_first = not (query.start or query.is_failover or waiting.position in self._empty)
+        is_first = not (query.start or query.is_failover or waiting.empty.count)
         return query.shares_slots and is_first and waiting.size > 0 and self._images.lacks(waiting.image) > _SLOTS
 
     def _requeue(self, waiting: _Waiting) -> None:
         """Raise `LaterPlease` if containerd should request other layers first; see `_REQUEUE_S`."""
         if self._may_requeue(waiting):
             self._pulls.cancelled(waiting.digest, waiting.query.key.registry)  # or the pause would count as waiting
-            self._requeued[waiting.position] = None
-            self._raise_within_limit(waiting, LaterPlease(waiting.size), _MOST_EMPTY)
-
-    def _most_empty(self, waiting: _Waiting) -> int:
-        """Return up to which count of empty responses this layer may free its slot."""
-        return _MOST_EMPTY + (waiting.position in self._requeued)
-
-    def _raise_within_limit(self, waiting: _Waiting, later: LaterPlease, most: int) -> None:
-        """Raise `later`, unless the client has already had `most` responses that may have been empty."""
-        if (empty := self._empty.get(waiting.position, 0)) < most:
-            self._empty[waiting.position] = empty + 1
-            raise later
+            waiting.empty.most += 1  # it must still be able to free its slot twice
+            waiting.empty.raise_below(1, LaterPlease(waiting.size))
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
         """Record that containerd now downloads this content from the registry, and report its progress."""

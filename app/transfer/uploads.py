@@ -27,8 +27,8 @@ _UNSENT_BYTES = 256 * 1024
 WITHOUT_SLOT_BYTES = 4 * 1024 * 1024
 #: Minimum rate for each body. Other mirrors see less than 128 kB per second as a stall.
 LEAST_SHARE_BYTES_PER_S = 1_000_000
-#: A node is *busy* if it sends at least this many bodies, and not all of them wait for their file to grow. Its link is
-#: then probably full. containerd downloads three layers at once, so this is the load of one child.
+#: A node's link is probably full if it sends at least this many bodies, and not all of them wait for their file to
+#: grow. The node is then *busy*. containerd downloads three layers at once, so this is the load of one child.
 BUSY_BODIES = 3
 
 

@@ -25,7 +25,7 @@ _REGISTRY = Digest.of(b"registry")
 #: Number of rounds in which `_transfer` divides the bandwidth of a step. Each round divides what the last one left.
 _ROUNDS = 3
 _SLOTS = 3
-#: A socket's buffer takes this many bytes, so a body that is no further behind its file counts as caught up.
+#: The size of a socket's buffer. A child counts as caught up if all bytes that it lacks fit into the parent's buffer.
 _BUFFER_BYTES = 3_000_000
 #: These four have the same values and meaning as in `app.herd.finder`.
 _REQUEUE_S = 0.6
