@@ -20,7 +20,8 @@ from gossip.membership import Member
 _RECEIVE_BYTES = 16 * 1024
 #: A reader of a body wakes up when this many bytes have arrived, or after this time. At 1 Gbit/s, that takes 40 % less
 #: CPU time than to wake up for each packet (measured). containerd writes 1 MiB at once, so a batch delays no write.
-_BATCH_BYTES, _BATCH_S = 512 * 1024, 0.05
+#: The time is long, because a parent often pauses between two writes, and each useless wake-up costs CPU time.
+_BATCH_BYTES, _BATCH_S = 1024 * 1024, 0.25
 #: Errors that mean that the peer's port can't be reached. Others mean that the peer has closed the connection.
 _REFUSALS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN})
 

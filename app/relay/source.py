@@ -283,7 +283,7 @@ def slice_bytes(running: int) -> int:
     Measured: one body costs a fifth less CPU with 1 MiB than with 512 KiB, and eight cost half as much with 512 KiB as
     with 256 KiB. More bodies get smaller slices, since unprivileged users have some 64 MiB for all their pipes.
     """
-    return (1024 if running <= 2 else 512 if running <= 32 else 256) * 1024
+    return (1024 if running <= 3 else 512 if running <= 32 else 256) * 1024
 
 
 def worthwhile(sent: int, left: int, elapsed_s: float, waited_s: float) -> bool:

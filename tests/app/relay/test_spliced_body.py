@@ -436,7 +436,7 @@ def test_splice_is_refused(monkeypatch: pytest.MonkeyPatch, number: int, into_so
         assert len(peer.requests) == 1
 
 
-@pytest.mark.parametrize(("count", "kibibytes"), [(1, 1024), (2, 1024), (3, 512), (32, 512), (33, 256), (200, 256)])
+@pytest.mark.parametrize(("count", "kibibytes"), [(1, 1024), (3, 1024), (4, 512), (32, 512), (33, 256), (200, 256)])
 def test_slices_are_smaller_when_many_run(count: int, kibibytes: int) -> None:
     """The more bodies run, the smaller are their slices."""
     assert slice_bytes(count) == kibibytes * 1024
