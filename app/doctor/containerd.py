@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, walk
 from app.doctor.diagnosis import Finding
@@ -22,6 +23,8 @@ _LAYER_WORDS = ("layer", "rootfs.diff")
 _PLUGINS = ("io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri", "cri")
 _DEFAULT_LIST = "/etc/containerd/certs.d:/etc/docker/certs.d"
 _DEFAULT_LIST_SINCE = (2, 2)
+#: A node that shares a download may get no byte for a little more than three minutes; see `app.herd.finder`.
+_LEAST_PROGRESS_TIMEOUT_S = 240.0
 
 
 class Containerd(ContainerdApi):
@@ -62,13 +65,15 @@ class ContainerdSettings:
     """The settings that decide whether containerd asks a mirror, and whether it keeps layers.
 
     `origin` names the source of the settings. `pulls_locally`: the CRI plugin pulls images itself, and not through
-    containerd's transfer service (only in containerd 2). Source: docs/cri/config.md of containerd 1.x and 2.x.
+    containerd's transfer service (only in containerd 2). `progress_timeout`: the text of `image_pull_progress_timeout`.
+    Source: docs/cri/config.md of containerd 1.x and 2.x.
     """
 
     origin: str
     config_path: str | None
     discards_layers: bool
     pulls_locally: bool = False
+    progress_timeout: str = ""
 
     @classmethod
     def from_status(cls, config: Mapping[str, Any]) -> "ContainerdSettings | None":
@@ -77,7 +82,8 @@ class ContainerdSettings:
         if not registry or not containerd:
             return None
         discards = bool(containerd.get("discardUnpackedLayers"))
-        return cls("what containerd says of itself", registry.get("configPath") or None, discards)
+        path, timeout = registry.get("configPath") or None, str(config.get("imagePullProgressTimeout", ""))
+        return cls("what containerd says of itself", path, discards, progress_timeout=timeout)
 
     @classmethod
     def from_file(cls, path: Path) -> "ContainerdSettings":
@@ -94,6 +100,9 @@ class ContainerdSettings:
             next(filter(None, paths), None),
             discards_layers=any(each.get("discard_unpacked_layers") for each in sections),
             pulls_locally=any(table.get("use_local_image_pull") for table in tables),
+            progress_timeout=str(
+                next(filter(None, (table.get("image_pull_progress_timeout") for table in tables)), "")
+            ),
         )
 
     @property
@@ -108,6 +117,10 @@ class ContainerdSettings:
         """
         if self.discards_layers:
             yield Finding("layers-discarded", f"discard_unpacked_layers is true in {self.origin}")
+        with suppress(ValueError):  # the setting is missing, or is 0, which means no limit
+            if 0 < seconds(self.progress_timeout) < _LEAST_PROGRESS_TIMEOUT_S:
+                what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
+                yield Finding("progress-timeout-short", what)
         if was_asked:
             return
         path = self.config_path

@@ -224,6 +224,16 @@ def _discarded_unseen(scene: Scene) -> None:
     scene.containerd.discarded = 6
 
 
+def _impatient(scene: Scene) -> None:
+    scene.config.write_text('[plugins."io.containerd.cri.v1.images"]\n  image_pull_progress_timeout = "1m0s"\n')
+
+
+def _impatient_1x(scene: Scene) -> None:
+    scene.containerd.said_version = "1.7.2"
+    settings = {"registry": {"configPath": str(scene.certs)}, "containerd": {"snapshotter": "a"}}
+    scene.containerd.said_configuration = settings | {"imagePullProgressTimeout": "30s"}
+
+
 _DISCARDS = '[plugins."io.containerd.cri.v1.images"]\n  discard_unpacked_layers = true\n'
 _LIST = _OLD.format("/etc/containerd/certs.d:/etc/docker/certs.d")
 _SYMPTOM = "mirror-not-asked"
@@ -250,6 +260,8 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "another directory": (_config(_OLD.format("/srv/certs")), "config-path-elsewhere", "'/srv/certs'", (_SYMPTOM,)),
     "discard": (_config(_DISCARDS), "layers-discarded", "discard_unpacked_layers", (_SYMPTOM, "config-path-list")),
     "discard unseen": (_discarded_unseen, "layers-discarded", "none of the 6 layers", ()),
+    "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),
+    "impatient 1.x": (_impatient_1x, "progress-timeout-short", "is 30s in what containerd says", ()),
     "no hosts.toml": (_no_hosts, "hosts-missing", "no hosts.toml in", (_SYMPTOM,)),
     "no certs.d": (_no_certs_directory, "hosts-missing", "certs.d", (_SYMPTOM,)),
     "others only": (_hosts('[host."https://a.test"]\n', asked=False), "hosts-missing", "no hosts.toml in", (_SYMPTOM,)),
