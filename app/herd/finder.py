@@ -20,6 +20,7 @@ from app.limited_dict import LimitedDict
 from app.metrics import Metrics
 from app.peers.client import Peers
 from app.peers.errors import PeerError
+from app.peers.http_message import ResponseHead
 from app.resolver.health import PeerHealth
 from app.resolver.probe import path_of
 from app.resolver.resolver import TRIAL_WAIT_S, Finder, Holders, LaterPlease
@@ -35,6 +36,9 @@ GIVE_UP_S = 60.0
 _GIVE_UP_SHARED_S = 180.0
 #: Even after these limits, a new request waits this long, since a parent may have its layer.
 _LEAST_WAIT_S = 5.0
+#: A root is replaced if it has not got the manifest or config after this long. From containerd 2.1 on, these requests
+#: may wait for minutes behind the layers of another image. All nodes that have waited download this content themselves.
+_START_S = 3.0
 #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
 #: gets the head, and goes on waiting for the body.
 _HEAD_S = 15.0
@@ -53,8 +57,9 @@ _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
 _MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
-#: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. At least `LEASE_S`.
-_PACES = 3.0
+#: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. It is between
+#: `LEASE_S` and `_MOST_STEP_S`. After this time, the child only asks the coordinator again.
+_PACES, _MOST_STEP_S = 3.0, 15.0
 #: The pause before a parent that has refused a request is asked again. The first pause is short, because a parent
 #: refuses new content until containerd has recorded its repository. It doubles if the parent refuses an insisting node.
 _FIRST_PAUSE_S = 0.02
@@ -108,6 +113,8 @@ class _Waiting:
     #: When it goes there if containerd still needs its download slot, or if parents still refuse it.
     leave_at: float = inf
     refused_until: float = inf
+    #: The image's root when the wait began, if it is known.
+    root: str = ""
     #: Whether the client has the head of the response.
     has_head: bool = False
 
@@ -130,12 +137,13 @@ class HerdFinder:
         self._empty: LimitedDict[tuple[Digest, int], _EmptyResponses] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
+        self._uses_chunks = False
 
     def find(self, query: Query) -> Holders | None:
         """See `Resolver.find`. Raises `LaterPlease`."""
         digest = query.key.reference
         problem = self._store.files_problem or self._store.problem
-        if query.start is None or not isinstance(digest, Digest) or problem is not None:
+        if query.start is None or not isinstance(digest, Digest) or problem is not None or self._may_be_chunk(query):
             return self._resolver.find(query)
         found = None if query.busy else self._resolver.find(query)
         image = self._images.requested(digest, query.key.registry, is_manifest=query.kind is Kind.MANIFEST)
@@ -151,6 +159,20 @@ class HerdFinder:
         elif self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
             self._pulls.follow(digest, found.winner.name, query.key.registry)  # so that others can copy it from here
         return found
+
+    def excluded(self, query: Query) -> None:
+        """Record a request that the mirror leaves to the registry. The layers of a private image need a root too."""
+        if query.kind is Kind.MANIFEST and query.start == 0 and isinstance(query.key.reference, Digest):
+            self._images.requested(query.key.reference, query.key.registry, is_manifest=True)
+
+    def _may_be_chunk(self, query: Query) -> bool:
+        """Return whether containerd may download the rest of this content in parallel chunks.
+
+        If it has that option, it does so after each status 206. It then requests offsets that no parent has reached,
+        and its pull fails if one of them gets a 404. So only a node with the complete content may serve such a request.
+        """
+        self._uses_chunks |= query.in_chunks
+        return self._uses_chunks and bool(query.start) and not query.is_failover
 
     def _is_first(self, query: Query, digest: Digest, image: Digest) -> bool:
         """Return whether this node goes to the registry at once, because no other node can know the content yet.
@@ -199,7 +221,7 @@ class HerdFinder:
                 self._leave_to_registry(query, digest, image)
                 return None
             if reply.decision == "parent":
-                holders = self._open(query, digest, start, reply)
+                holders = self._open(waiting, reply)
                 if holders is not None or self._is_hopeless(query, reply.node, pause_s):
                     return holders
                 avoid[reply.node] = self._clock() + pause_s
@@ -210,17 +232,37 @@ class HerdFinder:
             elif reply.decision == "lost":
                 self._replace_root(query, image, reply.node)
                 gevent.sleep(_FIRST_PAUSE_S)
-            elif is_pending and (size := reply.total if query.kind is Kind.MANIFEST else waiting.size):
-                waiting.empty.raise_below(waiting.empty.most, LaterPlease(size))
-                waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
+            elif is_pending:
+                self._free_slot(waiting, reply.total if query.kind is Kind.MANIFEST else waiting.size)
             elif not avoided:
-                waiting.refused_until = inf
                 if (found := self._resolver.find(query)) is not None:
                     return found  # a node has got it in a way that the coordinator does not know
-                self._requeue(waiting)
+                self._not_available(waiting, reply)
         if not (waiting.has_head or start or query.busy):  # only then is it sure that containerd gets a 404
             self._pulls.follow(digest, registry=query.key.registry)
         return None
+
+    def _free_slot(self, waiting: _Waiting, size: int) -> None:
+        """Raise `LaterPlease` for an empty response. If that is not possible, let the request end soon."""
+        if size:
+            waiting.empty.raise_below(waiting.empty.most, LaterPlease(size))
+        waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
+
+    def _not_available(self, waiting: _Waiting, reply: HerdReply) -> None:
+        """Decide what happens to a request that no node can serve yet; see `_START_S` and `_REQUEUE_S`.
+
+        Raises `LaterPlease` if containerd should request other layers first.
+        """
+        query, image = waiting.query, waiting.image
+        waiting.refused_until, waiting.root = inf, waiting.root or self._images.root(image) or reply.root
+        if query.kind is Kind.MANIFEST or self._images.is_config(waiting.digest, image):
+            if self._clock() > waiting.began + _START_S:
+                self._replace_root(query, image, waiting.root)
+                waiting.give_up = self._clock()
+        elif self._may_requeue(waiting):
+            self._pulls.cancelled(waiting.digest, query.key.registry)  # or the pause would count as waiting
+            waiting.empty.most += 1  # it must still be able to free its slot twice
+            waiting.empty.raise_below(1, LaterPlease(waiting.size))
 
     def _goes_on(self, waiting: _Waiting, is_pending: bool) -> bool:
         """Return whether a request may wait longer. Raises `LaterPlease` if it is time to send the head.
@@ -252,13 +294,6 @@ class HerdFinder:
         query = waiting.query
         is_first = not (query.start or query.is_failover or waiting.empty.count)
         return query.shares_slots and is_first and waiting.size > 0 and self._images.lacks(waiting.image) > _SLOTS
-
-    def _requeue(self, waiting: _Waiting) -> None:
-        """Raise `LaterPlease` if containerd should request other layers first; see `_REQUEUE_S`."""
-        if self._may_requeue(waiting):
-            self._pulls.cancelled(waiting.digest, waiting.query.key.registry)  # or the pause would count as waiting
-            waiting.empty.most += 1  # it must still be able to free its slot twice
-            waiting.empty.raise_below(1, LaterPlease(waiting.size))
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
         """Record that containerd now downloads this content from the registry, and report its progress."""
@@ -309,11 +344,12 @@ class HerdFinder:
             gevent.sleep(max(pause_s, asked_at + hold_s - self._clock()))
         return reply
 
-    def _open(self, query: Query, digest: Digest, start: int, reply: HerdReply) -> Holders | None:
+    def _open(self, waiting: _Waiting, reply: HerdReply) -> Holders | None:
         """Request the content from the parent; None if it does not send it.
 
         After a timeout, the parent is asked only now and then, with a short time limit, until it has delivered a body.
         """
+        query, digest, start = waiting.query, waiting.digest, waiting.query.start or 0
         if query.kind is Kind.MANIFEST:
             self._set_root(digest, reply.root)
         member = self._service.member(reply.node)
@@ -336,16 +372,29 @@ class HerdFinder:
         # After a timeout, only a body proves that the parent works again. A response head is not enough.
         if not self._health.unresponsive(member.name):
             self._failed_at.pop(member.name, None)
-        length = stream.head.content_length
-        if stream.head.status != (206 if start else 200) or length is None:
+        if (size := self._announced_size(waiting, stream.head)) is None:
             stream.close()
             return None
         log.info("sharing a download", peer=member.name, digest=str(digest), offset=start)
         self._metrics.herd_depth.observe(reply.depth)
         self._pulls.follow(digest, member.name, query.key.registry)
-        descriptor = Descriptor(digest, start + length, stream.head.headers.get("content-type", ""))
-        step_s = max(LEASE_S, _PACES * reply.pace_ms / 1000)
+        descriptor = Descriptor(digest, size, stream.head.headers.get("content-type", ""))
+        step_s = min(max(LEASE_S, _PACES * reply.pace_ms / 1000), _MOST_STEP_S)
         return Holders(member, (), descriptor, None, stream, step_s)
+
+    def _announced_size(self, waiting: _Waiting, head: ResponseHead) -> int | None:
+        """Return the size of the content that a parent sends; None if it refuses, or if the size is wrong.
+
+        A parent takes the size from its own manifest, and anybody who may start a pod can supply a wrong one. The
+        request then goes to the registry, since containerd's pull would fail with this body.
+        """
+        start = waiting.query.start or 0
+        if head.status != (206 if start else 200) or head.content_length is None:
+            return None
+        if waiting.size not in (0, start + head.content_length):
+            waiting.give_up = self._clock()
+            return None
+        return start + head.content_length
 
     def _note_failure(self, parent: str) -> None:
         now, unresponsive = self._clock(), self._health.unresponsive

@@ -16,6 +16,8 @@ _MOST_IMAGES = 256
 _PAUSE_S = 2.0
 #: The longest pause while the requests of a pull wait for containerd's download slots.
 _QUEUED_S = 60.0
+#: containerd begins several layers at once. Their files all exist this long after its first request for a layer.
+_BEGIN_S = 1.0
 #: `silent_s` looks at an image's files only if it has seen no growth for this long.
 _LOOK_AGAIN_S = 1.0
 
@@ -39,6 +41,8 @@ class _Image:
     untold: set[Digest] | None = None
     is_first: bool = False
     is_handed_over: bool = False
+    #: When containerd first requested a layer.
+    layers_at: float = inf
     #: The bytes that were missing when `silent_s` last looked, the time of that look, and when they last changed.
     missing: int = -1
     looked_at: float = -inf
@@ -66,6 +70,8 @@ class Images:
         if known.registry != registry:  # nodes share a download only if they use the same registry
             known.root, known.registry, known.untold = "", registry, None
         known.active_at = self._clock()
+        if not self.is_config(digest, image):
+            known.layers_at = inf if digest == image else min(known.layers_at, self._clock())
         self._images.move_to_end(image)
         if len(self._images) > _MOST_IMAGES:
             self._images.popitem(last=False)
@@ -77,12 +83,17 @@ class Images:
             self._images[image].active_at = self._clock() - (_QUEUED_S if is_given_up else 0.0)
 
     def is_pulled(self, digest: Digest, registry: str) -> bool | None:
-        """Return whether the image with this content is being pulled. None if that image is unknown.
+        """Return whether containerd downloads this content, or will do so. None if its image is unknown.
 
         Also False after `hand_over`, since other nodes must not wait for this one.
         """
-        image = self._find(digest, registry)
-        return None if image is None else self._is_active(image) and not self._images[image].is_handed_over
+        if (image := self._find(digest, registry)) is None:
+            return None
+        return self._is_active(image) and not (self._images[image].is_handed_over or self._is_skipped(digest, image))
+
+    def is_config(self, digest: Digest, image: Digest) -> bool:
+        """Return whether this content is the config of the image."""
+        return image in self._images and digest == next(iter(self._blobs(image) or ()), None)
 
     def is_handed_over(self, digest: Digest, registry: str) -> bool:
         """Return whether `hand_over` was called for the image with this content."""
@@ -201,6 +212,16 @@ class Images:
         pause_s = self._clock() - self._images[image].active_at
         parts = {image, *(self._blobs(image) or ())}
         return pause_s < _PAUSE_S or (pause_s < _QUEUED_S and not parts.isdisjoint(self._store.ingests()))
+
+    def _is_skipped(self, digest: Digest, image: Digest) -> bool:
+        """Return whether containerd has left out this layer, and downloads later ones.
+
+        It leaves out the first layers of an image if it has them unpacked, even if their blobs were deleted.
+        """
+        blobs, running = list(self._blobs(image) or ()), set(self._store.ingests())
+        if digest not in blobs or digest in running or self._clock() < self._images[image].layers_at + _BEGIN_S:
+            return False
+        return not running.isdisjoint(blobs[blobs.index(digest) :]) and self._store.reader.state(digest) is None
 
     def _is_missing(self, image: Digest) -> bool:
         blobs = self._blobs(image)

@@ -42,7 +42,10 @@ class _HerdMessage:
         required = [each.name for each in fields(cls) if each.default is MISSING]
         if not isinstance(document, dict) or not document.keys() >= set(required):
             raise BadMessage(f"expected JSON of at most {MAX_BYTES} bytes with the fields {', '.join(required)}")
-        return cls(**{name: _value(name, kind, document[name]) for name, kind in types.items() if name in document})
+        values = {name: _value(name, kind, document[name]) for name, kind in types.items() if name in document}
+        if 0 < values.get("total", 0) < values.get("offset", 0):
+            raise BadMessage(f"offset has the value {values['offset']}, but the total is only {values['total']}")
+        return cls(**values)
 
 
 @cache

@@ -88,7 +88,8 @@ class Pulls:
             return HerdReply("has", total=size)
         is_pulled = self.images.is_pulled(digest, registry)
         if is_pulled is None:  # the mirror has restarted since containerd requested the manifest
-            is_pulled = bool(self.sources) or self._clock() < self._resuming_until
+            has_unknown = any(self.images.is_pulled(*each) is None for each in self._registries.items())
+            is_pulled = has_unknown or self._clock() < self._resuming_until
         return HerdReply("yes" if is_pulled else "no")
 
     def follow(self, digest: Digest, parent: str = "", registry: str = "") -> None:

@@ -181,7 +181,7 @@ class HerdService:
         """
         old = self.member(root)  # a new process may not know it; its name is the node's name with a suffix
         member = self.member(self.member_name(root.rpartition("-")[0] if old is None else node_name(old))) or old
-        if member is None:
+        if member is None or member.name == ask.node:  # a restarted node must not wait for itself
             return False
         self._confirming.add(ask.herd)
         try:

@@ -326,6 +326,7 @@ class Node:
                 can_share=lambda peer: herd is not None and herd.service.can_share(peer),
             ),
             self._tag_rule,
+            lambda query: None if herd is None else herd.finder.excluded(query),
         )
         examine = partial(self._examine, _MAX_DIAGNOSIS_AGE_S)
         app = create_app(content, metrics=self.metrics, node_name=config.node_name, examine=examine)

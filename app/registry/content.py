@@ -44,7 +44,7 @@ class ContentHandler:
 
     `sources` are asked in their order. `uploads` limits what is sent to other mirrors. `exclusion` returns why a key
     may not be served, or None; its second argument says whether this is the key of a manifest. `tag_rule` decides who
-    resolves the tags that this node's containerd requests.
+    resolves the tags that this node's containerd requests. `excluded` gets each query that `exclusion` refuses.
     """
 
     sources: Sequence[Source]
@@ -53,6 +53,7 @@ class ContentHandler:
     exclusion: Callable[[Key, bool], str | None]
     uploads: Uploads
     tag_rule: TagRule
+    excluded: Callable[[Query], None] = lambda _query: None
 
     def respond(self, environ: Environ) -> OciResponse:
         """Return the response to a GET or HEAD request, also after an unexpected `Exception`."""
@@ -90,10 +91,12 @@ class ContentHandler:
         shares_slots = _SHARED_SLOTS.match(environ.get("HTTP_USER_AGENT", "")) is not None
         client_left = environ.get(CLIENT_LEFT, lambda: False)
         start = None if rest is None else int(rest[1])
-        return Query(kind, key, start=start, shares_slots=shares_slots, client_left=client_left)
+        in_chunks = shares_slots and start == 0 and "HTTP_RANGE" in environ
+        return Query(kind, key, start=start, shares_slots=shares_slots, in_chunks=in_chunks, client_left=client_left)
 
     def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
         if (reason := self.exclusion(query.key, query.kind is Kind.MANIFEST)) is not None:
+            self.excluded(query)
             record.refusal = reason
             raise unknown(query.kind, f"{query.key}: {reason}")
         resolves_tag = query.forwarded_by is None and isinstance(query.key.reference, Tag)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.real.lab.herd import pull_everywhere, sent_times
+from tests.real.lab.herd import pull_everywhere, sent_times, unpack_and_discard
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
@@ -34,6 +34,24 @@ def test_each_layer_is_downloaded_once(herd: Lab) -> None:
         assert all(node.has_whole(image) for image in images)
     for image in images:
         assert set(sent_times(herd, image).values()) == {1}
+
+
+def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
+    """If the downloading node has a layer only unpacked, another node gets it without waiting for the rest."""
+    name, (root, other, _) = f"herd/{herd.release.label}-skipped", herd.nodes.values()
+    image, uplink = Image.of(name, 100, 40 * MEBIBYTE), herd.upstream.namespace
+    base, top = (layer.digest for layer in image.layers)
+    unpack_and_discard(herd, root, Image(image.layers[:1]))
+    herd.upstream.push(image, name, "v1")
+    uplink.slow_down(_UPLINK_MEGABIT_PER_S // 20)  # the last layer would take more than a minute
+    pulls = [root.start_pull(f"{name}:v1", timeout_s=240)]
+    eventually(lambda: root.has_file(image.config.digest), 20, "the root has begun")
+    pulls.append(other.start_pull(f"{name}:v1", timeout_s=240))
+    eventually(lambda: other.has_file(base), 40, "the skipped layer has arrived")
+    assert not root.has_file(top)
+    uplink.full_speed()
+    assert [pull.outcome().message for pull in pulls] == ["", ""]
+    assert sent_times(herd, image) == {top: 1}
 
 
 def test_the_downloading_node_fails(herd: Lab) -> None:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -162,7 +163,7 @@ def test_pulls_that_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(bench.finder._empty) == 4096
 
 
-@pytest.mark.parametrize(("ends_after_s", "waits_s", "pause_ms"), [(60, 8, 0), (60, 8, 9000), (4, 60, 0)])
+@pytest.mark.parametrize(("ends_after_s", "waits_s", "pause_ms"), [(60, 8, 0), (60, 8, 9000), (4, 16, 0)])
 def test_containerd_needs_its_slot(
     monkeypatch: pytest.MonkeyPatch, ends_after_s: int, waits_s: int, pause_ms: int
 ) -> None:
@@ -170,9 +171,9 @@ def test_containerd_needs_its_slot(
     content has arrived, the request waits for a parent again.
     """
     clock = FakeClock()
-    began, other = clock.now, Digest.of(b"other")
-    bench = Bench(Service(HerdReply("again", total=len(CONTENT), pause_ms=pause_ms)), clock)
-    bench.pulls.pending[other] = 0
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=0)
+    bench.service.reply, layer = HerdReply("again", pause_ms=pause_ms), replace(layer, shares_slots=True)
+    bench.pulls.pending[Digest.of(b"other")] = 0
 
     def sleep(seconds: float) -> None:
         clock.now += seconds
@@ -181,9 +182,9 @@ def test_containerd_needs_its_slot(
 
     monkeypatch.setattr(gevent, "sleep", sleep)
     for _ in range(2):
-        with pytest.raises(LaterPlease):
-            bench.finder.find(query(Kind.MANIFEST, shares_slots=True))
-    assert bench.finder.find(query(Kind.MANIFEST, shares_slots=True)) is None
+        _head(bench, layer)
+    with suppress(LaterPlease):  # the early head of a request that goes on waiting
+        assert bench.finder.find(layer) is None
     assert clock.now - began == pytest.approx(waits_s, abs=1)
 
 
@@ -329,12 +330,77 @@ def test_count_survives_other_searches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_no_empty_response_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A layer of an unknown image gets no empty response, since an earlier process may have sent some."""
+    """A layer of an unknown image gets no empty response, since an earlier process may have sent some.
+
+    If containerd needs its slot, it goes to the registry after some seconds.
+    """
     clock = FakeClock()
     monkeypatch.setattr(gevent, "sleep", lambda seconds: setattr(clock, "now", clock.now + seconds))
     bench = Bench(Service(HerdReply("again", total=len(CONTENT))), clock)
     bench.pulls.pending[Digest.of(b"other")] = 0
+    began = clock.now
     assert bench.finder.find(query(shares_slots=True)) is None
+    assert clock.now - began < 10
+
+
+def test_private_image() -> None:
+    """The layers of an image have a root, even if the mirror has left its manifest to the registry."""
+    image, bench = build_image([CONTENT]), Bench(Service(HerdReply("upstream"), root="n2"))
+    bench.finder.excluded(Query(Kind.MANIFEST, replace(query().key, reference=image.digest), start=0))
+    bench.store.put_blob(image.manifest.content)
+    bench.finder.find(query())
+    assert [ask.root for ask in bench.service.asked] == ["n2"]
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_root_does_not_begin(monkeypatch: pytest.MonkeyPatch, kind: Kind) -> None:
+    """If the root does not get the manifest or the config within some seconds, another node replaces it."""
+    clock, image = FakeClock(), build_image([CONTENT])
+    monkeypatch.setattr(gevent, "sleep", lambda seconds: setattr(clock, "now", clock.now + seconds))
+    began, bench = clock.now, Bench(Service(HerdReply("again", root="n2"), root="n2"), clock)
+    key = replace(query().key, reference=image.digest)
+    if kind is Kind.BLOB:
+        bench.pulls.images.requested(image.digest, key.registry, is_manifest=True)
+        bench.store.put_blob(image.manifest.content)
+        key = replace(key, reference=image.config.digest)
+    assert bench.finder.find(Query(kind, key, start=0)) is None
+    assert 3 < clock.now - began < 5
+    assert bench.service.root == bench.pulls.images.root(image.digest) == "n1"
+
+
+def test_chunks() -> None:
+    """Once containerd has offered to download in chunks, a request that would get status 206 waits for no parent."""
+    bench = Bench(Service(None))
+    for each in (query(start=1), query(in_chunks=True), query(start=2), query(start=3, is_failover=True)):
+        bench.finder.find(each)
+    assert [ask.offset for ask in bench.service.asked] == [1, 0, 3]
+    assert bench.resolver.searches == 4
+
+
+@pytest.mark.parametrize("content", [CONTENT[:-1], CONTENT + b"x"])
+def test_parent_has_another_size(content: bytes) -> None:
+    """If the parent's body does not have the size that the manifest gives, the request goes to the registry at once."""
+    image = build_image([CONTENT])
+    with FakePeer(good(content)) as peer:
+        bench = Bench(Service(HerdReply("parent", "n2"), peer.member))
+        bench.pulls.images.requested(image.digest, query().key.registry, is_manifest=True)
+        bench.store.put_blob(image.manifest.content)
+        assert bench.finder.find(query()) is None
+        assert len(peer.requests) == 1
+        bench.peers.close()
+
+
+@pytest.mark.parametrize(("pace_ms", "step_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
+def test_time_limit_for_a_parent(pace_ms: int, step_s: float) -> None:
+    """A parent may pause longer if the registry does, but a dead parent is always noticed."""
+    with FakePeer(good(CONTENT)) as peer:
+        bench = Bench(Service(HerdReply("parent", "n2", pace_ms=pace_ms), peer.member))
+        holders = bench.finder.find(query())
+        assert holders is not None
+        assert holders.opened is not None
+        holders.opened.close()
+        assert holders.step_s == step_s
+        bench.peers.close()
 
 
 def test_parent_refuses_a_layer(monkeypatch: pytest.MonkeyPatch) -> None:

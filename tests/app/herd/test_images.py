@@ -66,6 +66,22 @@ def test_remaining_layers_of_the_root(store: FakeStore, images: Images, clock: F
     assert not images.owes("n1", besides=other)
 
 
+def test_skipped_layers(store: FakeStore, images: Images, clock: FakeClock) -> None:
+    """If containerd has downloaded only later layers for a second, it will not download the earlier ones."""
+    image = build_image([b"unpacked", b"just complete", b"running", b"next"])
+    layers = [layer.digest for layer in image.layers]
+    images.requested(image.digest, is_manifest=True)
+    store.put_blob(image.manifest.content)
+    images.requested(image.config.digest, is_manifest=False)
+    clock.now += 1.5
+    images.requested(layers[2], is_manifest=False)
+    store.downloads[layers[2]] = Ingest(layers[2], "", 0, None)
+    assert all(images.is_pulled(layer, "") for layer in layers)
+    store.inventory.drop(store.put_blob(b"just complete"))
+    clock.now += 1.5
+    assert [images.is_pulled(layer, "") for layer in layers] == [False, True, True, True]
+
+
 def test_nothing_remains_after_a_pull(store: FakeStore, images: Images, clock: FakeClock) -> None:
     """After a pull has ended, nothing is left to download, even if containerd has deleted layers."""
     image = build_image(LAYERS)

@@ -34,6 +34,7 @@ def test_round_trip(message: ParentRequest) -> None:
         ("node", None),
         ("offset", -1),
         ("offset", 2**63),
+        ("offset", ASK.total + 1),
         ("offset", True),
         ("offset", 1.5),
         ("avoid", ["n"] * 17),

@@ -330,6 +330,15 @@ def test_wants_after_a_restart(bench: Bench) -> None:
     assert bench.pulls.wants(Digest.of(b"next layer")).decision == "yes"
 
 
+def test_wants_during_another_pull(bench: Bench) -> None:
+    """The downloads of a known image are no sign that containerd pulls an unknown one."""
+    image = build_image([CONTENT])
+    bench.pulls.images.requested(image.digest, is_manifest=True)
+    bench.store.put_blob(image.manifest.content)
+    bench.pulls.follow(bench.file.digest)
+    assert bench.pulls.wants(Digest.of(b"layer of another image")).decision == "no"
+
+
 def test_bounded(bench: Bench) -> None:
     """If too many downloads run, further ones are not followed, and do not count as pending."""
     for number in range(300):

@@ -182,6 +182,14 @@ def test_old_member_of_a_restarted_node() -> None:
     assert decision(it.send(ask("a", root="b-0"))) == "again"
 
 
+def test_restarted_root_does_not_wait_for_itself() -> None:
+    """A node that was the root under an earlier name is told that this root is lost."""
+    network = Network("a", "b-2")
+    network.members["b-2"].set_tags({"http": "7950", "node": "b", "herd": "2"})
+    network.pulls["b-2"].wanted = "yes"
+    assert decision(network.services["b-2"].send(ask("b-2", root="b-1"))) == "lost"
+
+
 def test_old_connections(network: Network) -> None:
     """A request that may be held uses no idle connection, so that it soon notices a crashed machine."""
     for name in NAMES:

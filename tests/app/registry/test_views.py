@@ -319,6 +319,14 @@ def test_wanted_range_in_the_query(registry: Registry) -> None:
     assert [query.start for query in registry.peers.asked] == [0, None, 2, None]
 
 
+def test_chunks_in_the_query(registry: Registry) -> None:
+    """Only a containerd that asks for a range from the first byte counts as downloading in chunks."""
+    client, agent = registry.client(), {"User-Agent": "containerd/v2.4.0"}
+    for headers in (agent | {"Range": "bytes=0-"}, agent | {"Range": "bytes=2-"}, agent, {"Range": "bytes=0-"}):
+        client.get(blob_path(b"new"), headers=headers)
+    assert [query.in_chunks for query in registry.peers.asked] == [True, False, False, False]
+
+
 @pytest.mark.parametrize("name", ["", "node-2", "n" * 200])
 def test_name_of_the_requesting_mirror(registry: Registry, name: str) -> None:
     """The query says which mirror sent the request, even if its name is empty."""

@@ -4,6 +4,7 @@ from tests.real.lab.cri import Call
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
+from tests.real.lab.waiting import eventually
 
 
 def pull_everywhere(lab: Lab, *images: Image) -> dict[Node, list[Call]]:
@@ -14,6 +15,15 @@ def pull_everywhere(lab: Lab, *images: Image) -> dict[Node, list[Call]]:
         node: [node.start_pull(f"{image.layers[0].seed}:v1", timeout_s=240) for image in images]
         for node in lab.nodes.values()
     }
+
+
+def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
+    """Let a node have these layers only unpacked. Its containerd then skips them when it pulls an image."""
+    repository = f"{base.layers[0].seed}-base"
+    lab.upstream.push(base, repository, "v1")
+    node.pull(f"{repository}:v1")
+    node.containerd.ctr("content", "delete", *(layer.digest for layer in base.layers))
+    eventually(lambda: not any(node.has_file(layer.digest) for layer in base.layers), 30, "the layers are deleted")
 
 
 def sent_times(lab: Lab, image: Image) -> dict[str, int]:
