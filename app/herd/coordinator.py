@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
-from app.herd.messages import ParentRequest, Report
+from app.herd.messages import HerdReply, ParentRequest, Report
 from app.key import Digest
 from app.limited_dict import LimitedDict
 from app.source import SMALL_BYTES
@@ -135,6 +135,8 @@ class _Herd:
     confirmed: str = ""
     confirmed_until: float = 0.0
     pace_s: float = 0.0
+    #: See `HerdReply.missing`.
+    missing: int = 0
     #: When a node last got its first bytes, and the shortest time that a node waited for them.
     started_at: float = 0.0
     start_s: float = inf
@@ -263,11 +265,11 @@ class Coordinator:
         herd = self._herds.get(ask.digest, _Herd())
         return next((name for name in herd.downloaders - {ask.node} if herd.rows[name].is_fresh(now)), "")
 
-    def confirmed(self, digest: Digest, root: str) -> None:
-        """Record that `root` has agreed to download the digest."""
+    def confirmed(self, digest: Digest, root: str, missing: int = 0) -> None:
+        """Record that `root` has agreed to download the digest. It lacks `missing` bytes of the image."""
         now = self._clock()
         herd = self._use(digest, now)
-        herd.confirmed, herd.confirmed_until = root, now + CONFIRMED_S
+        herd.confirmed, herd.confirmed_until, herd.missing = root, now + CONFIRMED_S, missing
 
     def replace_root(self, digest: Digest, lost: str, node: str) -> str:
         """Make `node` the root of the image, unless another node has already replaced `lost`. Return the root."""
@@ -286,6 +288,7 @@ class Coordinator:
                 herd.refused_at = [*herd.refused_at[-1:], now]
             return True
         herd.total = max(herd.total, report.total)
+        herd.missing = report.missing
         had_capacity = report.node in herd.parents
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
         row.measure(now, report.received)
@@ -325,13 +328,11 @@ class Coordinator:
         self._next_message_at = min(max(now, self._next_message_at) + _MESSAGE_S, now + MOST_PAUSE_S)
         return self._next_message_at - now
 
-    def known(self, digest: Digest) -> tuple[str, int, float]:
-        """Return the image's root, the size of this content, and the longest pause of its downloads in seconds.
-
-        Each is empty or 0 if it is not known. Only a manifest or index has a root.
-        """
+    def known(self, digest: Digest) -> HerdReply:
+        """Return the reply `again` with what is known of this content. Only a manifest or index has a root."""
         herd = self._herds.get(digest, _Herd())
-        return self._roots.get(digest, ""), herd.total, herd.pace_s
+        missing = 0 if herd.started_at else herd.missing
+        return HerdReply("again", "", self._roots.get(digest, ""), herd.total, int(herd.pace_s * 1000), missing=missing)
 
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
@@ -355,6 +356,7 @@ class Coordinator:
     def _grant(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream:
         row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
+        herd.missing = 0
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
         herd.downloaders.add(ask.node)
         self._roots[ask.herd] = ask.node

@@ -39,6 +39,9 @@ _LEAST_WAIT_S = 5.0
 #: A root is replaced if it has not got the manifest or config after this long. From containerd 2.1 on, these requests
 #: may wait for minutes behind the layers of another image. All nodes that have waited download this content themselves.
 _START_S = 3.0
+#: After `_START_S`, a root is also replaced if it lacks twice as much of the image as this node, plus this many bytes.
+#: A new node may need minutes for the base layers, while nodes that have them need only a small last layer.
+_MUCH_MORE_BYTES = 50_000_000
 #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
 #: gets the head, and goes on waiting for the body.
 _HEAD_S = 15.0
@@ -82,7 +85,7 @@ class _EmptyResponses:
     containerd fails a pull after four such responses in a row, or after three at a later offset than 0: there it has
     also counted the body that ended early. A response with an early head is counted too, since it may get no body.
 
-    The count stays after a pull has ended, because a count that is too high only costs bytes from the registry. A
+    The count stays after a pull has ended, because a count that is too high fails no pull. A
     restart loses it, so a layer gets empty responses only if this process has seen the request for its manifest.
     """
 
@@ -137,13 +140,12 @@ class HerdFinder:
         self._empty: LimitedDict[tuple[Digest, int], _EmptyResponses] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
-        self._uses_chunks = False
 
     def find(self, query: Query) -> Holders | None:
         """See `Resolver.find`. Raises `LaterPlease`."""
         digest = query.key.reference
         problem = self._store.files_problem or self._store.problem
-        if query.start is None or not isinstance(digest, Digest) or problem is not None or self._may_be_chunk(query):
+        if query.start is None or not isinstance(digest, Digest) or problem is not None:
             return self._resolver.find(query)
         found = None if query.busy else self._resolver.find(query)
         image = self._images.requested(digest, query.key.registry, is_manifest=query.kind is Kind.MANIFEST)
@@ -164,15 +166,6 @@ class HerdFinder:
         """Record a request that the mirror leaves to the registry. The layers of a private image need a root too."""
         if query.kind is Kind.MANIFEST and query.start == 0 and isinstance(query.key.reference, Digest):
             self._images.requested(query.key.reference, query.key.registry, is_manifest=True)
-
-    def _may_be_chunk(self, query: Query) -> bool:
-        """Return whether containerd may download the rest of this content in parallel chunks.
-
-        If it has that option, it does so after each status 206. It then requests offsets that no parent has reached,
-        and its pull fails if one of them gets a 404. So only a node with the complete content may serve such a request.
-        """
-        self._uses_chunks |= query.in_chunks
-        return self._uses_chunks and bool(query.start) and not query.is_failover
 
     def _is_first(self, query: Query, digest: Digest, image: Digest) -> bool:
         """Return whether this node goes to the registry at once, because no other node can know the content yet.
@@ -222,8 +215,10 @@ class HerdFinder:
                 return None
             if reply.decision == "parent":
                 holders = self._open(waiting, reply)
-                if holders is not None or self._is_hopeless(query, reply.node, pause_s):
+                if holders is not None:
                     return holders
+                if self._is_hopeless(waiting, reply.node, pause_s):
+                    break
                 avoid[reply.node] = self._clock() + pause_s
                 pause_s = pause_s if reply.may_refuse else min(2 * pause_s, _LONGEST_PAUSE_S)
                 waiting.refused_until = min(waiting.refused_until, self._clock() + GIVE_UP_S)
@@ -255,9 +250,13 @@ class HerdFinder:
         """
         query, image = waiting.query, waiting.image
         waiting.refused_until, waiting.root = inf, waiting.root or self._images.root(image) or reply.root
+        is_late = self._clock() > waiting.began + _START_S
         if query.kind is Kind.MANIFEST or self._images.is_config(waiting.digest, image):
-            if self._clock() > waiting.began + _START_S:
+            if is_late:
                 self._replace_root(query, image, waiting.root)
+                waiting.give_up = self._clock()
+        elif is_late and reply.missing > 2 * self._images.missing_of(image, query.key.registry) + _MUCH_MORE_BYTES:
+            if self._replace_root(query, image, waiting.root) == self._service.own:
                 waiting.give_up = self._clock()
         elif self._may_requeue(waiting):
             self._pulls.cancelled(waiting.digest, query.key.registry)  # or the pause would count as waiting
@@ -287,7 +286,8 @@ class HerdFinder:
         """Return how long the coordinator may hold the next request."""
         if is_pending and waiting.empty.count < waiting.empty.most:
             return _SHORT_HOLD_S
-        return _REQUEUE_S if self._may_requeue(waiting) else HOLD_S
+        left_s = max(_SHORT_HOLD_S, waiting.leave_at - self._clock())
+        return min(_REQUEUE_S if self._may_requeue(waiting) else HOLD_S, left_s)
 
     def _may_requeue(self, waiting: _Waiting) -> bool:
         """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
@@ -301,14 +301,18 @@ class HerdFinder:
             self._set_root(image, self._service.own, is_first=True)
         self._pulls.follow(digest, registry=query.key.registry)
 
-    def _is_hopeless(self, query: Query, parent: str, pause_s: float) -> bool:
+    def _is_hopeless(self, waiting: _Waiting, parent: str, pause_s: float) -> bool:
         """Return whether this parent will not deliver: it refuses the manifest for good, or is busy or out of reach.
 
         For a free upload slot of a holder, the caller waits itself, but not longer than the registry would need.
         """
+        query = waiting.query
         is_refused = query.kind is Kind.MANIFEST and pause_s > _LONGEST_MANIFEST_PAUSE_S
         is_busy = query.busy is not None and query.busy[0] == parent and pause_s == _LONGEST_PAUSE_S
-        return is_refused or is_busy or self._clock() - self._failed_at.get(parent, inf) > _OUT_OF_REACH_S
+        is_out_of_reach = self._clock() - self._failed_at.get(parent, inf) > _OUT_OF_REACH_S
+        if is_out_of_reach and parent == self._images.root(waiting.image):
+            self._set_root(waiting.image, self._service.own)  # don't wait for its other layers either
+        return is_refused or is_busy or is_out_of_reach
 
     def _needs_slot(self, query: Query, digest: Digest, image: Digest) -> bool:
         """Return whether containerd needs one of its download slots for other content.
@@ -319,7 +323,9 @@ class HerdFinder:
         if not query.shares_slots:
             return False
         is_starving = self._images.silent_s(image) > _GIVE_UP_SHARED_S - _LEAST_WAIT_S
-        is_pending = bool(self._pulls.pending.keys() - {digest})
+        # Each chunk of a download needs a slot again.
+        pending = {each for each, parent in self._pulls.sources.items() if query.in_chunks and not parent}
+        is_pending = bool((pending | self._pulls.pending.keys()) - {digest})
         return is_starving or is_pending or self._images.owes(self._service.own, besides=image)
 
     def _ask(
@@ -353,10 +359,8 @@ class HerdFinder:
         if query.kind is Kind.MANIFEST:
             self._set_root(digest, reply.root)
         member = self._service.member(reply.node)
-        if member is None:
-            return None
-        if not self._health.trial_due(member.name):
-            self._note_failure(member.name)
+        if member is None or not self._health.trial_due(member.name):
+            self._note_failure(reply.node)
             return None
         wait_s = TRIAL_WAIT_S if self._health.unresponsive(member.name) else _PARENT_HEAD_S
         headers = {PLACED: "1"} | ({} if reply.may_refuse else {INSIST: "1"})
@@ -407,7 +411,7 @@ class HerdFinder:
         """Find out who downloads the image from the registry, after `lost` has given up. It may be this node."""
         reply = self._service.send(ReplaceRoot(image, self._service.own, lost, registry=query.key.registry))
         root = self._service.own if reply is None else reply.node
-        self._set_root(image, root)
+        self._set_root(image, root, is_first=not lost and root == self._service.own)
         return root
 
     def _set_root(self, image: Digest, root: str, *, is_first: bool = False) -> None:

@@ -130,6 +130,11 @@ class Images:
         """Return how many bytes of these blobs this node lacks. `blobs` has their sizes."""
         return sum(max(0, size - self.offset(blob)) for blob, size in blobs.items())
 
+    def missing_of(self, digest: Digest, registry: str) -> int:
+        """Return how many bytes this node lacks of the image with this content; 0 if that image is unknown."""
+        image = self._find(digest, registry)
+        return 0 if image is None else self.missing(self._blobs(image) or {})
+
     def lacks(self, image: Digest) -> int:
         """Return how many blobs of the image are not complete on this node; 0 if the image is unknown."""
         blobs = self._blobs(image) if image in self._images else None
@@ -158,7 +163,7 @@ class Images:
         return "" if known is None else known.root
 
     def set_root(self, image: Digest, node: str, *, is_first: bool = False) -> None:
-        """Record that `node` downloads this image from the registry. `is_first`: no other node has the manifest."""
+        """Record that `node` downloads this image from the registry. `is_first`: it is the image's first root."""
         if (known := self._images.get(image)) is not None:
             known.is_first = is_first or (known.is_first and node == known.root)
             known.is_handed_over = known.is_handed_over and not is_first
@@ -218,10 +223,12 @@ class Images:
 
         It leaves out the first layers of an image if it has them unpacked, even if their blobs were deleted.
         """
-        blobs, running = list(self._blobs(image) or ()), set(self._store.ingests())
-        if digest not in blobs or digest in running or self._clock() < self._images[image].layers_at + _BEGIN_S:
+        blobs = list(self._blobs(image) or ())
+        if digest not in blobs or self._clock() < self._images[image].layers_at + _BEGIN_S:
             return False
-        return not running.isdisjoint(blobs[blobs.index(digest) :]) and self._store.reader.state(digest) is None
+        end, ingests = blobs.index(digest) + 1, [self._store.ingest(blob) for blob in blobs]
+        has_passed = not any(ingests[:end]) and any(each and each.offset for each in ingests[end:])
+        return has_passed and self._store.reader.state(digest) is None
 
     def _is_missing(self, image: Digest) -> bool:
         blobs = self._blobs(image)

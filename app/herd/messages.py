@@ -116,7 +116,8 @@ class Report(_AboutDownload):
     """How far `node` is with its download of `digest`. `total` is 0 if the size is not known.
 
     `upstream`: the content comes from the registry. `received`: the bytes of all downloads of the node so far.
-    `complete`: containerd has stored the content. `ended`: the download was given up.
+    `complete`: containerd has stored the content. `ended`: the download was given up. `missing`: how many
+    bytes of the whole image the node lacks. It is set only while a download from the registry has no byte.
     """
 
     offset: int
@@ -125,6 +126,7 @@ class Report(_AboutDownload):
     received: int
     complete: bool
     ended: bool
+    missing: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +177,8 @@ class HerdReply(_HerdMessage):
     Later versions may add decisions. A node that asked for a parent treats an unknown decision like `again`.
 
     `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
-    `pause_ms`: see `Coordinator.pause_s`. `depth` and `may_refuse`: see `Parent`.
+    `pause_ms`: see `Coordinator.pause_s`. `depth` and `may_refuse`: see `Parent`. `missing`: how many bytes of the
+    whole image the node lacks that will download this content. It is 0 once that download has begun.
     """
 
     decision: str
@@ -186,3 +189,4 @@ class HerdReply(_HerdMessage):
     pause_ms: int = 0
     depth: int = 0
     may_refuse: bool = False
+    missing: int = 0

@@ -90,7 +90,9 @@ class Pulls:
         if is_pulled is None:  # the mirror has restarted since containerd requested the manifest
             has_unknown = any(self.images.is_pulled(*each) is None for each in self._registries.items())
             is_pulled = has_unknown or self._clock() < self._resuming_until
-        return HerdReply("yes" if is_pulled else "no")
+        elif digest not in self.sources and self.images.offset(digest):
+            is_pulled = False  # containerd downloads it, but no coordinator hears of that
+        return HerdReply("yes", missing=self.images.missing_of(digest, registry)) if is_pulled else HerdReply("no")
 
     def follow(self, digest: Digest, parent: str = "", registry: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
@@ -222,7 +224,8 @@ class Pulls:
     ) -> float:
         """Send a report. Return after how many seconds the coordinator wants the next one."""
         upstream = self.sources.get(digest) == ""
-        report = Report(digest, self._own_name(), offset, total, upstream, self._received, complete, ended)
+        missing = self.images.missing_of(digest, registry) if upstream and not (offset or ended) else 0
+        report = Report(digest, self._own_name(), offset, total, upstream, self._received, complete, ended, missing)
         if complete or ended:
             self._forget(digest)  # before `_send` blocks, since containerd may request the digest again meanwhile
         is_slow, pause_s = self._tell(replace(report, registry=registry))

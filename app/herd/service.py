@@ -167,11 +167,11 @@ class HerdService:
             line.popleft().set()
 
     def _reply(self, ask: ParentRequest, decision: Upstream | Parent | Wait) -> HerdReply:
-        root, total, pace_s = self._coordinator.known(ask.herd)
-        name = {Upstream: "upstream", Parent: "parent", Wait: "again"}[type(decision)]
-        parent = decision if isinstance(decision, Parent) else Parent("", 0)
-        pace_ms = int(pace_s * 1000)
-        return HerdReply(name, parent.node, root, total, pace_ms, depth=parent.depth, may_refuse=parent.may_refuse)
+        reply = self._coordinator.known(ask.herd)
+        if isinstance(decision, Parent):
+            node, depth, may_refuse = decision.node, decision.depth, decision.may_refuse
+            return replace(reply, decision="parent", node=node, depth=depth, may_refuse=may_refuse)
+        return replace(reply, decision="upstream") if isinstance(decision, Upstream) else reply
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
         """Ask the root once whether it will download the digest, for all nodes that wait.
@@ -201,7 +201,7 @@ class HerdService:
             self._coordinator.report(replace(done, registry=ask.registry))
         if reply.decision not in ("yes", "has"):
             return False
-        self._coordinator.confirmed(ask.herd, root)
+        self._coordinator.confirmed(ask.herd, root, reply.missing)
         self._wake_next(ask.herd)
         return True
 

@@ -88,10 +88,16 @@ class PeerSource:
         self.buffers, self.parallel_buffers = ByteBudget(self.buffers_bytes), ByteBudget(self.buffers_bytes)
         #: Shared by all large bodies from peers.
         self.scheduler = FairScheduler()
+        self._has_seen_chunks = False
 
     def find(self, query: Query) -> Content | None:
-        """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
-        if query.forwarded_by is not None:
+        """Search the peers. Requests of other mirrors are never forwarded; that would allow loops.
+
+        If containerd is set to download in parallel chunks, the registry must continue its interrupted downloads.
+        After a status 206, it would request each further chunk from this mirror, and a single 404 would fail its pull.
+        """
+        self._has_seen_chunks |= query.in_chunks
+        if query.forwarded_by is not None or (query.start and query.shares_slots and self._has_seen_chunks):
             return None
         sent: Counter[str] = Counter()
         try:

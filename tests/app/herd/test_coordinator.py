@@ -267,13 +267,24 @@ def test_a_root_waits_for_another(bench: Bench) -> None:
     assert bench.ask("c", root="a") == Upstream()
 
 
+def test_what_the_root_lacks(bench: Bench) -> None:
+    """Waiting nodes learn how much of the image the root lacks, until the download of their content has begun."""
+    bench.coordinator.confirmed(DIGEST, "a", 900)
+    assert bench.coordinator.known(DIGEST).missing == 900
+    bench.coordinator.report(Report(DIGEST, "a", 0, SIZE, True, 0, complete=False, ended=False, missing=800))
+    assert bench.coordinator.known(DIGEST).missing == 800
+    bench.report("b", 1)
+    bench.coordinator.confirmed(DIGEST, "a", 700)
+    assert bench.coordinator.known(DIGEST).missing == 0
+
+
 def test_a_new_root(bench: Bench) -> None:
     """If a root is lost, the first node that offers to replace it becomes the new root."""
     bench.ask("a")
     assert bench.coordinator.replace_root(DIGEST, "a", "b") == "b"
     assert bench.coordinator.replace_root(DIGEST, "a", "c") == "b"
     assert bench.coordinator.replace_root(DIGEST, "", "c") == "b"
-    assert bench.coordinator.known(DIGEST)[0] == "b"
+    assert bench.coordinator.known(DIGEST).root == "b"
 
 
 @pytest.mark.parametrize("offset", [0, 5 * MIB])
@@ -297,7 +308,7 @@ def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
         bench.report("a", 5 * MIB, upstream=True)
     assert bench.ask("b", 5 * MIB) == Wait()
     bench.report("a", 6 * MIB, upstream=True)
-    assert bench.coordinator.known(DIGEST)[2] == 0
+    assert bench.coordinator.known(DIGEST).pace_ms == 0
 
 
 def test_slow_registry(bench: Bench) -> None:
@@ -311,7 +322,7 @@ def test_slow_registry(bench: Bench) -> None:
     bench.clock.now += 20
     bench.report("a", 4 * MIB)
     assert bench.ask("b", 4 * MIB) == Wait()
-    assert bench.coordinator.known(DIGEST)[2] == 2.5
+    assert bench.coordinator.known(DIGEST).pace_ms == 2500
 
 
 def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
@@ -416,7 +427,7 @@ def test_a_node_joins_a_long_download(bench: Bench) -> None:
     bench.clock.now += 600
     assert bench.coordinator.replace_root(DIGEST, "", "b") == "a"
     assert bench.ask("c") == Upstream()
-    assert bench.coordinator.known(DIGEST)[0] == "c"
+    assert bench.coordinator.known(DIGEST).root == "c"
 
 
 def _slow_nodes(bench: Bench, speeds: dict[str, int], other_speed: int = 0) -> list[str]:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -67,7 +67,7 @@ class Service:
         self.root = root
         self.replaced: list[str] = []
         self.reply = reply
-        self._parent = parent
+        self.parent = parent
         self.asked: list[ParentRequest] = []
         self.reports: list[Report] = []
 
@@ -84,7 +84,7 @@ class Service:
         return self.reply
 
     def member(self, _name: str) -> Member | None:
-        return self._parent
+        return self.parent
 
 
 class Bench:
@@ -343,13 +343,15 @@ def test_no_empty_response_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> N
     assert clock.now - began < 10
 
 
-def test_private_image() -> None:
+@pytest.mark.parametrize("root", ["n1", "n2"])
+def test_private_image(root: str) -> None:
     """The layers of an image have a root, even if the mirror has left its manifest to the registry."""
-    image, bench = build_image([CONTENT]), Bench(Service(HerdReply("upstream"), root="n2"))
+    image, bench = build_image([CONTENT]), Bench(Service(HerdReply("upstream"), root=root))
     bench.finder.excluded(Query(Kind.MANIFEST, replace(query().key, reference=image.digest), start=0))
     bench.store.put_blob(image.manifest.content)
     bench.finder.find(query())
-    assert [ask.root for ask in bench.service.asked] == ["n2"]
+    assert [ask.root for ask in bench.service.asked] == [root]
+    assert bool(bench.pulls.images.replaceable(image.digest, query().key.registry)) is (root == "n1")
 
 
 @pytest.mark.parametrize("kind", Kind)
@@ -368,13 +370,26 @@ def test_root_does_not_begin(monkeypatch: pytest.MonkeyPatch, kind: Kind) -> Non
     assert bench.service.root == bench.pulls.images.root(image.digest) == "n1"
 
 
-def test_chunks() -> None:
-    """Once containerd has offered to download in chunks, a request that would get status 206 waits for no parent."""
-    bench = Bench(Service(None))
-    for each in (query(start=1), query(in_chunks=True), query(start=2), query(start=3, is_failover=True)):
-        bench.finder.find(each)
-    assert [ask.offset for ask in bench.service.asked] == [1, 0, 3]
-    assert bench.resolver.searches == 4
+@pytest.mark.parametrize(("missing", "successor", "waits_s"), [(10**9, "n2", 4), (10**9, "n3", 16), (10**7, "n2", 16)])
+def test_root_lacks_much_more(monkeypatch: pytest.MonkeyPatch, missing: int, successor: str, waits_s: int) -> None:
+    """If the root lacks much more of the image, one of the waiting nodes soon replaces it, and the others wait."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=0)
+    bench.service.reply, bench.service.root = HerdReply("again", missing=missing), successor
+    with suppress(LaterPlease):  # the early head of a request that goes on waiting
+        assert bench.finder.find(layer) is None
+    assert clock.now - began == pytest.approx(waits_s, abs=1)
+    assert bool(bench.pulls.pending) is (waits_s == 4)
+
+
+@pytest.mark.parametrize("in_chunks", [True, False])
+def test_chunks_need_slots(monkeypatch: pytest.MonkeyPatch, in_chunks: bool) -> None:
+    """A waiting layer frees its slot for a running download from the registry only if that comes in chunks."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=500)
+    bench.pulls.sources[Digest.of(b"other")] = ""
+    _head(bench, replace(layer, shares_slots=True, in_chunks=in_chunks))
+    assert (clock.now - began < 1) is in_chunks
 
 
 @pytest.mark.parametrize("content", [CONTENT[:-1], CONTENT + b"x"])
@@ -410,14 +425,17 @@ def test_parent_refuses_a_layer(monkeypatch: pytest.MonkeyPatch) -> None:
     refuses = True
 
     def send(ask: ParentRequest) -> HerdReply:
-        return HerdReply("parent", "unknown") if not ask.avoid and (refuses or next(asks) < 3) else HerdReply("again")
+        return HerdReply("parent", "n2") if not ask.avoid and (refuses or next(asks) < 3) else HerdReply("again")
 
     monkeypatch.setattr(bench.finder._service, "send", send)
-    assert bench.finder.find(replace(layer, shares_slots=True)) is None
-    assert clock.now - began == pytest.approx(GIVE_UP_S, abs=3)
-    refuses, asks = False, count()
-    assert _head(bench, layer).resume() is None
-    assert clock.now - began > 500
+    with FakePeer(fake_peers.status(404)) as peer, closing(bench.peers):
+        bench.service.parent = peer.member
+        assert bench.finder.find(replace(layer, shares_slots=True)) is None
+        assert clock.now - began == pytest.approx(GIVE_UP_S, abs=3)
+        bench.pulls.stop()  # its greenlets would never give way, since `gevent.sleep` is replaced
+        refuses, asks = False, count()
+        assert _head(bench, layer).resume() is None
+        assert clock.now - began > 500
 
 
 def test_busy_holder() -> None:
@@ -514,13 +532,25 @@ def test_client_disconnects() -> None:
     assert [report.ended for report in service.reports] == [True]
 
 
-def test_unreachable_parent() -> None:
-    """If only this node can't reach its parent, the request goes to the registry, long before the time limit."""
-    service = Service(HerdReply("parent", "n2", "n2", len(CONTENT)), fake_peers.dead_member("n2"))
-    seconds = count(step=0.1)
-    bench = Bench(service, lambda: next(seconds))
-    assert bench.finder.find(query()) is None
-    assert next(seconds) < GIVE_UP_S / 2
+@pytest.mark.parametrize("parent", [fake_peers.dead_member("n2"), None], ids=["dead", "unknown"])
+def test_unreachable_parent(monkeypatch: pytest.MonkeyPatch, parent: Member | None) -> None:
+    """If only this node can't reach the root, it soon goes to the registry, also for the image's other layers."""
+    clock = FakeClock()
+    began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=0)
+    bench.service.reply, bench.service.parent = HerdReply("parent", "n2", "n2", len(CONTENT)), parent
+    send = bench.service.send
+
+    def send_slowly(message: ParentRequest) -> HerdReply | None:
+        clock.now += 0.1
+        return send(message)
+
+    monkeypatch.setattr(bench.service, "send", send_slowly)
+    assert bench.finder.find(layer) is None
+    assert clock.now - began < 10
+    assert layer.key.reference in bench.pulls.pending
+    bench.service.reply = HerdReply("upstream")
+    bench.finder.find(layer)
+    assert bench.service.asked[-1].root == "n1"
 
 
 def test_holder_stays_busy() -> None:

@@ -75,11 +75,13 @@ def test_skipped_layers(store: FakeStore, images: Images, clock: FakeClock) -> N
     images.requested(image.config.digest, is_manifest=False)
     clock.now += 1.5
     images.requested(layers[2], is_manifest=False)
-    store.downloads[layers[2]] = Ingest(layers[2], "", 0, None)
+    store.downloads[layers[2]] = Ingest(layers[2], "", 1, None)
     assert all(images.is_pulled(layer, "") for layer in layers)
     store.inventory.drop(store.put_blob(b"just complete"))
     clock.now += 1.5
     assert [images.is_pulled(layer, "") for layer in layers] == [False, True, True, True]
+    store.downloads[layers[2]] = Ingest(layers[2], "", 0, None)  # a slow disk: containerd still creates the files
+    assert images.is_pulled(layers[0], "")
 
 
 def test_nothing_remains_after_a_pull(store: FakeStore, images: Images, clock: FakeClock) -> None:

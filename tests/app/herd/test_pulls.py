@@ -330,6 +330,19 @@ def test_wants_after_a_restart(bench: Bench) -> None:
     assert bench.pulls.wants(Digest.of(b"next layer")).decision == "yes"
 
 
+def test_wants_an_unreported_download(bench: Bench) -> None:
+    """The root says how much it lacks. Other nodes must not wait for a download that it does not report."""
+    image = build_image([CONTENT])
+    bench.pulls.images.requested(image.digest, is_manifest=True)
+    bench.store.put_blob(image.manifest.content)
+    bench.store.put_blob(image.config.content)
+    assert bench.pulls.wants(bench.file.digest) == HerdReply("yes", missing=len(CONTENT))
+    bench.file.grow(1000)
+    assert bench.pulls.wants(bench.file.digest).decision == "no"
+    bench.pulls.follow(bench.file.digest)
+    assert bench.pulls.wants(bench.file.digest).decision == "yes"
+
+
 def test_wants_during_another_pull(bench: Bench) -> None:
     """The downloads of a known image are no sign that containerd pulls an unknown one."""
     image = build_image([CONTENT])
