@@ -95,6 +95,11 @@ soak-short:
 
 faults: setup ## run the fault matrix: break something during each pull; ARGS selects rows, --important the main ones
 	@$(BIN)/python -m tests.real.faults $(ARGS)
+ifndef ARGS
+	@tests/setup/programs.sh containerd-2.4
+	@$(BIN)/python -m bench.herd coordinator-killed root-slow child-slow
+	@$(BIN)/python -m bench.herd cancelled root-cut --containerd containerd-2.4-chunks
+endif
 
 soak: setup ## pull, kill and restart on five nodes for ten minutes; ARGS='--minutes 60 --seed 7'
 	@$(BIN)/python -m tests.real.soak $(ARGS)

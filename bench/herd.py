@@ -23,19 +23,22 @@ Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale
 import argparse
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, pairwise, product
+from math import inf
 from pathlib import Path
 from threading import Event, Thread
 
 from tests.real.lab.containerd import Release, known_releases
 from tests.real.lab.cri import Call
+from tests.real.lab.herd import unpack_and_discard
 from tests.real.lab.image import Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
+from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 
 _MB = 1_000_000
@@ -64,11 +67,17 @@ class Case:
     #: How long packets wait at most if a node's link is full. A long queue also delays the acknowledgements for the
     #: other direction, so a node that receives at full speed sends more slowly.
     queue_ms: int = 10
-    #: Returns how many seconds after the start a node pulls an image. The arguments are the indexes of the node and the
-    #: image.
+    #: Returns how many seconds after the start a node pulls an image, or `inf` if it does not. The arguments are the
+    #: indexes of the node and the image.
     start_s: Callable[[int, int], float] = lambda _node, _image: 0.0
     #: Whether containerd deletes layers after it has unpacked them.
     discards: bool = False
+    #: The first node has unpacked this many layers of the first image before, and has deleted their blobs.
+    unpacked: int = 0
+    #: All nodes but the first have this many layers of the first image already.
+    warm: int = 0
+    #: Further options of the mirrors.
+    options: Sequence[str] = ()
     #: The registry responds with this status to the first node's GET requests for paths that contain this text.
     refused: tuple[int, str] | None = None
     #: Breaks something 4 s after the start. The first argument has all nodes, beginning with the root of the first
@@ -115,6 +124,11 @@ def _each_on_another_node(node: int, image: int) -> float:
     return 25 * image + 20 * (node != image)
 
 
+def _first_is_occupied(node: int, image: int) -> float:
+    """Let only the first node pull the first image. It is also the first to request the second image."""
+    return (inf if node else 0) if image == 0 else 8 if node else 1
+
+
 _IDLE = "idle"
 _IMAGE = [25.0] * 12
 _SMALL = [5 / 3] * 3
@@ -135,12 +149,17 @@ CASES = {
     "slow-links": Case(4, [_IMAGE], uplink=0, links=200),
     "long-queues": Case(4, [_IMAGE], uplink=0, links=200, queue_ms=100),
     "hit": Case(1, [_IMAGE], held=[0], uplink=0, links=1000),
+    "one": Case(1, [_IMAGE], uplink=1000),
     "relay": Case(2, [_IMAGE], uplink=1000),
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
     "seeded-small-layers": Case(7, [[3] * 20], held=[0], links=200),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
+    "base-unpacked": Case(4, [_IMAGE], start_s=_in_turn, unpacked=6),
+    "root-is-new": Case(4, [[*_IMAGE, 2, 2]], links=100, start_s=_in_turn, warm=12, is_lost=True),
+    "private": Case(4, [_IMAGE], options=("--private-registry", NAME)),
+    "root-occupied": Case(4, [[50] * 12, _SMALL], start_s=_first_is_occupied, is_lost=True),
     "unauthorized": Case(4, [_IMAGE], start_s=_in_turn, refused=(401, "/blobs/"), is_lost=True),
     "rate-limited": Case(4, [_IMAGE], start_s=_in_turn, refused=(429, "/manifests/"), is_lost=True),
     "cancelled": Case(4, [_IMAGE], fail=_cancel, is_lost=True),
@@ -183,10 +202,17 @@ def pull_all(lab: Lab, case: Case) -> Result:
     for number in case.held:
         lab.nodes[_IDLE].pull(names[number])
         eventually(partial(_knows_idle, nodes[0], images[names[number]]), 10, "the image is known")
+    if case.unpacked:
+        unpack_and_discard(lab, nodes[0], Image(images[names[0]].layers[: case.unpacked]))
+    if case.warm:
+        lab.upstream.push(Image(images[names[0]].layers[: case.warm]), names[0].removesuffix(":v1"), "v0")
+        for node in nodes[1:]:
+            node.pull(names[0].replace(":v1", ":v0"))
     if case.uplink:
         lab.upstream.namespace.slow_down(case.uplink)
     for node in lab.nodes.values() if case.links else ():
         node.namespace.slow_down(case.links, both_ways=True, queue_ms=case.queue_ms)
+    wanted = [each for each in product(range(case.nodes), range(len(names))) if case.start_s(*each) < inf]
     requests = len(lab.upstream.requests())
     pulls: dict[Node, dict[str, Call]] = {node: {} for node in nodes}
     lost = nodes[case.slow[0]] if case.slow else nodes[0] if case.is_lost else None
@@ -200,9 +226,7 @@ def pull_all(lab: Lab, case: Case) -> Result:
         moved_at = conditions.enter_context(_watch_traffic(nodes))
         cpu, machine = _cpu(lab), _machine()
         began = time.time()
-        for number, image in sorted(
-            product(range(case.nodes), range(len(names))), key=lambda each: case.start_s(*each)
-        ):
+        for number, image in sorted(wanted, key=lambda each: case.start_s(*each)):
             time.sleep(max(0.0, began + case.start_s(number, image) - time.time()))
             pulls[nodes[number]][names[image]] = nodes[number].start_pull(names[image], _LIMIT_S)
         if case.slow and case.slow[1]:
@@ -213,22 +237,15 @@ def pull_all(lab: Lab, case: Case) -> Result:
             root = next((node for node in nodes if _is_root(node, images[names[0]])), nodes[0])
             case.fail([root, *(node for node in lab.nodes.values() if node is not root)], pulls[root])
             lost = root if case.is_lost else None
-        outcomes = {
-            (number, image): pulls[node][name].outcome()
-            for number, node in enumerate(nodes)
-            for image, name in enumerate(names)
-            if node is not lost
-        }
+        wanted = [(number, image) for number, image in wanted if nodes[number] is not lost]
+        outcomes = {(number, image): pulls[nodes[number]][names[image]].outcome() for number, image in wanted}
         done_s = time.time() - began
         mirrors, containerds = (after - before for after, before in zip(_cpu(lab), cpu, strict=True))
         idle, total = (after - before for after, before in zip(_machine(), machine, strict=True))
-    digests = {digest for image in images.values() for digest in image.digests}
-    landed = [
-        node.containerd.blob(digest).stat().st_mtime
-        for node, digest in product(nodes, digests)
-        if node is not lost and node.has_file(digest)
-    ]
-    wrong = [node.name for node in nodes if node is not lost and not _is_intact(node, digests, case.discards)]
+    blobs = {(nodes[number], digest) for number, image in wanted for digest in images[names[image]].digests}
+    blobs -= {(nodes[0], layer.digest) for layer in images[names[0]].layers[: case.unpacked]}
+    landed = [node.containerd.blob(digest).stat().st_mtime for node, digest in blobs if node.has_file(digest)]
+    wrong = {node.name for node, digest in blobs if not _is_intact(node, digest, case.discards)}
     for pull in (pull for each in pulls.values() for pull in each.values()):
         pull.cancel()
     lab.upstream.namespace.full_speed()
@@ -274,8 +291,8 @@ def _watch_traffic(nodes: Sequence[Node]) -> Iterator[list[float]]:
         thread.join()
 
 
-def _is_intact(node: Node, digests: Iterable[str], may_lack: bool) -> bool:
-    return all(node.has_intact(digest) or (may_lack and not node.has_file(digest)) for digest in digests)
+def _is_intact(node: Node, digest: str, may_lack: bool) -> bool:
+    return node.has_intact(digest) or (may_lack and not node.has_file(digest))
 
 
 def _push(lab: Lab, case: Case) -> dict[str, Image]:
@@ -348,12 +365,17 @@ def main() -> None:
     releases = [known_releases()[label] for label in options.containerd or ["containerd-1.6"]]
     print(", ".join(release.label for release in releases))
     print(f"{'case':29} uplink  on disk     done    late  still  mirrors' CPU  containerds' CPU  idle", flush=True)
-    for name in options.cases or CASES:
+    failed = sum(
         run(name, CASES[name].scaled(options.scale), releases, options.rounds, without=options.without, off=options.off)
+        for name in options.cases or CASES
+    )
+    if failed:
+        raise SystemExit("some pulls have failed: see the rows with FAILED")
 
 
-def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, without: bool, off: bool) -> None:
-    """Run one case and print its rows."""
+def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, without: bool, off: bool) -> int:
+    """Run one case and print its rows. Return the number of failures."""
+    failed: list[int] = []
 
     def show(what: str, case: Case, *, mirrors: bool = False) -> None:
         for _ in range(rounds):
@@ -362,6 +384,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
             if mirrors and case.is_second:
                 pull_all(lab, Case(1, case.images, uplink=case.uplink))
             result = pull_all(lab, case)
+            failed.append(result.failed)
             seconds = (result.on_disk_s, result.done_s, result.late_s, result.still_s)
             cpu = (result.mirrors_cpu_s, result.containerds_cpu_s, result.idle)
             row = "{:9.2f} {:8.2f} {:7.2f} {:6.1f} {:13.2f} {:17.2f} {:5.0%}".format(*seconds, *cpu)
@@ -388,8 +411,9 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
         for options in ((), ("--no-herd",)) if off else ((),):
             for node in lab.nodes.values():
                 node.rykte.stop()
-                node.rykte.options = options
+                node.rykte.options = (*case.options, *options)
             show("off" if options else "herd", case, mirrors=True)
+    return sum(failed)
 
 
 if __name__ == "__main__":
