@@ -92,6 +92,7 @@ class ContainerdSettings:
             plugins = read_configuration(path).get("plugins", {})
             tables = [plugins.get(name, {}) for name in _PLUGINS]
             paths = [str(table.get("registry", {}).get("config_path") or "") for table in tables]
+            timeouts = [str(table.get("image_pull_progress_timeout", "")) for table in tables]
             sections = [*tables, *(table.get("containerd", {}) for table in tables)]
         except (AttributeError, LookupError, TypeError, ValueError) as error:  # `imports` or another value is invalid
             raise Unreadable(f"{path} is not a valid configuration of containerd: {error}") from error
@@ -100,9 +101,7 @@ class ContainerdSettings:
             next(filter(None, paths), None),
             discards_layers=any(each.get("discard_unpacked_layers") for each in sections),
             pulls_locally=any(table.get("use_local_image_pull") for table in tables),
-            progress_timeout=str(
-                next(filter(None, (table.get("image_pull_progress_timeout") for table in tables)), "")
-            ),
+            progress_timeout=next(filter(None, timeouts), ""),
         )
 
     @property

@@ -124,10 +124,11 @@ class _Herd:
     """The nodes that need one digest."""
 
     rows: dict[str, _Row] = field(default_factory=dict)
-    #: The nodes with bytes and capacity: `parents` by the normal limit, `reserve` by the one after `OVERDUE_S`. And
-    #: `downloaders`, which were sent to the registry.
+    #: The nodes that have bytes, and fewer than `CHILDREN` children.
     parents: dict[str, None] = field(default_factory=dict)
+    #: The nodes that have bytes, and fewer than `MOST_CHILDREN` children. Overdue nodes get one of these.
     reserve: dict[str, None] = field(default_factory=dict)
+    #: The nodes that were sent to the registry.
     downloaders: set[str] = field(default_factory=set)
     #: The node with the most bytes.
     front: str = ""

@@ -38,9 +38,9 @@ _GIVE_UP_SHARED_S = 180.0
 _LEAST_WAIT_S = 5.0
 #: A root is replaced if it has not got the manifest or config after this long. From containerd 2.1 on, these requests
 #: may wait for minutes behind the layers of another image. All nodes that have waited download this content themselves.
-_START_S = 3.0
-#: After `_START_S`, a root is also replaced if it lacks twice as much of the image as this node, plus this many bytes.
-#: A new node may need minutes for the base layers, while nodes that have them need only a small last layer.
+_ROOT_WAIT_S = 3.0
+#: After `_ROOT_WAIT_S`, a root is also replaced if it lacks more than twice as much of the image as this node, plus
+#: this many bytes. A new node may need minutes for the base layers, while the others need only a small last layer.
 _MUCH_MORE_BYTES = 50_000_000
 #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
 #: gets the head, and goes on waiting for the body.
@@ -60,8 +60,8 @@ _HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
 _MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
-#: Time limit for a pause of a parent, as a multiple of the registry's longest pause so far. It is between
-#: `LEASE_S` and `_MOST_STEP_S`. After this time, the child only asks the coordinator again.
+#: A child asks the coordinator again if its parent pauses for `_PACES` times the registry's longest pause so far. This
+#: time limit is at least `LEASE_S`, and at most `_MOST_STEP_S`.
 _PACES, _MOST_STEP_S = 3.0, 15.0
 #: The pause before a parent that has refused a request is asked again. The first pause is short, because a parent
 #: refuses new content until containerd has recorded its repository. It doubles if the parent refuses an insisting node.
@@ -244,13 +244,13 @@ class HerdFinder:
         waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
 
     def _not_available(self, waiting: _Waiting, reply: HerdReply) -> None:
-        """Decide what happens to a request that no node can serve yet; see `_START_S` and `_REQUEUE_S`.
+        """Handle a request that no node can serve yet: replace a root that takes too long, or requeue the layer.
 
         Raises `LaterPlease` if containerd should request other layers first.
         """
         query, image = waiting.query, waiting.image
         waiting.refused_until, waiting.root = inf, waiting.root or self._images.root(image) or reply.root
-        is_late = self._clock() > waiting.began + _START_S
+        is_late = self._clock() > waiting.began + _ROOT_WAIT_S
         if query.kind is Kind.MANIFEST or self._images.is_config(waiting.digest, image):
             if is_late:
                 self._replace_root(query, image, waiting.root)
