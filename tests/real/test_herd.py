@@ -19,6 +19,8 @@ _UPLINK_MEGABIT_PER_S = 100
 def herd(shared_lab: Lab) -> Iterator[Lab]:
     """Three nodes, and a registry with a slow link."""
     shared_lab.heal()
+    for node in shared_lab.nodes.values():
+        node.rykte.stop()  # a mirror that knows the speed of an earlier test would replace a slower root
     shared_lab.start_mirrors()
     shared_lab.upstream.namespace.slow_down(_UPLINK_MEGABIT_PER_S)
     yield shared_lab
@@ -37,7 +39,7 @@ def test_each_layer_is_downloaded_once(herd: Lab) -> None:
 
 
 def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
-    """If the downloading node has a layer only unpacked, another node gets it without waiting for the rest."""
+    """If the downloading node skips a layer that it has unpacked, another node gets that layer without delay."""
     name, (root, other, _) = f"herd/{herd.release.label}-skipped", herd.nodes.values()
     image, uplink = Image.of(name, 100, 40 * MEBIBYTE), herd.upstream.namespace
     base, top = (layer.digest for layer in image.layers)
