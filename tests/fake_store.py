@@ -5,11 +5,12 @@ called. Blobs are memory files, so they have a file descriptor for sendfile.
 """
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from app.content.blob import FileBlob
 from app.content.store import ContentStore
-from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreWatcher
+from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreUnavailable, StoreWatcher
 from app.key import Digest
 from app.metrics import Metrics
 from tests.images import TestImage
@@ -45,6 +46,7 @@ class MemoryContents:
     def __init__(self, *, has_files: bool) -> None:
         self._has_files = has_files
         self.contents: dict[Digest, bytes] = {}
+        self.is_available = True
 
     def holds(self, digest: Digest, size: int) -> bool:
         return len(self.contents.get(digest, b"")) == size
@@ -69,6 +71,8 @@ class MemoryContents:
         return f"{digest} in memory"
 
     def read(self, digest: Digest, limit: int) -> bytes | None:
+        if not self.is_available:
+            raise StoreUnavailable("the test has turned this store off")
         content = self.contents.get(digest)
         return None if content is None else content[:limit]
 
@@ -97,6 +101,13 @@ class FakeStore(ContentStore):
         self.inventory.put(digest, ContentInfo(len(content), frozenset(sources), committed_at))
         self.announce()
         return digest
+
+    @contextmanager
+    def unreadable(self) -> Iterator[None]:
+        """Let each read of a manifest fail for a while."""
+        self._memory.is_available = False
+        yield
+        self._memory.is_available = True
 
     def damage(self, digest: Digest, content: bytes) -> None:
         """Change the bytes in a blob's file without telling the store."""

@@ -85,8 +85,8 @@ class _EmptyResponses:
     containerd fails a pull after four such responses in a row, or after three at a later offset than 0: there it has
     also counted the body that ended early. A response with an early head is counted too, since it may get no body.
 
-    The count stays after a pull has ended, because a count that is too high fails no pull. A
-    restart loses it, so a layer gets empty responses only if this process has seen the request for its manifest.
+    The count stays after a pull has ended, because a count that is too high fails no pull. A restart loses the count,
+    so a layer gets empty responses only if this process has seen the request for its manifest.
     """
 
     count: int = 0
@@ -214,10 +214,10 @@ class HerdFinder:
                 self._leave_to_registry(query, digest, image)
                 return None
             if reply.decision == "parent":
-                holders = self._open(waiting, reply)
-                if holders is not None:
+                if (holders := self._open(waiting, reply)) is not None:
                     return holders
                 if self._is_hopeless(waiting, reply.node, pause_s):
+                    self._give_up_parent(image, reply.node)
                     break
                 avoid[reply.node] = self._clock() + pause_s
                 pause_s = pause_s if reply.may_refuse else min(2 * pause_s, _LONGEST_PAUSE_S)
@@ -255,7 +255,7 @@ class HerdFinder:
             if is_late:
                 self._replace_root(query, image, waiting.root)
                 waiting.give_up = self._clock()
-        elif is_late and reply.missing > 2 * self._images.missing_of(image, query.key.registry) + _MUCH_MORE_BYTES:
+        elif is_late and reply.missing > 2 * self._missing_bytes(waiting) + _MUCH_MORE_BYTES:
             if self._replace_root(query, image, waiting.root) == self._service.own:
                 waiting.give_up = self._clock()
         elif self._may_requeue(waiting):
@@ -293,7 +293,11 @@ class HerdFinder:
         """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
         query = waiting.query
         is_first = not (query.start or query.is_failover or waiting.empty.count)
-        return query.shares_slots and is_first and waiting.size > 0 and self._images.lacks(waiting.image) > _SLOTS
+        is_layer = query.shares_slots and waiting.size > 0
+        return is_layer and is_first and self._images.missing_blobs(waiting.image) > _SLOTS
+
+    def _missing_bytes(self, waiting: _Waiting) -> int:
+        return self._images.image_missing_bytes(waiting.image, waiting.query.key.registry)
 
     def _leave_to_registry(self, query: Query, digest: Digest, image: Digest) -> None:
         """Record that containerd now downloads this content from the registry, and report its progress."""
@@ -309,10 +313,15 @@ class HerdFinder:
         query = waiting.query
         is_refused = query.kind is Kind.MANIFEST and pause_s > _LONGEST_MANIFEST_PAUSE_S
         is_busy = query.busy is not None and query.busy[0] == parent and pause_s == _LONGEST_PAUSE_S
-        is_out_of_reach = self._clock() - self._failed_at.get(parent, inf) > _OUT_OF_REACH_S
-        if is_out_of_reach and parent == self._images.root(waiting.image):
-            self._set_root(waiting.image, self._service.own)  # don't wait for its other layers either
-        return is_refused or is_busy or is_out_of_reach
+        return is_refused or is_busy or self._is_out_of_reach(parent)
+
+    def _is_out_of_reach(self, parent: str) -> bool:
+        return self._clock() - self._failed_at.get(parent, inf) > _OUT_OF_REACH_S
+
+    def _give_up_parent(self, image: Digest, parent: str) -> None:
+        """If this parent is the root and is out of reach, stop waiting for its other layers too."""
+        if self._is_out_of_reach(parent) and parent == self._images.root(image):
+            self._set_root(image, self._service.own)
 
     def _needs_slot(self, query: Query, digest: Digest, image: Digest) -> bool:
         """Return whether containerd needs one of its download slots for other content.

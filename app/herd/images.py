@@ -16,7 +16,7 @@ _MOST_IMAGES = 256
 _PAUSE_S = 2.0
 #: The longest pause while the requests of a pull wait for containerd's download slots.
 _QUEUED_S = 60.0
-#: containerd begins several layers at once. Their files all exist this long after its first request for a layer.
+#: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
 _BEGIN_S = 1.0
 #: `silent_s` looks at an image's files only if it has seen no growth for this long.
 _LOOK_AGAIN_S = 1.0
@@ -126,16 +126,16 @@ class Images:
         ingest = self._store.ingest(digest)
         return 0 if ingest is None else ingest.offset
 
-    def missing(self, blobs: Mapping[Digest, int]) -> int:
+    def missing_bytes(self, blobs: Mapping[Digest, int]) -> int:
         """Return how many bytes of these blobs this node lacks. `blobs` has their sizes."""
         return sum(max(0, size - self.offset(blob)) for blob, size in blobs.items())
 
-    def missing_of(self, digest: Digest, registry: str) -> int:
+    def image_missing_bytes(self, digest: Digest, registry: str) -> int:
         """Return how many bytes this node lacks of the image with this content; 0 if that image is unknown."""
         image = self._find(digest, registry)
-        return 0 if image is None else self.missing(self._blobs(image) or {})
+        return 0 if image is None else self.missing_bytes(self._blobs(image) or {})
 
-    def lacks(self, image: Digest) -> int:
+    def missing_blobs(self, image: Digest) -> int:
         """Return how many blobs of the image are not complete on this node; 0 if the image is unknown."""
         blobs = self._blobs(image) if image in self._images else None
         return sum(blob not in self._store.contents for blob in blobs or ())
@@ -151,7 +151,7 @@ class Images:
         if now - known.looked_at > _QUEUED_S:
             known.grew_at = now
         elif now - known.grew_at > _LOOK_AGAIN_S:
-            missing = self.missing(self._blobs(image) or {})
+            missing = self.missing_bytes(self._blobs(image) or {})
             if missing != known.missing:
                 known.missing, known.grew_at = missing, now
         known.looked_at = now
@@ -202,7 +202,7 @@ class Images:
     def owes(self, node: str, besides: Digest) -> bool:
         """Return whether `node` is the root of an image that containerd is pulling, other than the image `besides`."""
         return any(
-            known.root == node and image != besides and self._is_active(image) and self._is_missing(image)
+            known.root == node and image != besides and self._is_active(image) and not self._is_complete(image)
             for image, known in self._images.items()
         )
 
@@ -230,9 +230,8 @@ class Images:
         has_passed = not any(ingests[:end]) and any(each and each.offset for each in ingests[end:])
         return has_passed and self._store.reader.state(digest) is None
 
-    def _is_missing(self, image: Digest) -> bool:
-        blobs = self._blobs(image)
-        return blobs is None or not blobs.keys() <= self._store.contents.keys()
+    def _is_complete(self, image: Digest) -> bool:
+        return self._blobs(image) is not None and not self.missing_blobs(image)
 
     def _blobs(self, image: Digest) -> Mapping[Digest, int] | None:
         """Return the config and layers of an image with their sizes, or None until its manifest is here."""
@@ -245,6 +244,8 @@ class Images:
                 parsed = parse_manifest(content, str(image))
                 children = {child.digest: child.size for child in parsed.children}
                 known.blobs, known.manifests = ({}, children) if parsed.is_index else (children, ())
-            except (MalformedManifest, StoreError):
+            except MalformedManifest:
                 known.blobs = {}
+            except StoreError:
+                return None  # the next call tries again
         return known.blobs

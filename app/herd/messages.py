@@ -178,7 +178,7 @@ class HerdReply(_HerdMessage):
 
     `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
     `pause_ms`: see `Coordinator.pause_s`. `depth` and `may_refuse`: see `Parent`. `missing`: how many bytes of the
-    whole image the node lacks that will download this content. It is 0 once that download has begun.
+    whole image the root still has to download. It is 0 once the root has begun with this content.
     """
 
     decision: str

@@ -92,7 +92,9 @@ class Pulls:
             is_pulled = has_unknown or self._clock() < self._resuming_until
         elif digest not in self.sources and self.images.offset(digest):
             is_pulled = False  # containerd downloads it, but no coordinator hears of that
-        return HerdReply("yes", missing=self.images.missing_of(digest, registry)) if is_pulled else HerdReply("no")
+        if not is_pulled:
+            return HerdReply("no")
+        return HerdReply("yes", missing=self.images.image_missing_bytes(digest, registry))
 
     def follow(self, digest: Digest, parent: str = "", registry: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
@@ -224,7 +226,7 @@ class Pulls:
     ) -> float:
         """Send a report. Return after how many seconds the coordinator wants the next one."""
         upstream = self.sources.get(digest) == ""
-        missing = self.images.missing_of(digest, registry) if upstream and not (offset or ended) else 0
+        missing = self.images.image_missing_bytes(digest, registry) if upstream and not (offset or ended) else 0
         report = Report(digest, self._own_name(), offset, total, upstream, self._received, complete, ended, missing)
         if complete or ended:
             self._forget(digest)  # before `_send` blocks, since containerd may request the digest again meanwhile
@@ -288,7 +290,7 @@ class Pulls:
         blobs: dict[Digest, int] = {}
         for _, digest in self._children():
             blobs |= self.images.replaceable(digest, registry)
-        return self.images.missing(blobs)
+        return self.images.missing_bytes(blobs)
 
     def _hand_over(self, registry: str) -> None:
         """Let children replace this node as the root of their images."""

@@ -50,6 +50,16 @@ def test_manifest_that_is_not_listed_yet(store: FakeStore, images: Images) -> No
     assert images.requested(image.config.digest, is_manifest=False) == image.digest
 
 
+def test_manifest_that_could_not_be_read(store: FakeStore, images: Images) -> None:
+    """After an error of the store, the manifest is read again."""
+    image = build_image(LAYERS)
+    images.requested(image.digest, is_manifest=True)
+    store.put_blob(image.manifest.content)
+    with store.unreadable():
+        assert images.requested(image.config.digest, is_manifest=False) == image.config.digest
+    assert images.requested(image.config.digest, is_manifest=False) == image.digest
+
+
 def test_remaining_layers_of_the_root(store: FakeStore, images: Images, clock: FakeClock) -> None:
     """The root still has to download layers until it has all of them, or the pull has ended."""
     image = build_image(LAYERS)

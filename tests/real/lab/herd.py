@@ -18,7 +18,7 @@ def pull_everywhere(lab: Lab, *images: Image) -> dict[Node, list[Call]]:
 
 
 def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
-    """Let a node have these layers only unpacked. Its containerd then skips them when it pulls an image."""
+    """Let a node unpack these layers and delete their blobs. Its containerd then skips them when it pulls an image."""
     repository = f"{base.layers[0].seed}-base"
     lab.upstream.push(base, repository, "v1")
     node.pull(f"{repository}:v1")
