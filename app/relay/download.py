@@ -37,8 +37,6 @@ log = structlog.get_logger()
 
 #: Maximum number of holders that a download asks. After so many failures, the registry is the better choice.
 MAX_ASKED = 16
-#: Maximum seconds to search for the next holder. The client gets no bytes during this time.
-SEARCH_S = 10.0
 #: A holder that fails before it has sent this many bytes is not asked for the same digest again for some time.
 LEAST_BYTES = 1024 * 1024
 #: Maximum random pause between two rounds of requests to busy holders: at first, and after several rounds.
@@ -64,6 +62,8 @@ class Downloader:
     rng: Random
     #: Time limit for the response head, including the connection.
     first_byte_s: float = 2.0
+    #: Maximum seconds to search for the next holder. The client gets no bytes during this time.
+    search_s: float = 10.0
     #: A holder counts as stalled if it sends fewer bytes than this in `progress_s` seconds, unless the body ends.
     progress_bytes: int = 256 * 1024
     progress_s: float = 2.0  # counts only the time in which this node waits for the holder
@@ -244,9 +244,10 @@ class Download:
 
     def _next(self) -> PeerStream | None:
         """Ask the next holders for the remaining bytes. Return the first stream with exactly these bytes, or None."""
-        give_up = time.monotonic() + SEARCH_S
+        give_up = time.monotonic() + self.network.search_s
         for member in self._line:
-            if time.monotonic() > give_up and self._opened is None:
+            # The wait for busy holders has its own limit. They must be asked even after a long wait for a parent.
+            if time.monotonic() > give_up and self._opened is None and not self._insists:
                 break
             self._member = member
             try:
@@ -338,7 +339,7 @@ class Download:
         upload slot. But it refuses at once when it has too many connections: then the pauses grow.
         """
         registry_s = self.descriptor.size / self.network.registry_bytes_per_s
-        give_up = time.monotonic() + min(registry_s, SEARCH_S)
+        give_up = time.monotonic() + min(registry_s, self.network.search_s)
         pause_s, self._insists = _BUSY_PAUSE_S, True
         while self._busy and time.monotonic() < give_up:
             gevent.sleep(self.network.rng.uniform(0.0, pause_s))

@@ -28,6 +28,7 @@ LONG = 20.0
 MIB = 1024 * 1024
 PATIENT: dict[str, object] = {
     "first_byte_s": LONG,
+    "search_s": 10.0,
     "progress_s": LONG,
     "progress_bytes": 256 * 1024,
     "registry_bytes_per_s": 10_000_000,

@@ -6,6 +6,7 @@ from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
+import gevent
 import pytest
 from gevent import socket
 
@@ -32,18 +33,28 @@ def test_pauses_for_a_busy_holder() -> None:
         assert bench.rng.limits_s == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0, 0.1, 0.2]
 
 
+def busy_unless_insisted(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+    behave = fake_peers.good(CONTENT) if "rykte-insist" in request.headers else fake_peers.status(503)
+    return behave(peer, connection, request)
+
+
 def test_busy_holder_without_a_coordinator() -> None:
     """If a holder wants a coordinator to be asked, and none names a parent, the holder must send the content itself."""
-
-    def refuse(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
-        behave = fake_peers.good(CONTENT) if "rykte-insist" in request.headers else fake_peers.status(503)
-        return behave(peer, connection, request)
-
-    with FakePeer(refuse) as peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:
+    peer = FakePeer(busy_unless_insisted)
+    with peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)
         assert len(peer.requests) == 2
         assert [query.is_failover for query in bench.finder.queries[:2]] == [False, True]
         assert bench.finder.queries[1].busy == (peer.member.name, len(CONTENT))
+
+
+def test_busy_holder_after_a_long_search() -> None:
+    """A busy holder is asked again, even if the search for a parent has used up the time for searching."""
+    slow = LaterPlease(len(CONTENT), lambda: gevent.sleep(0.6))
+    with FakePeer(busy_unless_insisted) as peer:
+        found = holders(CONTENT, [peer.member])
+        with RelayBench(found, slow, registry_bytes_per_s=1000, search_s=0.5) as bench:
+            assert receive(bench.open(CONTENT)) == (CONTENT, None)
 
 
 def test_parent_instead_of_a_busy_holder() -> None:
