@@ -7,7 +7,7 @@ and nothing is redirected.
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from math import inf
 from typing import Any, TypeAlias
@@ -20,6 +20,7 @@ from app.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, REGISTRY, T
 from app.key import Digest, Key, Tag
 from app.media_types import MANIFEST_TYPES
 from app.platform import PLATFORM_SYNTAX
+from app.registry.containerd import ContainerdClient
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, requested_span, unknown
 from app.registry.record import Record, RecordedBody, Recorder
 from app.source import CLIENT_LEFT, Content, Kind, Query, Source, SourceGone, Span
@@ -32,8 +33,6 @@ Environ: TypeAlias = Mapping[str, Any]
 _FORWARDED_BY, _PLATFORM, _PLACED, _INSIST = map(variable, (FORWARDED_BY, PLATFORM, PLACED, INSIST))
 _NODE_NAME_SHOWN = 128
 _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
-#: From version 2.1 on, containerd has three download slots, which all its pulls share.
-_SHARED_SLOTS = re.compile(r"containerd/v?(2\.[1-9]|2\.[1-9][0-9]|[3-9])\b", re.ASCII)
 
 log = structlog.get_logger()
 
@@ -54,6 +53,7 @@ class ContentHandler:
     uploads: Uploads
     tag_rule: TagRule
     excluded: Callable[[Query], None] = lambda _query: None
+    _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:
         """Return the response to a GET or HEAD request, also after an unexpected `Exception`."""
@@ -88,11 +88,9 @@ class ContentHandler:
         if environ["REQUEST_METHOD"] != "GET" or "HTTP_IF_NONE_MATCH" in environ:
             return Query(kind, key)
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
-        shares_slots = _SHARED_SLOTS.match(environ.get("HTTP_USER_AGENT", "")) is not None
         client_left = environ.get(CLIENT_LEFT, lambda: False)
-        start = None if rest is None else int(rest[1])
-        in_chunks = shares_slots and start == 0 and "HTTP_RANGE" in environ
-        return Query(kind, key, start=start, shares_slots=shares_slots, in_chunks=in_chunks, client_left=client_left)
+        query = Query(kind, key, start=None if rest is None else int(rest[1]), client_left=client_left)
+        return self._containerd.adapt(query, environ.get("HTTP_USER_AGENT", ""), has_range="HTTP_RANGE" in environ)
 
     def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
         if (reason := self.exclusion(query.key, query.kind is Kind.MANIFEST)) is not None:
@@ -174,7 +172,8 @@ def _head(query: Query, content: Content, environ: Environ) -> tuple[str, list[t
     headers.append(("Content-Type", descriptor.media_type if is_manifest else "application/octet-stream"))
     if environ["REQUEST_METHOD"] != "GET":  # RFC 9110 §14.2: Range means nothing to any other method
         return "200 OK", [*headers, ("Content-Length", str(size))], None
-    span = requested_span(environ.get("HTTP_RANGE"), environ.get("HTTP_IF_RANGE"), digest, size)
+    wanted = None if query.ignores_range else environ.get("HTTP_RANGE")
+    span = requested_span(wanted, environ.get("HTTP_IF_RANGE"), digest, size)
     if span is None:
         return "200 OK", [*headers, ("Content-Length", str(size))], Span(0, size)
     headers.append(("Content-Range", f"bytes {span.start}-{span.stop - 1}/{size}"))

@@ -21,7 +21,6 @@ from gevent.socket import socket
 
 from app.content.values import Descriptor
 from app.key import Digest, Key
-from app.limited_dict import LimitedDict
 from app.media_types import MANIFEST_TYPES
 from app.peers.connection import PeerStream
 from app.relay.download import Download, Downloader
@@ -50,8 +49,6 @@ _WAITING = 0.5
 MOST_HOLDERS = 3
 #: While a holder needs this many times as long for a part as the fastest one, it gets no further parts.
 _MUCH_SLOWER = 4
-#: Maximum number of interrupted downloads to remember: far more than all running pulls have.
-_MOST_INTERRUPTED = 1024
 
 
 @dataclass(slots=True)
@@ -91,19 +88,11 @@ class PeerSource:
         self.buffers, self.parallel_buffers = ByteBudget(self.buffers_bytes), ByteBudget(self.buffers_bytes)
         #: Shared by all large bodies from peers.
         self.scheduler = FairScheduler()
-        self._has_seen_chunks = False
-        #: The offset at which each interrupted download was left to the registry; None once that has failed.
-        self._interrupted: LimitedDict[Key, int | None] = LimitedDict(_MOST_INTERRUPTED)
 
     def find(self, query: Query) -> Content | None:
         """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
-        self._has_seen_chunks |= query.in_chunks
         if query.forwarded_by is not None:
             return None
-        if query.start and query.shares_slots and self._has_seen_chunks:
-            if self._leaves_to_registry(query.key, query.start):
-                return None
-            query = replace(query, start=None)  # a file that is still growing may lack the next chunk
         sent: Counter[str] = Counter()
         try:
             return self._content(query, self.network.finder.find(query), sent)
@@ -112,17 +101,6 @@ class PeerSource:
             descriptor, resume = Descriptor(query.key.reference, later.size, ""), later.resume
         body = partial(LateBody, descriptor.size, lambda: self._content(query, resume(), sent))
         return Content(descriptor, body, peers=lambda: sent)
-
-    def _leaves_to_registry(self, key: Key, offset: int) -> bool:
-        """Return whether the registry must continue an interrupted download, if containerd downloads in chunks.
-
-        After a status 206, containerd would request each further chunk from this mirror, and a single 404 would fail
-        its pull. So the peers continue the download only if containerd requests the same offset again. That shows that
-        the registry could not help.
-        """
-        has_failed = key in self._interrupted and self._interrupted[key] in (None, offset)
-        self._interrupted[key] = None if has_failed else offset
-        return not has_failed
 
     def _content(self, query: Query, holders: Holders | None, sent: Counter[str]) -> Content | None:
         """Return the content that a search has found. `sent` will count the bytes from each peer."""

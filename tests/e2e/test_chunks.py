@@ -78,18 +78,18 @@ def test_the_only_holder_is_lost(lab: Lab):
 
 
 def test_an_interrupted_layer_while_the_registry_is_down(lab: Lab):
-    """If the registry can't send the rest of a layer, a peer does so when the pull is repeated."""
+    """A peer sends the rest of an interrupted layer, again in one stream."""
     image = Image.of("chunks-down", LAYER_BYTES)
     lab.upstream.push(image, "team/chunks", "down")
-    holder, puller = lab.nodes["n1"], lab.nodes["n2"]
-    holder.pull("team/chunks:down")
-    eventually(lambda: holder.name in puller.rykte.holders(image.layers[0].digest), 10, "the holder is known")
+    holder, puller, reference = lab.nodes["n1"], lab.nodes["n2"], f"team/chunks@{image.digest}"
+    holder.pull(reference)
+    eventually(lambda: all(holder.name in puller.rykte.holders(each) for each in image.digests), 10, "all is known")
     lab.upstream.process.stop()
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer
-    sent, call = holder.namespace.sent_bytes(), puller.start_pull("team/chunks:down")
+    sent, call = holder.namespace.sent_bytes(), puller.start_pull(reference)
     eventually(lambda: holder.namespace.sent_bytes() > sent + 4 * MEBIBYTE, 20, "the holder is serving the layer")
     call.cancel()
     call.outcome()
     holder.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
-    assert any(puller.try_pull("team/chunks:down").ok for _ in range(2))
+    puller.pull(reference)
     assert puller.has_whole(image)

@@ -319,12 +319,38 @@ def test_wanted_range_in_the_query(registry: Registry) -> None:
     assert [query.start for query in registry.peers.asked] == [0, None, 2, None]
 
 
+@pytest.mark.parametrize(
+    ("version", "earlier", "status", "start"),
+    [
+        ("v2.4.0", [""], 206, 2),
+        ("v2.4.0", ["bytes=0-"], 200, None),
+        ("v2.4.0", ["bytes=0-", ""], 200, None),
+        ("v2.4.0", [], 200, None),
+        ("2.1.5+unknown", ["bytes=0-"], 200, None),
+        ("v2.1.4-k3s1", ["bytes=0-"], 206, None),
+        ("v2.1.4-k3s1", [""], 206, 2),
+        ("2.1", [], 206, None),
+        ("2.0.7", ["bytes=0-"], 206, 2),
+    ],
+)
+def test_rest_of_a_layer(registry: Registry, version: str, earlier: list[str], status: int, start: int | None) -> None:
+    """A containerd that may use chunks gets the whole layer if it accepts that, and never waits for a growing file."""
+    client, agent, path = registry.client(), {"User-Agent": f"containerd/{version}"}, blob_path(b"layer")
+    registry.peers.put(b"layer")
+    for each in earlier:
+        client.get(path, headers=agent | ({"Range": each} if each else {})).close()
+    answer = client.get(path, headers=agent | {"Range": "bytes=2-"})
+    assert (answer.status_code, answer.data) == (status, b"layer" if status == 200 else b"yer")
+    assert registry.peers.asked[-1].start == start
+
+
 def test_chunks_in_the_query(registry: Registry) -> None:
-    """Only a containerd that asks for a range from the first byte counts as downloading in chunks."""
-    client, agent = registry.client(), {"User-Agent": "containerd/v2.4.0"}
-    for headers in (agent | {"Range": "bytes=0-"}, agent | {"Range": "bytes=2-"}, agent, {"Range": "bytes=0-"}):
-        client.get(blob_path(b"new"), headers=headers)
-    assert [query.in_chunks for query in registry.peers.asked] == [True, False, False, False]
+    """A containerd that offers chunks shares downloads only if it also accepts a single stream."""
+    client, first = registry.client(), {"Range": "bytes=0-"}
+    for version, headers in (("2.4.0", first), ("2.4.0", {}), ("2.1.4", first), ("1.7.0", first)):
+        client.get(blob_path(b"new"), headers={"User-Agent": f"containerd/{version}"} | headers)
+    asked = [(query.start, query.shares_slots, query.in_chunks) for query in registry.peers.asked]
+    assert asked == [(0, True, True), (0, True, False), (None, False, False), (0, False, False)]
 
 
 @pytest.mark.parametrize("name", ["", "node-2", "n" * 200])

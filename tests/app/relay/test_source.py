@@ -30,27 +30,6 @@ def test_requests_of_other_mirrors_are_not_relayed() -> None:
         assert bench.finder.queries == []
 
 
-def test_chunks_are_not_relayed() -> None:
-    """Once containerd has offered to download in chunks, the peers serve only its requests for the whole content."""
-    with RelayBench(holders(CONTENT, [fake_peers.dead_member()])) as bench:
-        whole = replace(query_for(CONTENT), start=0, shares_slots=True)
-        rest = replace(whole, start=5)
-        queries = rest, replace(whole, in_chunks=True), replace(rest, start=6), replace(rest, shares_slots=False)
-        for each in queries:
-            bench.source.find(each)
-        assert [each.start for each in bench.finder.queries] == [5, 0, 5]
-
-
-def test_chunks_that_the_registry_did_not_send() -> None:
-    """If containerd requests the same offset again, it gets this and all further chunks from complete holders."""
-    with RelayBench(*[holders(CONTENT, [fake_peers.dead_member()])] * 6) as bench:
-        whole = replace(query_for(CONTENT), start=0, shares_slots=True)
-        bench.source.find(replace(whole, in_chunks=True))
-        found = [bench.source.find(replace(whole, start=start)) is not None for start in (5, 7, 7, 9, 8)]
-        assert found == [False, False, True, True, True]
-        assert [each.start for each in bench.finder.queries] == [0, None, None, None]
-
-
 @pytest.mark.parametrize("start", [0, 5])
 def test_search_goes_on_after_the_head(start: int) -> None:
     """If a search takes long, the content is returned at once, and its body waits for the result."""

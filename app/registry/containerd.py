@@ -1,0 +1,45 @@
+"""Adapts queries to the way in which containerd 2.1 and later download.
+
+These versions can download a layer in parallel chunks (`concurrent_layer_fetch_buffer`). They request all chunks from
+the host that has sent the first one, and a single 404 fails the pull. A mirror can't promise that, since a peer may
+fail at any time. So it ignores their ranges, and responds with the whole content. containerd then skips the bytes that
+it has, and uses a single stream, which any other host can continue.
+
+Versions 2.1.0 to 2.1.4 request further chunks even then, so they must get each range that they ask for.
+"""
+
+import re
+from dataclasses import replace
+
+from app.source import Query
+
+_VERSION = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})(?:\.([0-9]{1,4}))?", re.ASCII)
+#: From this version on, containerd has three download slots, which all its pulls share, and can download in chunks.
+_SHARES_SLOTS = (2, 1, 0)
+#: From this version on, containerd uses a single stream if a host ignores its range.
+_ACCEPTS_WHOLE = (2, 1, 5)
+
+
+class ContainerdClient:
+    """Learns from the requests of this node's containerd whether it downloads in chunks."""
+
+    def __init__(self) -> None:
+        #: None until a download has begun. Only its first request shows the setting: it has the range `bytes=0-`.
+        self._uses_chunks: bool | None = None
+
+    def adapt(self, query: Query, user_agent: str, *, has_range: bool) -> Query:
+        """Return the query for a client's GET request. Queries of other clients stay as they are."""
+        match = _VERSION.match(user_agent)
+        version = () if match is None else tuple(int(part or 0) for part in match.groups())
+        if version < _SHARES_SLOTS or query.start is None:
+            return query
+        if query.start == 0:
+            self._uses_chunks = self._uses_chunks or has_range
+        if not has_range or self._uses_chunks is False:
+            return replace(query, shares_slots=True)
+        # Without `start`, only complete content is used: a file that is still growing may lack the requested bytes.
+        if version < _ACCEPTS_WHOLE:
+            return replace(query, start=None)
+        if query.start:
+            return replace(query, start=None, ignores_range=True)
+        return replace(query, shares_slots=True, in_chunks=True)
