@@ -12,7 +12,8 @@ Method: real containerds run in network namespaces. The registry sends 200 Mbit/
 
 All nodes share this machine's CPUs. If little is idle, the CPUs limit the speed. Then use `--scale 4`: it divides all
 sizes and speeds by four, so the links need the same time, and the CPUs a quarter. Much smaller layers would distort the
-result, since nodes pass them on in pieces of 1 MiB.
+result, since nodes pass them on in pieces of 1 MiB. `--ideal` shows what the containerds alone need on this machine:
+there are no mirrors, and each node has an uplink of its own. If the nodes start together, no mirror can be faster.
 
 The round trip to the registry takes 20 ms (tests/real/lab/latency.py), and up to 100 ms more while its link is full. A
 registry without a speed limit has no latency.
@@ -174,6 +175,7 @@ CASES = {
     "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror),
     "coordinator-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[-1].rykte.kill()),
 }
+_MORE_ROWS = {"without": "without mirrors", "ideal": "with an uplink for each node", "off": "with --no-herd"}
 _ROOT_LINE = "downloading an image from the registry for the cluster"
 _numbers = count()
 _shown_alone: set[str] = set()
@@ -359,26 +361,28 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--scale", type=int, default=1, help="divide all sizes and speeds by this number")
-    parser.add_argument("--without", action="store_true", help="also measure without mirrors")
-    parser.add_argument("--off", action="store_true", help="also measure with --no-herd")
+    for row, text in _MORE_ROWS.items():
+        parser.add_argument(f"--{row}", action="append_const", const=row, dest="rows", help=f"also measure {text}")
     options = parser.parse_args()
     releases = [known_releases()[label] for label in options.containerd or ["containerd-1.6"]]
     print(", ".join(release.label for release in releases))
     print(f"{'case':29} uplink  on disk     done    late  still  mirrors' CPU  containerds' CPU  idle", flush=True)
     failed = sum(
-        run(name, CASES[name].scaled(options.scale), releases, options.rounds, without=options.without, off=options.off)
+        run(name, CASES[name].scaled(options.scale), releases, options.rounds, options.rows or ())
         for name in options.cases or CASES
     )
     if failed:
         raise SystemExit("some pulls have failed: see the rows with FAILED")
 
 
-def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, without: bool, off: bool) -> int:
-    """Run one case and print its rows. Return the number of failures."""
+def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: Sequence[str]) -> int:
+    """Run one case, and print its usual rows and these of `_MORE_ROWS`. Return the number of failures."""
     failed: list[int] = []
 
     def show(what: str, case: Case, *, mirrors: bool = False) -> None:
         for _ in range(rounds):
+            for node in lab.nodes.values() if case.is_second else ():
+                node.rykte.stop()  # the mirrors replace only one slow root in a minute
             if mirrors:
                 lab.start_mirrors()
             if mirrors and case.is_second:
@@ -406,9 +410,11 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, *, with
         if repr(single) not in _shown_alone:
             _shown_alone.add(repr(single))
             show("alone", single)
-        if without:
+        if "without" in rows:
             show("without", case)
-        for options in ((), ("--no-herd",)) if off else ((),):
+        if "ideal" in rows:
+            show("ideal", replace(case, uplink=0, links=case.links or case.uplink))
+        for options in ((), ("--no-herd",)) if "off" in rows else ((),):
             for node in lab.nodes.values():
                 node.rykte.stop()
                 node.rykte.options = (*case.options, *options)
