@@ -34,7 +34,7 @@ class Query:
     is_failover: bool = False  # an earlier search for this request has found a peer, but that did not deliver
     shares_slots: bool = False  # the client is containerd 2.1 or later, whose pulls share three download slots
     in_chunks: bool = False  # the client offers to download in parallel chunks: it has sent `Range: bytes=0-`
-    ignores_range: bool = False  # the client gets the whole content, whichever range it has requested
+    skips: int = 0  # the client has this many bytes, but gets the whole content instead of a range, and skips them
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
     client_left: Callable[[], bool] = lambda: False  # returns whether the client has closed its connection
 

@@ -41,5 +41,5 @@ class ContainerdClient:
         if version < _ACCEPTS_WHOLE:
             return replace(query, start=None)
         if query.start:
-            return replace(query, start=None, ignores_range=True)
+            return replace(query, start=None, skips=query.start)
         return replace(query, shares_slots=True, in_chunks=True)

@@ -172,7 +172,7 @@ def _head(query: Query, content: Content, environ: Environ) -> tuple[str, list[t
     headers.append(("Content-Type", descriptor.media_type if is_manifest else "application/octet-stream"))
     if environ["REQUEST_METHOD"] != "GET":  # RFC 9110 §14.2: Range means nothing to any other method
         return "200 OK", [*headers, ("Content-Length", str(size))], None
-    wanted = None if query.ignores_range else environ.get("HTTP_RANGE")
+    wanted = None if query.skips else environ.get("HTTP_RANGE")
     span = requested_span(wanted, environ.get("HTTP_IF_RANGE"), digest, size)
     if span is None:
         return "200 OK", [*headers, ("Content-Length", str(size))], Span(0, size)

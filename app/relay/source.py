@@ -21,6 +21,7 @@ from gevent.socket import socket
 
 from app.content.values import Descriptor
 from app.key import Digest, Key
+from app.limited_dict import LimitedDict
 from app.media_types import MANIFEST_TYPES
 from app.peers.connection import PeerStream
 from app.relay.download import Download, Downloader
@@ -49,6 +50,8 @@ _WAITING = 0.5
 MOST_HOLDERS = 3
 #: While a holder needs this many times as long for a part as the fastest one, it gets no further parts.
 _MUCH_SLOWER = 4
+#: Maximum number of resent bodies to remember: far more than all running pulls have.
+_MOST_RESENT = 1024
 
 
 @dataclass(slots=True)
@@ -88,11 +91,15 @@ class PeerSource:
         self.buffers, self.parallel_buffers = ByteBudget(self.buffers_bytes), ByteBudget(self.buffers_bytes)
         #: Shared by all large bodies from peers.
         self.scheduler = FairScheduler()
+        #: Content that was sent again from its first byte -> how many bytes the client skipped.
+        self._resent: LimitedDict[Key, int] = LimitedDict(_MOST_RESENT)
 
     def find(self, query: Query) -> Content | None:
         """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
         if query.forwarded_by is not None:
             return None
+        if self._resent.pop(query.key, None) == query.skips:
+            return None  # the holder broke off at the same byte again; after three such responses the pull would fail
         sent: Counter[str] = Counter()
         try:
             return self._content(query, self.network.finder.find(query), sent)
@@ -116,6 +123,8 @@ class PeerSource:
 
     def _open(self, query: Query, holders: Holders, bytes_by_peer: Counter[str], span: Span) -> Body:
         """See `Content.open`. `bytes_by_peer` counts the bytes from each peer."""
+        if query.skips:
+            self._resent[query.key] = query.skips
         download = self._download(query, holders, span, bytes_by_peer)
         try:
             return self._body(query, holders, download)

@@ -30,6 +30,16 @@ def test_requests_of_other_mirrors_are_not_relayed() -> None:
         assert bench.finder.queries == []
 
 
+def test_resent_body_without_new_bytes() -> None:
+    """If the client has got no further with a resent body, the registry is asked once before the peers are again."""
+    with FakePeer(fake_peers.good(CONTENT)) as peer, RelayBench(*[holders(CONTENT, [peer.member])] * 4) as bench:
+        served = []
+        for skips in (5, 7, 7, 7):
+            found = bench.source.find(replace(query_for(CONTENT), skips=skips))
+            served.append(found is not None and receive(found.open(Span(0, len(CONTENT)))) == (CONTENT, None))
+        assert served == [True, True, False, True]
+
+
 @pytest.mark.parametrize("start", [0, 5])
 def test_search_goes_on_after_the_head(start: int) -> None:
     """If a search takes long, the content is returned at once, and its body waits for the result."""
