@@ -13,7 +13,7 @@ Method: real containerds run in network namespaces. The registry sends 200 Mbit/
 All nodes share this machine's CPUs. If little is idle, the CPUs limit the speed. Then use `--scale 4`: it divides all
 sizes and speeds by four, so the links need the same time, and the CPUs a quarter. Much smaller layers would distort the
 result, since nodes pass them on in pieces of 1 MiB. `--ideal` shows what the containerds alone need on this machine:
-there are no mirrors, and each node has an uplink of its own. If the nodes start together, no mirror can be faster.
+there are no mirrors, and each node has an uplink of its own. If the nodes start together, compare the herd with that.
 
 The round trip to the registry takes 20 ms (tests/real/lab/latency.py), and up to 100 ms more while its link is full. A
 registry without a speed limit has no latency.
@@ -376,7 +376,7 @@ def main() -> None:
 
 
 def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: Sequence[str]) -> int:
-    """Run one case, and print its usual rows and these of `_MORE_ROWS`. Return the number of failures."""
+    """Run one case and print its rows. `rows` selects some of `_MORE_ROWS`. Return the number of failures."""
     failed: list[int] = []
 
     def show(what: str, case: Case, *, mirrors: bool = False) -> None:

@@ -1,9 +1,9 @@
 """Adapts queries to the way in which containerd 2.1 and later download.
 
 These versions can download a layer in parallel chunks (`concurrent_layer_fetch_buffer`). They request all chunks from
-the host that has sent the first one, and a single 404 fails the pull. A mirror can't promise that, since a peer may
-fail at any time. So it ignores their ranges, and responds with the whole content. containerd then skips the bytes that
-it has, and uses a single stream, which any other host can continue.
+the host that has sent the first one, and a single 404 fails the pull. A mirror can't promise to deliver every chunk,
+since a peer may fail at any time. So it ignores the range, and responds with the whole content. containerd then skips
+the bytes that it has, and uses a single stream, which any other host can continue.
 
 Versions 2.1.0 to 2.1.4 request further chunks even then, so they must get each range that they ask for.
 """

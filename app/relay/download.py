@@ -246,7 +246,7 @@ class Download:
         """Ask the next holders for the remaining bytes. Return the first stream with exactly these bytes, or None."""
         give_up = time.monotonic() + self.network.search_s
         for member in self._line:
-            # The wait for busy holders has its own limit. They must be asked even after a long wait for a parent.
+            # Busy holders must be asked even after a long wait for a parent. `_wait_for_busy` has its own time limit.
             if time.monotonic() > give_up and self._opened is None and not self._insists:
                 break
             self._member = member
