@@ -29,6 +29,7 @@ def is_own_address(address: str, open_socket: Callable[..., socket.socket] = soc
     try:
         with open_socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))
+            probe.connect((address, 9))  # sends nothing; with `ip_nonlocal_bind`, only this fails for a foreign address
     except OSError as error:
-        return error.errno != errno.EADDRNOTAVAIL  # other errors don't mean that the address is missing
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH)  # others don't mean that it is missing
     return True

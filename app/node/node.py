@@ -220,7 +220,7 @@ class Node:
         self._access = Access((), time.time)
         self._keys = KeyFile(config.key_file, self._access, encrypts_gossip=config.encrypts_gossip)
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
-        self.peers = Peers(config.node_name, self._access)
+        self.peers = Peers(config.node_name, self._access, config.advertise_addr if self._had_address else "")
         self.health = PeerHealth(time.monotonic)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone

@@ -37,6 +37,9 @@ class Peers:
 
     node_name: str
     access: Access
+    #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
+    #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
+    source: str = ""
     #: Maximum time to open a connection. A dead node delays a request by this time. A longer timeout would not help,
     #: since the kernel repeats a lost packet only after 1 s. A shorter one would exclude nodes on other continents.
     connect_timeout_s: float = 0.3
@@ -155,7 +158,7 @@ class Peers:
                 if error.reason != "closed":
                     raise
         connect_s = min(connect_s, self.connect_timeout_s, max(0.001, deadline - time.monotonic()))
-        connection = PeerConnection(peer, *address, connect_s)
+        connection = PeerConnection(peer, *address, connect_s, self.source)
         return connection, *connection.request(message, deadline)
 
     def _pooled(self, peer: str) -> PeerConnection | None:
