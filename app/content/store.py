@@ -155,6 +155,10 @@ class ContentStore:
         """Return the running download of this digest, or None. `ContainerdStore` reads it from the file system."""
         return None
 
+    def is_for_other_namespace(self, digest: Digest) -> bool:  # noqa: ARG002 - most stores have no namespaces
+        """Return whether containerd downloads this digest, but only into a namespace that this store does not show."""
+        return False
+
     # -- for subclasses -------------------------------------------------------
 
     def holds(self, digest: Digest, size: int) -> bool:

@@ -8,6 +8,7 @@ from tests.real.lab.herd import pull_everywhere, sent_times, unpack_and_discard
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
+from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 
 #: Large enough that all nodes start to pull before the registry has sent them.
@@ -54,6 +55,16 @@ def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
     uplink.full_speed()
     assert [pull.outcome().message for pull in pulls] == ["", ""]
     assert sent_times(herd, image) == {top: 1}
+
+
+def test_a_pull_into_another_namespace(herd: Lab) -> None:
+    """A pull into a containerd namespace that the mirror does not serve asks no coordinator, so nobody waits for it."""
+    name, node = f"herd/{herd.release.label}-namespace", herd.nodes["n1"]
+    herd.upstream.push(Image.of(name, *[2 * MEBIBYTE] * 4), name, "v1")
+    node.containerd.ctr("image", "pull", "--hosts-dir", str(node.containerd.certs), f"{NAME}/{name}:v1", namespace="x")
+    node.containerd.ctr("image", "remove", "--sync", f"{NAME}/{name}:v1", namespace="x")
+    # On a busy machine, a request may arrive before the mirror has seen containerd's file for it.
+    assert node.rykte.sample("rykte_herd_wait_seconds_count") < 4
 
 
 def test_the_downloading_node_fails(herd: Lab) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from app.content.values import Ingest
 from app.key import Digest
+from app.limited_dict import LimitedDict
 
 _MAX_INGESTS = 1_000  # each pull has three at a time
 _MAX_REF_BYTES = 4_096
@@ -26,6 +27,7 @@ class Downloads:
     def __init__(self, namespace: str) -> None:
         self._prefix = f"{namespace}/"
         self._digests: dict[Path, Digest] = {}
+        self._others: LimitedDict[Path, Digest] = LimitedDict(_MAX_INGESTS)  # the downloads of other namespaces
         self._unread: dict[Path, int] = {}  # new directories -> how many more times to look for their `ref`
 
     def __contains__(self, digest: Digest) -> bool:
@@ -53,18 +55,23 @@ class Downloads:
                 self._unread[directory] = tries - 1
                 continue
             del self._unread[directory]
-            if ref and ref.startswith(self._prefix) and (digest := _digest_at_end(ref)) is not None:
-                self._digests[directory] = digest
+            if ref and (digest := _digest_at_end(ref)) is not None:
+                (self._digests if ref.startswith(self._prefix) else self._others)[directory] = digest
         return _REF_PAUSE_S if self._unread else None
 
     def ended(self, directory: Path) -> None:
         """Remove a download that was cancelled or committed. Committed content is in its final place by then."""
         self._digests.pop(directory, None)
+        self._others.pop(directory, None)
         self._unread.pop(directory, None)
 
     def forget(self) -> None:
         self._digests.clear()
+        self._others.clear()
         self._unread.clear()
+
+    def is_for_other_namespace(self, digest: Digest) -> bool:
+        return digest in self._others.values() and digest not in self
 
     def digests(self) -> list[Digest]:
         return list(self._digests.values())

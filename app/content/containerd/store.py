@@ -111,6 +111,9 @@ class ContainerdStore(ContentStore):
     def ingest(self, digest: Digest) -> Ingest | None:
         return self._downloads.find(digest)
 
+    def is_for_other_namespace(self, digest: Digest) -> bool:
+        return self._downloads.is_for_other_namespace(digest)
+
     # -- connection -----------------------------------------------------------
 
     def _run(self, name: str, loop: Callable[[], None]) -> None:

@@ -143,9 +143,9 @@ class Containerd:
         """Return the path of a complete blob."""
         return self.content / "blobs" / digest.replace(":", "/")
 
-    def ctr(self, *words: str, timeout_s: float = 60.0) -> str:
+    def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
         """Run `ctr` on this node and return its output. In 1.6, `ctr` itself downloads the images, not the daemon."""
-        return run(*inside(self._namespace, self._hosts), *self._home.ctr("k8s.io", *words), timeout_s=timeout_s)
+        return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
 
     def answers(self) -> bool:
         """Return whether the API responds."""

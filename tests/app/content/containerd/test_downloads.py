@@ -63,6 +63,19 @@ def test_other_downloads_are_ignored(tmp_path: Path) -> None:
     assert DIGEST not in downloads
 
 
+def test_other_namespace(tmp_path: Path) -> None:
+    """A download counts as that of another namespace until it ends, unless this namespace downloads the digest too."""
+    downloads = Downloads("k8s.io")
+    other = _begin(downloads, tmp_path / "a", f"default/1/layer-{DIGEST}")
+    own = _begin(downloads, tmp_path / "b", f"k8s.io/2/layer-{DIGEST}")
+    downloads.read()
+    assert not downloads.is_for_other_namespace(DIGEST)
+    downloads.ended(own)
+    assert downloads.is_for_other_namespace(DIGEST)
+    downloads.ended(other)
+    assert not downloads.is_for_other_namespace(DIGEST)
+
+
 def test_forget(tmp_path: Path) -> None:
     """If some notifications may be lost, all known downloads are forgotten."""
     downloads = Downloads("k8s.io")
