@@ -137,6 +137,7 @@ CASES = {
     "four": Case(4, [_IMAGE]),
     "eight": Case(8, [_IMAGE]),
     "two-layers": Case(8, [[500] * 2]),
+    "many-layers": Case(4, [[3] * 100]),
     "small": Case(4, [_SMALL]),
     "two-images": Case(4, [_IMAGE] * 2),
     "four-images": Case(4, [[5] * 6] * 4, base=[10] * 3),

@@ -18,7 +18,8 @@ _PAUSE_S = 2.0
 _QUEUED_S = 60.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
 _BEGIN_S = 1.0
-#: `silent_s` looks at an image's files only if it has seen no growth for this long.
+#: Minimum time between two counts of an image's missing bytes. A count reads two files for each layer, and each
+#: waiting layer needs the result twice a second.
 _LOOK_AGAIN_S = 1.0
 
 
@@ -43,9 +44,9 @@ class _Image:
     is_handed_over: bool = False
     #: When containerd first requested a layer.
     layers_at: float = inf
-    #: The bytes that were missing when `silent_s` last looked, the time of that look, and when they last changed.
+    #: The bytes that were missing at the last count, the time of that count, and when they last changed.
     missing: int = -1
-    looked_at: float = -inf
+    counted_at: float = -inf
     grew_at: float = 0.0
 
 
@@ -131,9 +132,12 @@ class Images:
         return sum(max(0, size - self.offset(blob)) for blob, size in blobs.items())
 
     def image_missing_bytes(self, digest: Digest, registry: str) -> int:
-        """Return how many bytes this node lacks of the image with this content; 0 if that image is unknown."""
+        """Return how many bytes this node lacks of the image with this content; 0 if that image is unknown.
+
+        The result may be a second old.
+        """
         image = self._find(digest, registry)
-        return 0 if image is None else self.missing_bytes(self._blobs(image) or {})
+        return 0 if image is None else self._counted(image).missing
 
     def missing_blobs(self, image: Digest) -> int:
         """Return how many blobs of the image are not complete on this node; 0 if the image is unknown."""
@@ -143,19 +147,22 @@ class Images:
     def silent_s(self, image: Digest) -> float:
         """Return for how long no byte of the image has arrived; 0 if the image is unknown.
 
-        Only calls of this method notice new bytes. So the time starts again at 0 after a minute without a call.
+        New bytes are noticed only when they are counted. So the time starts again at 0 after a minute without a count.
         """
-        known, now = self._images.get(image), self._clock()
-        if known is None:
+        if image not in self._images:
             return 0.0
-        if now - known.looked_at > _QUEUED_S:
-            known.grew_at = now
-        elif now - known.grew_at > _LOOK_AGAIN_S:
-            missing = self.missing_bytes(self._blobs(image) or {})
-            if missing != known.missing:
-                known.missing, known.grew_at = missing, now
-        known.looked_at = now
-        return now - known.grew_at
+        grew_at = self._counted(image).grew_at
+        return self._clock() - grew_at
+
+    def _counted(self, image: Digest) -> _Image:
+        """Return the record of an image with a recent count of its missing bytes."""
+        known, blobs, now = self._images[image], self._blobs(image) or {}, self._clock()
+        if now - known.counted_at > _LOOK_AGAIN_S:
+            missing = self.missing_bytes(blobs)
+            if missing != known.missing or now - known.counted_at > _QUEUED_S:
+                known.grew_at = now
+            known.missing, known.counted_at = missing, now
+        return known
 
     def root(self, image: Digest) -> str:
         """Return the node that downloads this image from the registry. Empty if it is unknown."""
@@ -243,6 +250,7 @@ class Images:
                     return None  # containerd is still downloading the manifest
                 parsed = parse_manifest(content, str(image))
                 children = {child.digest: child.size for child in parsed.children}
+                known.counted_at = -inf
                 known.blobs, known.manifests = ({}, children) if parsed.is_index else (children, ())
             except MalformedManifest:
                 known.blobs = {}

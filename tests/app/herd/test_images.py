@@ -163,11 +163,25 @@ def test_silence(store: FakeStore, images: Images, clock: FakeClock) -> None:
         clock.now += seconds
         return images.silent_s(image.digest)
 
-    assert [after(0), after(2), after(30), after(30)] == [0, 0, 30, 60]
+    assert [after(0), after(2), after(30), after(30)] == [0, 2, 32, 62]
     store.downloads[image.layers[1].digest] = Ingest(image.layers[1].digest, "", 1, None)
     assert [after(2), after(2)] == [0, 2]
     store.put_blob(LAYERS[0])
     assert [after(2), after(2), after(100)] == [0, 2, 0]
+
+
+def test_missing_bytes_are_counted_once_a_second(store: FakeStore, clock: FakeClock, images: Images) -> None:
+    """All layers of an image use one count of its missing bytes, which starts when the manifest has arrived."""
+    image = build_image(LAYERS)
+    images.requested(image.digest, is_manifest=True)
+    assert images.image_missing_bytes(image.digest, "") == 0
+    for blob in (image.manifest, image.config):
+        store.put_blob(blob.content)
+    assert images.image_missing_bytes(image.layers[0].digest, "") == 6
+    store.put_blob(LAYERS[0])
+    assert images.image_missing_bytes(image.layers[1].digest, "") == 6
+    clock.now += 1.1
+    assert images.image_missing_bytes(image.layers[1].digest, "") == 3
 
 
 def test_bounded(images: Images) -> None:
