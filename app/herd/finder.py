@@ -47,16 +47,16 @@ _MUCH_MORE_BYTES = 50_000_000
 _HEAD_S = 15.0
 #: While containerd needs one of its download slots for something from the registry, a request that waits for a parent
 #: gets a response after this time. This frees its slot.
-_SHORT_HOLD_S = 0.1
-#: containerd 2.1 and later request layers in random order, so all `_SLOTS` download slots of a child may wait for
+SHORT_HOLD_S = 0.1
+#: containerd 2.1 and later request layers in random order, so all `SLOTS` download slots of a child may wait for
 #: layers that the root downloads last. So a layer that has waited for this long gets one empty response. That moves it
 #: to the end of containerd's queue, behind layers that may be available.
-_REQUEUE_S = 0.6
-_SLOTS = 3
-#: A layer may free its download slot this often. Its next request is held for `_HELD_AFTER_EMPTY_S`, and then goes to
+REQUEUE_S = 0.6
+SLOTS = 3
+#: A layer may free its download slot this often. Its next request is held for `HELD_AFTER_EMPTY_S`, and then goes to
 #: the registry. See `_EmptyResponses`.
-_MOST_EMPTY = 2
-_HELD_AFTER_EMPTY_S = 5.0
+MOST_EMPTY = 2
+HELD_AFTER_EMPTY_S = 5.0
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
 _MOST_COUNTED = 4096
 _PARENT_HEAD_S = 2.0
@@ -92,7 +92,7 @@ class _EmptyResponses:
     count: int = 0
     #: Up to this count, the layer frees its download slot when containerd needs it. It must be able to do so twice: a
     #: download that this node takes over passes containerd's queue first to the mirror, and then to the registry.
-    most: int = _MOST_EMPTY
+    most: int = MOST_EMPTY
 
     def raise_below(self, most: int, later: LaterPlease) -> None:
         """Count and raise `later`, unless the count has reached `most`."""
@@ -243,7 +243,7 @@ class HerdFinder:
         """Raise `LaterPlease` for an empty response. If that is not possible, let the request end soon."""
         if size:
             waiting.empty.raise_below(waiting.empty.most, LaterPlease(size))
-        waiting.leave_at = min(waiting.leave_at, self._clock() + _HELD_AFTER_EMPTY_S)
+        waiting.leave_at = min(waiting.leave_at, self._clock() + HELD_AFTER_EMPTY_S)
 
     def _not_available(self, waiting: _Waiting, reply: HerdReply) -> None:
         """Handle a request that no node can serve yet: replace a root that takes too long, or requeue the layer.
@@ -281,22 +281,22 @@ class HerdFinder:
         # After a response that ends at a deadline, containerd would repeat the request, and wait once more.
         if deadline == inf and not waiting.has_head and now > waiting.began + _HEAD_S:
             later = LaterPlease(waiting.size, partial(self._share, replace(waiting, has_head=True)))
-            waiting.empty.raise_below(_MOST_EMPTY + (query.start == 0), later)
+            waiting.empty.raise_below(MOST_EMPTY + (query.start == 0), later)
         return True
 
     def _hold_s(self, waiting: _Waiting, is_pending: bool) -> float:
         """Return how long the coordinator may hold the next request."""
         if is_pending and waiting.empty.count < waiting.empty.most:
-            return _SHORT_HOLD_S
-        left_s = max(_SHORT_HOLD_S, waiting.leave_at - self._clock())
-        return min(_REQUEUE_S if self._may_requeue(waiting) else HOLD_S, left_s)
+            return SHORT_HOLD_S
+        left_s = max(SHORT_HOLD_S, waiting.leave_at - self._clock())
+        return min(REQUEUE_S if self._may_requeue(waiting) else HOLD_S, left_s)
 
     def _may_requeue(self, waiting: _Waiting) -> bool:
         """Return whether this is the first request for a layer, and other layers of the image wait for its slot."""
         query = waiting.query
         is_first = not (query.start or query.is_failover or waiting.empty.count)
         is_layer = query.shares_slots and waiting.size > 0
-        return is_layer and is_first and self._images.missing_blobs(waiting.image) > _SLOTS
+        return is_layer and is_first and self._images.missing_blobs(waiting.image) > SLOTS
 
     def _missing_bytes(self, waiting: _Waiting) -> int:
         return self._images.image_missing_bytes(waiting.image, waiting.query.key.registry)

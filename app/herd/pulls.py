@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 #: Seconds between two reports of a download: the first value if it comes from the registry, the second if it comes from
 #: another node. The first byte and the end are reported at once. Each report costs two nodes a millisecond of CPU time.
-REPORT_S, _REPORT_CHILD_S = 0.5, 1.5
+REPORT_S, REPORT_CHILD_S = 0.5, 1.5
 #: A download is given up if its file is missing for this many seconds while this process runs: containerd creates it
 #: before it sends a request. The second value applies if the complete content is there, but is not listed yet.
 _GONE_S, _UNLISTED_S = 0.5, 3.0
@@ -40,7 +40,7 @@ _STALLED_S = 60.0
 #: 2 Mbit/s, three large downloads show nothing for 13 s.
 _SILENT_SMALL_S, _SILENT_S = 5.0, 15.0
 #: Seconds between two `Progress` messages. Shorter downloads send none: their speed depends mostly on round trips.
-_PROGRESS_S = 1.0
+PROGRESS_S = 1.0
 _MOST = 256
 
 
@@ -213,7 +213,7 @@ class Pulls:
                 is_stalled = self._clock() - grew_at > _STALLED_S and ingest.digest not in self.pending
                 if is_stalled or self._clock() - self._received_at > silent_s:
                     break
-                pause_s = max(_REPORT_CHILD_S, wanted_s) if self.sources.get(ingest.digest) else REPORT_S
+                pause_s = max(REPORT_CHILD_S, wanted_s) if self.sources.get(ingest.digest) else REPORT_S
                 if (offset and not told and not is_small) or self._clock() - told_at >= pause_s:
                     wanted_s = self._report(ingest.digest, self._registries[ingest.digest], offset, ingest.total or 0)
                     told, told_at = offset, self._clock()
@@ -259,7 +259,7 @@ class Pulls:
         offsets, run, since, pause_s = self._measured[registry], next(self._runs), self._clock(), 0.0
         try:
             while offsets:
-                gevent.sleep(max(_PROGRESS_S, pause_s))
+                gevent.sleep(max(PROGRESS_S, pause_s))
                 received, period_ms, since = self._count(offsets), int(1000 * (self._clock() - since)), self._clock()
                 running = offsets.keys() - self.pending.keys()
                 if not offsets or not (running or received):  # all have ended, or wait for a download slot

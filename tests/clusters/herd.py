@@ -12,26 +12,20 @@ from math import inf
 from types import MappingProxyType
 
 from app.herd.coordinator import PIECE_BYTES, Coordinator, Parent, Upstream, Wait
+from app.herd.finder import HELD_AFTER_EMPTY_S, MOST_EMPTY, REQUEUE_S, SHORT_HOLD_S, SLOTS
 from app.herd.messages import ParentRequest, Progress, Report
+from app.herd.pulls import PROGRESS_S, REPORT_CHILD_S, REPORT_S
 from app.herd.speeds import Speeds
 from app.key import Digest
 from app.transfer.uploads import BUSY_BODIES
 from tests.fake_clock import FakeClock
 
 _STEP_S = 0.02
-#: Seconds between two reports of a download from the registry, and of one from a parent; between two `Progress`.
-_REPORT_S, _REPORT_CHILD_S, _PROGRESS_S = 0.5, 1.5, 1.0
 _REGISTRY = Digest.of(b"registry")
 #: Number of rounds in which `_transfer` divides the bandwidth of a step. Each round divides what the last one left.
 _ROUNDS = 3
-_SLOTS = 3
 #: The size of a socket's buffer. A child counts as caught up if all bytes that it lacks fit into the parent's buffer.
 _BUFFER_BYTES = 3_000_000
-#: These four have the same values and meaning as in `app.herd.finder`.
-_REQUEUE_S = 0.6
-_SHORT_HOLD_S = 0.1
-_MOST_EMPTY = 2
-_HELD_AFTER_EMPTY_S = 5.0
 
 
 @dataclass(eq=False)
@@ -79,6 +73,7 @@ class Node:
     done_at: float = 0.0
     #: The index of the coordinator that this node asks.
     view: int = 0
+    zone: str = ""
     #: The bytes from the registry since the last `Progress`, and the time of that message.
     from_registry: float = 0.0
     progress_at: float = inf
@@ -112,6 +107,7 @@ class HerdModel:
         slow: Mapping[int, float] = MappingProxyType({}),
         usual: float = 0.0,
         faults: Faults | None = None,
+        zones: int = 1,
         seed: int = 1,
         spread_s: float = 0.1,
     ) -> None:
@@ -123,13 +119,14 @@ class HerdModel:
         slots, and request layers in random order. If there are more nodes than values, the values repeat.
 
         `slow` has the speeds of slower links, by the number of the node. `usual` is the speed at which a node
-        downloaded from the registry before the simulation. With 0, there was no download.
+        downloaded from the registry before the simulation. With 0, there was no download. The nodes are spread evenly
+        over `zones`.
         """
         rng = self._rng = random.Random(seed)
         self.clock = FakeClock()
         self._uplink = uplink
         self._faults = faults or Faults()
-        self._coordinators = [Coordinator(self.clock) for _ in range(self._faults.views)]
+        self._coordinators = [self._new_coordinator() for _ in range(self._faults.views)]
         self._repeated: list[tuple[float, int, Report]] = []
         self._speeds = Speeds(self.clock)
         if usual:
@@ -143,7 +140,7 @@ class HerdModel:
         self._uploads: Counter[str] = Counter()
         self._lagging: set[str] = set()  # the nodes with an upload that has not caught up
         self._handed_over: set[int] = set()
-        self.from_registry = 0.0
+        self.from_registry = self.between_zones = 0.0
         self.depth = 0
         #: The longest time in which no node got a byte.
         self.standstill_s = 0.0
@@ -166,7 +163,10 @@ class HerdModel:
             starts_at = self.clock.now + rng.uniform(0, spread_s)
             by_digest = {layer.digest: layer for layer in layers}
             self.nodes[name] = Node(name, shares_slots, starts_at, slow.get(number, link), by_digest, layers)
-            self.nodes[name].view = number % self._faults.views
+            self.nodes[name].view, self.nodes[name].zone = number % self._faults.views, str(number % zones)
+
+    def _new_coordinator(self) -> Coordinator:
+        return Coordinator(self.clock, lambda name: self.nodes[name].zone)
 
     def run(self, limit_s: float, *, root_dies_after_s: float = inf, check: Callable[[], None] = lambda: None) -> float:
         """Return the seconds until the last node is done. Calls `check` after each step.
@@ -192,7 +192,7 @@ class HerdModel:
         """Restart the coordinators, and deliver repeated reports, if it is time for that."""
         now = self.clock.now
         if any(now - _STEP_S < self.start + each <= now for each in self._faults.restarts_s):
-            self._coordinators = [Coordinator(self.clock) for _ in self._coordinators]
+            self._coordinators = [self._new_coordinator() for _ in self._coordinators]
         for at, view, report in self._repeated:
             if at <= now:
                 self._coordinators[view].report(report)
@@ -213,10 +213,13 @@ class HerdModel:
         """Fill the slots, send the requests to the coordinator, and report the progress."""
         if self.clock.now < node.starts_at:
             return
-        while node.queue and len(node.running) < _SLOTS:
-            layer = node.queue.pop(0)
-            layer.held_since = self.clock.now
-            node.running.append(layer)
+        used = Counter(None if node.shares_slots else layer.image for layer in node.running)
+        for layer in list(node.queue):
+            if used[pull := None if node.shares_slots else layer.image] < SLOTS:
+                used[pull] += 1
+                layer.held_since = self.clock.now
+                node.queue.remove(layer)
+                node.running.append(layer)
         for layer in list(node.running):
             if layer.source is None:
                 self._ask(node, layer)
@@ -232,6 +235,7 @@ class HerdModel:
             return
         root = self._roots.setdefault(layer.image, node.name)
         holders = self._complete.get(layer.digest, ())
+        holders = [name for name in holders if self.nodes[name].zone == node.zone] or holders
         holder = min(holders, key=lambda name: (1 + self._uploads[name]) / self.nodes[name].link, default="")
         total = layer.size if holder else 0
         if holder and not self._is_busy(holder):
@@ -257,13 +261,13 @@ class HerdModel:
             layer.source, layer.depth = node, 0
         elif node.shares_slots and self._owes(node, layer):
             held_s = self.clock.now - layer.held_since
-            if layer.empty < _MOST_EMPTY + layer.was_requeued and held_s >= _SHORT_HOLD_S:
+            if layer.empty < MOST_EMPTY + layer.was_requeued and held_s >= SHORT_HOLD_S:
                 layer.empty += 1
                 self._requeue(node, layer)
-            elif held_s >= _HELD_AFTER_EMPTY_S:
+            elif held_s >= HELD_AFTER_EMPTY_S:
                 layer.is_pending = True
                 self._requeue(node, layer)
-        elif node.shares_slots and node.queue and not layer.empty and self.clock.now - layer.held_since >= _REQUEUE_S:
+        elif node.shares_slots and node.queue and not layer.empty and self.clock.now - layer.held_since >= REQUEUE_S:
             layer.empty, layer.was_requeued = 1, True
             self._requeue(node, layer)
             coordinator.report(Report(layer.digest, node.name, 0, 0, False, 0, complete=False, ended=True))
@@ -315,7 +319,7 @@ class HerdModel:
         if (
             not first
             and not last
-            and self.clock.now - layer.reported_at < (_REPORT_S if is_upstream else _REPORT_CHILD_S)
+            and self.clock.now - layer.reported_at < (REPORT_S if is_upstream else REPORT_CHILD_S)
         ):
             return
         layer.reported, layer.reported_at = bytes_now, self.clock.now
@@ -335,7 +339,7 @@ class HerdModel:
         """Send the node's `Progress`. If the node is a slow root, a child replaces it."""
         running = sum(each.source is node for each in node.running)
         node.progress_at = min(node.progress_at, self.clock.now) if running else inf
-        if self.clock.now - node.progress_at < _PROGRESS_S:
+        if self.clock.now - node.progress_at < PROGRESS_S:
             return
         children = {
             layer.image: other.name
@@ -394,5 +398,7 @@ class HerdModel:
                 if sender == "registry":
                     self.from_registry += count
                     self.nodes[receiver].from_registry += count
+                elif layer.source is not None and layer.source.zone != self.nodes[receiver].zone:
+                    self.between_zones += count
             self._moved_at = self.clock.now if downloads else self._moved_at
         self.standstill_s = max(self.standstill_s, self.clock.now - self._moved_at)

@@ -1,6 +1,7 @@
 """Many nodes pull the same new images in a simulation. The tests check the traffic from the registry and the time."""
 
 from functools import partial
+from math import log2
 from statistics import mean
 
 import pytest
@@ -52,9 +53,17 @@ def test_many_nodes(nodes: int, images: int) -> None:
     model = HerdModel(nodes, [_IMAGE[:6]] * images, uplink=_UPLINK, link=_LINK, shared_slots=[False, True])
     seconds, size = model.run(limit_s=60), images * sum(_IMAGE[:6])
     assert model.from_registry == pytest.approx(size, rel=0.02)
-    assert model.depth <= 22
+    assert model.depth <= 3 * log2(nodes)
     assert seconds < size / _UPLINK + model.depth * PIECE_BYTES / (_UPLINK / 3) + size / _LINK
     assert seconds < 1.2 * size / _UPLINK
+
+
+@of_all_releases
+def test_zones(shared_slots: list[bool]) -> None:
+    """Most nodes copy from their own zone. With parents chosen at random, two thirds would copy from another one."""
+    model = HerdModel(48, [_IMAGE], uplink=_UPLINK, link=_LINK, shared_slots=shared_slots, zones=3)
+    model.run(limit_s=60)
+    assert 1.99 < model.between_zones / sum(_IMAGE) < 48 / 3
 
 
 def test_a_fast_registry() -> None:
@@ -65,7 +74,9 @@ def test_a_fast_registry() -> None:
     assert seconds < 1.3 * sum(_IMAGE) / _LINK
 
 
-@pytest.mark.parametrize(("nodes", "image", "most"), [(4, _IMAGE, 1.6), (4, _UNEVEN_IMAGE, 1.35), (24, _IMAGE, 1.9)])
+@pytest.mark.parametrize(
+    ("nodes", "image", "most"), [(4, _IMAGE, 1.6), (4, _UNEVEN_IMAGE, 1.35), (24, _IMAGE, 1.9), (100, _IMAGE, 2.1)]
+)
 def test_a_fast_registry_and_random_orders(nodes: int, image: list[int], most: float) -> None:
     """Nodes that request the layers in another order than the root still get most of them while the root downloads."""
     models = [

@@ -224,7 +224,7 @@ def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool) ->
 
 def test_no_speed_without_a_download_slot(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """The time in which all downloads wait for a download slot does not count for the node's speed."""
-    monkeypatch.setattr(pulls, "_PROGRESS_S", 0.001)
+    monkeypatch.setattr(pulls, "PROGRESS_S", 0.001)
     bench.pulls.follow(bench.file.digest, registry="registry.example")
     gevent.sleep(0.02)
     assert bench.progress.empty()
