@@ -71,6 +71,9 @@ class Pulls:
         self._runs = count()
         self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
         self._received_at = 0.0  # when a download last began, grew or was complete
+        #: The sizes of the downloads that are not in `sources`, and when `_silent_s` looked at them.
+        self._offsets: dict[Digest, int] = {}
+        self._looked_at = 0.0
         self._received = 0  # see `Report.received`
         self._greenlets = Group()
         #: Runs a function in the background until `stop`.
@@ -211,7 +214,7 @@ class Pulls:
                     self._received_at = grew_at
                     self.images.downloaded(ingest.digest, self._registries[ingest.digest])
                 is_stalled = self._clock() - grew_at > _STALLED_S and ingest.digest not in self.pending
-                if is_stalled or self._clock() - self._received_at > silent_s:
+                if is_stalled or self._silent_s() > silent_s:
                     break
                 pause_s = max(REPORT_CHILD_S, wanted_s) if self.sources.get(ingest.digest) else REPORT_S
                 if (offset and not told and not is_small) or self._clock() - told_at >= pause_s:
@@ -220,6 +223,19 @@ class Pulls:
                 file.ignores_growth = ingest.digest not in self.pending and (is_small or told > 0)
                 file.wait(REPORT_S)
         return True
+
+    def _silent_s(self) -> float:
+        """Return for how long no download of this node has got a byte.
+
+        This includes copies from peers that nobody follows, since these can occupy all download slots too.
+        """
+        now = self._clock()
+        if now - max(self._received_at, self._looked_at) > REPORT_S:
+            offsets = {each: self.images.offset(each) for each in self._store.ingests() if each not in self.sources}
+            if offsets.items() - self._offsets.items():
+                self._received_at = now
+            self._offsets, self._looked_at = offsets, now
+        return now - self._received_at
 
     def _report(
         self, digest: Digest, registry: str, offset: int, total: int, *, complete: bool = False, ended: bool = False

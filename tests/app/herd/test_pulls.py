@@ -303,6 +303,22 @@ def test_nothing_arrives(bench: Bench, tmp_path: Path, content: bytes, silent_s:
     silent.cancel()
 
 
+def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
+    """Other nodes wait for a download without bytes as long as this node copies other layers from its peers."""
+    clock = FakeClock()
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
+    waiting = GrowingFile(bench.store, tmp_path, b"new layer")
+    bench.pulls.follow(waiting.digest)
+    for count in (1000, 1000, 1000, 1000, 0, 0):
+        assert waiting.digest in bench.pulls.sources
+        bench.file.grow(count)
+        clock.now += 4
+        waiting.path.touch()  # wakes the greenlet that follows the download
+        gevent.sleep(0.01)
+    assert waiting.digest not in bench.pulls.sources
+    waiting.cancel()
+
+
 @pytest.mark.parametrize(("parent", "reports"), [("n2", 1), ("", 4)])
 def test_many_nodes_copy(bench: Bench, parent: str, reports: int) -> None:
     """If the coordinator asks for it, nodes that copy a layer report less often, but not the one that downloads it."""
