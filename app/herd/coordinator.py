@@ -50,8 +50,8 @@ MOST_CHILDREN, OVERDUE_S = 4, 2.0
 LEASE_S = 3.0
 #: A root that has agreed to download something is asked again after this many seconds.
 CONFIRMED_S = 1.0
-#: How long to remember that a download from the registry ended without a byte. Two such downloads of the same content
-#: suggest a credential problem or a rate limit. Then each node is sent to the registry, as without a mirror.
+#: How long to remember that a download from the registry ended before the node got a byte of any content. If that
+#: happens twice, the cause may be a wrong credential or a rate limit. Then each node is sent to the registry.
 _REFUSED_S = 30.0
 #: containerd writes files in pieces of this size, so a file may show that much less than has arrived.
 PIECE_BYTES = 1024 * 1024
@@ -101,6 +101,8 @@ class _Row:
     speed_in_all: float = 0.0
     #: The time at which the next measurement began, the offset at that time, and `Report.received`.
     measured: tuple[float, int, int] | None = None
+    #: `Report.received` in the node's first report.
+    received: float = inf
     #: Whether one of the node's children was found too slow.
     had_slow_child: bool = False
 
@@ -285,13 +287,14 @@ class Coordinator:
         if report.ended:
             row = self._forget(herd, report.node)
             herd.confirmed = "" if herd.confirmed == report.node else herd.confirmed
-            if row is not None and row.upstream_since is not None and not row.offset:
+            if row and row.upstream_since is not None and not row.offset and report.received <= row.received:
                 herd.refused_at = [*herd.refused_at[-1:], now]
             return True
         herd.total = max(herd.total, report.total)
         herd.missing = report.missing
         had_capacity = report.node in herd.parents
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
+        row.received = min(row.received, report.received)
         row.measure(now, report.received)
         # The download is not recorded yet if this coordinator has restarted, or if another coordinator allowed it.
         if report.upstream and row.upstream_since is None:

@@ -335,6 +335,15 @@ def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
     assert bench.ask("d") == Upstream()
 
 
+def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
+    """If two pulls end while a layer still waits behind others that arrive, the remaining nodes go on sharing it."""
+    for node in ("a", "b"):
+        assert bench.ask(node) == Upstream()
+        bench.report(node, 0, upstream=True)
+        bench.coordinator.report(Report(DIGEST, node, 0, 0, upstream=True, received=MIB, complete=False, ended=True))
+    assert [bench.ask(node) for node in "cd"] == [Upstream(), Wait()]
+
+
 def test_several_downloads_if_wanted() -> None:
     """With `--herd-max-downloads`, several nodes download the same content."""
     bench = Bench(most_downloads=2)
