@@ -388,6 +388,8 @@ class Coordinator:
         if row is None:
             while self._rows >= MOST_ROWS and len(self._herds) > 1:
                 self._drop_oldest()
+            if self._rows >= MOST_ROWS:
+                self._forget(herd, next(iter(herd.rows)))
             row = herd.rows[node] = _Row(now, grew_at=now)
             self._rows += 1
         if offset > row.wanted:

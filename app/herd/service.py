@@ -37,7 +37,7 @@ log = structlog.get_logger()
 #: Maximum time for which a coordinator holds a request before it responds. The sender then repeats the request.
 HOLD_S = 2.0
 #: Maximum number of held requests. Further requests get a response at once.
-_MOST_HELD = 512
+MOST_HELD = 512
 #: Number of members that can be coordinators: those that started first, since all other nodes know them. New nodes,
 #: which often pull the same images at the same time, may not know each other yet.
 _COORDINATORS = 32
@@ -50,7 +50,9 @@ _MOST_TRIED = 3
 #: If no coordinator responds, the cause is probably this node's network. For this many seconds, the node then sends
 #: nothing to coordinators.
 _ALONE_S = 30.0
-_CALL_S = 1.0
+#: Time limits for the responses of a coordinator and of a root. A coordinator may ask the root before it responds. So
+#: the second limit is shorter: otherwise a frozen root would make the coordinator look dead.
+_CALL_S, _CONFIRM_S = 1.0, 0.75
 #: A crashed coordinator delays a pull by the time limit for a new connection. So a request for a parent has this lower
 #: limit, unless a coordinator has just failed: then the cause may be a long distance.
 _CONNECT_S = 0.2
@@ -82,7 +84,7 @@ class HerdService:
         self._confirming: set[Digest] = set()
         self._held = 0
         self._dead: dict[str, float] = {}
-        self._refused_at: LimitedDict[str, float] = LimitedDict(_MOST_HELD)  # roots whose mirror may be restarting
+        self._refused_at: LimitedDict[str, float] = LimitedDict(MOST_HELD)  # roots whose mirror may be restarting
         self._alone_until = self._look_at = float("-inf")
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
@@ -130,7 +132,7 @@ class HerdService:
 
     def _decide(self, ask: ParentRequest) -> HerdReply:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < _MOST_HELD else 0.0)
+        deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < MOST_HELD else 0.0)
         self._held += 1
         try:
             while True:
@@ -188,7 +190,7 @@ class HerdService:
             reply = (
                 self._pulls.wants(ask.digest, ask.registry)
                 if member.name == self.own
-                else self._post(member, "wants", Wants(ask.digest, ask.registry), _CALL_S)
+                else self._post(member, "wants", Wants(ask.digest, ask.registry), _CONFIRM_S)
             )
         except PeerError as error:
             is_new = self._clock() - self._refused_at.setdefault(root, self._clock()) < LEASE_S

@@ -390,17 +390,18 @@ def test_bounded(bench: Bench) -> None:
     assert len(bench.coordinator._herds) == MOST_DIGESTS
     for number in range(MOST_ROWS + 10):
         bench.report(f"n{number}", 1)
-    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values())
+    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MOST_ROWS
 
 
 _EVENTS = st.lists(
     st.tuples(
         st.sampled_from(["ask", "ask", "report", "end", "wait"]),
-        st.integers(0, 5),
-        st.integers(0, 30),
-        st.integers(0, 5),
+        st.integers(0, 9),
+        st.just(0) | st.integers(0, 30),
+        st.integers(0, 9),
     ),
-    max_size=60,
+    min_size=30,
+    max_size=90,
 )
 
 

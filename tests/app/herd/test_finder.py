@@ -4,13 +4,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
-from itertools import count
+from itertools import count, cycle
 from typing import Any
 
 import gevent
 import pytest
 from gevent import socket
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from app.access import Access
@@ -551,6 +551,47 @@ def test_unreachable_parent(monkeypatch: pytest.MonkeyPatch, parent: Member | No
     bench.service.reply = HerdReply("upstream")
     bench.finder.find(layer)
     assert bench.service.asked[-1].root == "n1"
+
+
+_REPLIES = st.builds(
+    HerdReply,
+    st.sampled_from(["again", "parent", "lost", "a decision of a later version"]),
+    node=st.sampled_from(["n2", "n3"]),
+    root=st.sampled_from(["", "n2"]),
+    total=st.sampled_from([0, len(CONTENT)]),
+    pause_ms=st.sampled_from([0, 2**62]),
+    missing=st.sampled_from([0, 2**62]),
+)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(_REPLIES, min_size=1, max_size=5), st.booleans(), st.booleans())
+def test_each_wait_ends(replies: list[HerdReply], shares_slots: bool, needs_slot: bool) -> None:
+    """Whatever a coordinator responds, a layer that no node delivers goes to the registry before containerd gives up.
+
+    That happens after five minutes without a byte, or after four responses without one.
+    """
+    clock = FakeClock()
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        began, (bench, layer) = clock.now, _waiting_layer(monkeypatch, clock, other_grows_s=0, layers=6)
+        send, turns = bench.service.send, cycle(replies)
+
+        def send_next(message: ParentRequest) -> HerdReply | None:
+            clock.now, bench.service.reply = clock.now + 0.2, next(turns)
+            assert clock.now - began < (200 if shares_slots else 80)
+            return send(message)
+
+        monkeypatch.setattr(bench.service, "send", send_next)
+        bench.pulls.pending |= {Digest.of(b"other"): 0} if needs_slot else {}
+        for _ in range(4):
+            try:
+                assert bench.finder.find(replace(layer, shares_slots=shares_slots)) is None
+                break
+            except LaterPlease as later:
+                assert later.resume() is None
+        else:
+            pytest.fail("four responses had no byte")
+    bench.pulls.stop()
 
 
 def test_holder_stays_busy() -> None:

@@ -7,11 +7,13 @@ from math import inf
 
 import gevent
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from app.herd import service
 from app.herd.coordinator import LEASE_S
 from app.herd.messages import PREFIX, BadMessage, HerdReply, ParentRequest, Progress, ReplaceRoot, Report, Wants
-from app.herd.service import HerdService
+from app.herd.service import MOST_HELD, HerdService
 from app.key import Digest
 from app.peers.errors import Declined, PeerError, Reason
 from gossip.membership import Member, MemberState
@@ -47,6 +49,7 @@ class Network:
         self.sent: list[tuple[str, str]] = []
         self.renewed: list[str] = []
         self.connect_s: list[float] = []
+        self.timeout_s: list[float] = []
         self.pulls = {name: FakePulls() for name in names}
         self.cluster = cluster = FakeCluster()
         self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
@@ -73,6 +76,7 @@ class Client:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))
         self._network.connect_s.append(connect_s)
+        self._network.timeout_s.append(timeout_s)
         if member.name in self._network.down:
             raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
@@ -145,6 +149,29 @@ def test_root_has_to_confirm(network: Network, wanted: str, expected: str) -> No
     """Before other nodes wait for the root, the coordinator asks it whether it will download the content."""
     network.pulls["a"].wanted = wanted
     assert decision(network.services["b"].send(ask("b", root="a", hold_ms=10))) == expected
+
+
+@given(st.integers(0, 2000))
+def test_root_is_frozen(hold_ms: int) -> None:
+    """Even if the coordinator asks a frozen root at the last moment, it responds before the asking node gives up."""
+    network = Network("a", "b", "c")
+    coordinator, root, node = (member.name for member in network.services["a"]._coordinators(DIGEST))
+    network.down = {root}
+    assert decision(network.services[node].send(ask(node, root=root, hold_ms=hold_ms))) == "lost"
+    assert network.sent == [(coordinator, "ask"), (root, "wants")]
+    assert hold_ms / 1000 + network.timeout_s[1] + 0.1 < network.timeout_s[0]
+
+
+def test_held_requests_are_limited() -> None:
+    """A coordinator holds only a limited number of requests. It responds to further ones at once."""
+    network = Network("a", "b")
+    it = HerdService(network.members["a"], network.client("a"), network.pulls["a"], FakeClock(), most_downloads=1)
+    it.answer("ask", ask("a").to_json(), network.members["a"].local().host)
+    request = ("ask", ask("b", hold_ms=2000).to_json(), network.members["b"].local().host)
+    waiting = [gevent.spawn(it.answer, *request) for _ in range(MOST_HELD + 10)]
+    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MOST_HELD:]
+    assert {HerdReply.parse(each.get()).decision for each in waiting[MOST_HELD:]} == {"again"}
+    gevent.killall(waiting)
 
 
 def test_root_is_gone(network: Network) -> None:
