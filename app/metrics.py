@@ -78,7 +78,7 @@ class Metrics:
             "herd_wait_seconds",
             "Time until another node shared its download of new content, or until the registry was chosen.",
             _LATENCY_BUCKETS,
-            source=("parent", "registry"),
+            outcome=("parent", "upstream", "given_up", "no_coordinator", "cancelled"),
         )
         self.herd_depth = histogram(
             "herd_depth", "Number of nodes through which a shared download reaches this node.", (1, 2, 4, 8, 16, 32)

@@ -12,6 +12,7 @@ from app.commands.api import Api, asks_node, printable, same_version
 from app.key import ALGORITHMS
 
 _Document = Mapping[str, Any]
+_SHARING = {"parents": "copies from", "children": "copied by", "waits_for": "waits for", "awaited_by": "awaited by"}
 
 _output_option = click.option("--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 
@@ -72,8 +73,7 @@ def _status(document: _Document) -> str:
         ("damaged", f"{store['damaged']}, not served: see the log of the node" if store["damaged"] else None),
         ("checked", f"{checked['done']} of {checked['total']} blobs" if checked else "when first asked for"),
         ("from peers", _from_peers(document["from_peers"])),
-        ("copies from", ", ".join(sharing["parents"])),
-        ("copied by", ", ".join(sharing["children"])),
+        *((label, ", ".join(sharing.get(key, ()))) for key, label in _SHARING.items()),
         ("requests", f"{document['requests_running']} running"),
         ("findings", _findings(document["findings"])),
         *(("upstream", f"{name} is {state}") for name, state in document["registries"].items()),

@@ -72,6 +72,8 @@ MOST_ROWS = 20_000
 _MOST_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
 _COMPARED = 16
+#: Maximum number of waiting nodes in a reply, which must fit into a message.
+_MOST_NAMED = 8
 
 
 @dataclass(slots=True)
@@ -325,6 +327,14 @@ class Coordinator:
         is_slow = row.speed < parent.speed / SLOW_FACTOR and row.speed_in_all < parent.speed_in_all / 2
         parent.had_slow_child = is_behind and is_slow
         return parent.had_slow_child
+
+    def waiting(self, report: Report) -> tuple[str, ...]:
+        """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""
+        if report.offset or report.ended or not report.upstream:
+            return ()
+        now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _COMPARED)
+        names = [name for name, row in rows if row.waits_since is not None and not row.parent and row.is_fresh(now)]
+        return tuple(name for name in names if name != report.node)[:_MOST_NAMED]
 
     def pause_s(self) -> float:
         """Return how long a node that has sent a message must wait before the next one, unless something happens."""

@@ -101,7 +101,7 @@ class _EmptyResponses:
             raise later
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Waiting:
     """A request that waits for a parent. `size` is the one in the image's manifest, or 0."""
 
@@ -120,6 +120,8 @@ class _Waiting:
     root: str = ""
     #: Whether the client has the head of the response.
     has_head: bool = False
+    #: How the wait ended if it found no source. This is the label of the metric.
+    outcome: str = "given_up"
 
 
 @dataclass(eq=False)
@@ -140,6 +142,11 @@ class HerdFinder:
         self._empty: LimitedDict[tuple[Digest, int], _EmptyResponses] = LimitedDict(_MOST_COUNTED)
         #: Parents that did not respond, and since when.
         self._failed_at: dict[str, float] = {}
+        self._waits: set[_Waiting] = set()
+
+    def awaited_roots(self) -> set[str]:
+        """Return the other nodes whose downloads the requests of containerd wait for."""
+        return {self._images.root(each.image) or each.root for each in self._waits} - {"", self._service.own}
 
     def find(self, query: Query) -> Holders | None:
         """See `Resolver.find`. Raises `LaterPlease`."""
@@ -152,6 +159,7 @@ class HerdFinder:
         found = None if query.busy else self._resolver.find(query)
         image = self._images.requested(digest, query.key.registry, is_manifest=query.kind is Kind.MANIFEST)
         if found is None and query.start == 0 and not query.busy and self._is_first(query, digest, image):
+            self._metrics.herd_wait.labels("upstream").observe(0.0)
             return None
         if found is None:
             query = replace(query, avoid=(*query.avoid, *self._health.all_excluded(digest)))
@@ -191,8 +199,13 @@ class HerdFinder:
 
     def _share(self, waiting: _Waiting) -> Holders | None:
         """Wait for a parent, and record how long that took."""
-        found = self._wait(waiting)
-        self._metrics.herd_wait.labels("registry" if found is None else "parent").observe(self._clock() - waiting.began)
+        self._waits.add(waiting)
+        try:
+            found = self._wait(waiting)
+        finally:
+            self._waits.remove(waiting)
+        outcome = waiting.outcome if found is None else "parent"
+        self._metrics.herd_wait.labels(outcome).observe(self._clock() - waiting.began)
         return found
 
     def _wait(self, waiting: _Waiting) -> Holders | None:
@@ -209,12 +222,10 @@ class HerdFinder:
             reply = self._ask(query, digest, image, start, avoided[-16:], hold_s)
             if query.client_left():
                 self._pulls.cancelled(digest, query.key.registry)
+                waiting.outcome = "cancelled"
                 return None
-            if reply is None:
-                return self._resolver.find(query) if query.busy else None
-            if reply.decision == "upstream":
-                self._leave_to_registry(query, digest, image)
-                return None
+            if reply is None or reply.decision == "upstream":
+                return self._without_parent(waiting, reply)
             if reply.decision == "parent":
                 if (holders := self._open(waiting, reply)) is not None:
                     return holders
@@ -237,6 +248,14 @@ class HerdFinder:
                 self._not_available(waiting, reply)
         if not (waiting.has_head or start or query.busy):  # only then is it sure that containerd gets a 404
             self._pulls.follow(digest, registry=query.key.registry)
+        return None
+
+    def _without_parent(self, waiting: _Waiting, reply: HerdReply | None) -> Holders | None:
+        """End a wait after the reply `upstream`, or without a reply. In the second case, a busy holder must serve."""
+        waiting.outcome = "no_coordinator" if reply is None else "upstream"
+        if reply is None:
+            return self._resolver.find(waiting.query) if waiting.query.busy else None
+        self._leave_to_registry(waiting.query, waiting.digest, waiting.image)
         return None
 
     def _free_slot(self, waiting: _Waiting, size: int) -> None:

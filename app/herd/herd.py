@@ -51,10 +51,18 @@ class Herd:
         self.finder = HerdFinder(resolver, self.service, self._pulls, peers, store, health, clock, metrics)
 
     def status(self) -> dict[str, list[str]]:
-        """Return `parents`, which send new content to this node, and `children`, which get new content from it."""
+        """Return node names: `parents` send new content to this node, and `children` get new content from it.
+
+        This node `waits_for` roots that have not begun a download, and is `awaited_by` nodes for the same reason.
+        """
         names = {member.name: node_name(member) for member in self._membership.members()}
-        parents = {names.get(name, name) for name in self._pulls.sources.values() if name}
-        return {"parents": sorted(parents), "children": sorted({node for node, _ in self.source.children})}
+        members = {
+            "parents": {name for name in self._pulls.sources.values() if name},
+            "waits_for": self.finder.awaited_roots(),
+            "awaited_by": set().union(*self._pulls.awaited_by.values()),
+        }
+        nodes = {key: sorted({names.get(name, name) for name in each}) for key, each in members.items()}
+        return nodes | {"children": sorted({node for node, _ in self.source.children})}
 
     def caught_up(self) -> int:
         """Return how many children have got all bytes that this node has of their content."""

@@ -178,7 +178,8 @@ class HerdReply(_HerdMessage):
 
     `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
     `pause_ms`: see `Coordinator.pause_s`. `depth` and `may_refuse`: see `Parent`. `missing`: how many bytes of the
-    whole image the root still has to download. It is 0 once the root has begun with this content.
+    whole image the root still has to download. It is 0 once the root has begun with this content. `waiting`:
+    some of the nodes that wait for the first byte of a reported download.
     """
 
     decision: str
@@ -190,3 +191,4 @@ class HerdReply(_HerdMessage):
     depth: int = 0
     may_refuse: bool = False
     missing: int = 0
+    waiting: tuple[str, ...] = ()

@@ -64,6 +64,8 @@ class Pulls:
         #: Content that containerd was told to download from the registry -> the size of its file at that time. An entry
         #: is removed when the file grows.
         self.pending: dict[Digest, int] = {}
+        #: For each download, some of the nodes that wait for its first byte.
+        self.awaited_by: dict[Digest, tuple[str, ...]] = {}
         #: The registry of each download. After a restart it is unknown until a coordinator's request names it.
         self._registries: dict[Digest, str] = {}
         #: For each registry, the downloads whose speed is being measured -> their bytes at the last measurement.
@@ -160,7 +162,7 @@ class Pulls:
             self._forget(digest)
 
     def _forget(self, digest: Digest) -> None:
-        for table in (self.sources, self._registries, self.pending):
+        for table in (self.sources, self._registries, self.pending, self.awaited_by):
             table.pop(digest, None)
 
     def _wait(self, digest: Digest) -> int | None:
@@ -255,6 +257,8 @@ class Pulls:
     def _tell(self, message: Report | Progress) -> tuple[bool, float]:
         """Send a message. Return whether this node is too slow, and how many seconds it should wait before the next."""
         reply = self._send(message) or HerdReply("ok")
+        if message.digest in self.sources:
+            self.awaited_by[message.digest] = reply.waiting
         return reply.decision == "slow", min(reply.pause_ms / 1000, MOST_PAUSE_S)
 
     def _stop_sharing(self, digest: Digest) -> None:

@@ -123,12 +123,13 @@ class HerdService:
         if isinstance(message, ReplaceRoot):
             return HerdReply("root", self._coordinator.replace_root(message.herd, message.lost, message.node))
         if isinstance(message, Progress):
-            is_slow = self._speeds.is_too_slow(message)
+            reply = HerdReply("slow" if self._speeds.is_too_slow(message) else "ok")
         else:
             if self._coordinator.report(message):
                 self._wake_next(message.herd)
-            is_slow = self._coordinator.delays_others(message)
-        return HerdReply("slow" if is_slow else "ok", pause_ms=int(1000 * self._coordinator.pause_s()))
+            decision = "slow" if self._coordinator.delays_others(message) else "ok"
+            reply = HerdReply(decision, waiting=self._coordinator.waiting(message))
+        return replace(reply, pause_ms=int(1000 * self._coordinator.pause_s()))
 
     def _decide(self, ask: ParentRequest) -> HerdReply:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""

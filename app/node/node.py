@@ -357,7 +357,7 @@ class Node:
             metrics=self.metrics,
             findings=lambda: self._doctor.findings(),
             registries=self._registries.summary,
-            sharing=lambda: {"parents": [], "children": []} if self._herd is None else self._herd.status(),
+            sharing=dict if self._herd is None else self._herd.status,
         )
 
     def _make_admin_app(self) -> WsgiApp:

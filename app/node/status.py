@@ -32,7 +32,7 @@ class Status:
     - `confirm`: returns whether a member delivers the content of a key now.
     - `progress`: see `Verifier`.
     - `findings`: returns the number of faults that the doctor found, None before its first examination.
-    - `sharing`: returns the names of `parents` and `children` in downloads of new content.
+    - `sharing`: see `Herd.status`. Its result is empty with `--no-herd`.
     """
 
     config: Config

@@ -161,6 +161,8 @@ def test_status_of_a_ready_node(node: NodeApi) -> None:
             {"sharing": {"parents": ["n2"], "children": ["n3", "n4"]}},
             "copies from  n2",
         ),
+        ({"sharing": {"waits_for": ["n2"]}}, "waits for   n2"),
+        ({"sharing": {"awaited_by": ["n3", "n4"]}}, "awaited by  n3, n4"),
         (
             {"sharing": {"parents": [], "children": ["n3", "n4"]}},
             "copied by   n3, n4",

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.real.lab.herd import pull_everywhere, sent_times, unpack_and_discard
+from tests.real.lab.herd import pull_everywhere, sent_bytes, sent_times, unpack_and_discard
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
@@ -37,6 +37,7 @@ def test_each_layer_is_downloaded_once(herd: Lab) -> None:
         assert all(node.has_whole(image) for image in images)
     for image in images:
         assert set(sent_times(herd, image).values()) == {1}
+    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in herd.nodes.values())
 
 
 def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
@@ -68,21 +69,29 @@ def test_a_pull_into_another_namespace(herd: Lab) -> None:
 
 
 def test_the_downloading_node_fails(herd: Lab) -> None:
-    """If the downloading node's containerd is killed, another node continues, and no other pull fails."""
-    image, uplink = Image.of(f"herd/{herd.release.label}-killed", *_LAYERS), herd.upstream.namespace
-    uplink.slow_down(_UPLINK_MEGABIT_PER_S // 5)  # so that the download takes long enough to be seen
-    pulls = pull_everywhere(herd, image)
-    roots: list[Node] = []
+    """If the downloading node's containerd is killed, another node continues for all, and no other pull fails.
 
-    def has_begun() -> bool:
-        roots[:] = [node for node in pulls if node.rykte.api("status")["sharing"]["children"]]
-        return bool(roots)
+    Before that, the status shows which node waits for which, and then which one copies from which.
+    """
+    name, (root, *others) = f"herd/{herd.release.label}-killed", herd.nodes.values()
+    image, uplink = Image.of(name, *_LAYERS[:3]), herd.upstream.namespace
+    herd.upstream.push(image, name, "v1")
+    uplink.slow_down(2)  # the first pieces of the layers need about 13 s
+    lost = root.start_pull(f"{name}:v1", timeout_s=240)
+    eventually(lambda: root.has_file(image.config.digest), 20, "the root has begun")
+    pulls = [node.start_pull(f"{name}:v1", timeout_s=240) for node in others]
 
-    eventually(has_begun, 60, "a node shares its download")
-    roots[0].containerd.process.kill()
+    def sharing(node: Node, key: str) -> list[str]:
+        return list(node.rykte.api("status")["sharing"][key])
+
+    eventually(lambda: sharing(others[0], "waits_for") == [root.name], 30, "a node waits for the root")
+    eventually(lambda: others[0].name in sharing(root, "awaited_by"), 30, "the root knows that")
+    uplink.slow_down(_UPLINK_MEGABIT_PER_S // 5)
+    eventually(lambda: sharing(root, "children") and sharing(others[0], "parents"), 60, "the download is shared")
+    root.containerd.process.kill()
+    lost.outcome()
     uplink.slow_down(_UPLINK_MEGABIT_PER_S)
-    for node, (pull,) in pulls.items():
-        outcome = pull.outcome()
-        if node is not roots[0]:
-            assert outcome.message == ""
-            assert node.has_whole(image)
+    assert [pull.outcome().message for pull in pulls] == ["", ""]
+    assert all(node.has_whole(image) for node in others)
+    assert all(node.rykte.sample("rykte_herd_depth_count") for node in others)
+    assert sent_bytes(herd, image) < 1.6 * sum(_LAYERS)

@@ -3,6 +3,7 @@
 import heapq
 import sys
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -342,6 +343,18 @@ def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
         bench.report(node, 0, upstream=True)
         bench.coordinator.report(Report(DIGEST, node, 0, 0, upstream=True, received=MIB, complete=False, ended=True))
     assert [bench.ask(node) for node in "cd"] == [Upstream(), Wait()]
+
+
+def test_waiting_nodes(bench: Bench) -> None:
+    """A node whose download has no byte yet learns which nodes wait for it."""
+    for node in "abc":
+        bench.ask(node)
+    pending = Report(DIGEST, "a", 0, SIZE, upstream=True, received=0, complete=False, ended=False)
+    assert bench.coordinator.waiting(pending) == ("b", "c")
+    assert bench.coordinator.waiting(replace(pending, offset=MIB)) == ()
+    bench.clock.now += LEASE_S
+    bench.ask("c", avoid=("a",), root="a")
+    assert bench.coordinator.waiting(pending) == ("c",)
 
 
 def test_several_downloads_if_wanted() -> None:

@@ -99,6 +99,7 @@ class Bench:
         _all_pulls.append(self.pulls)
         self.peers = Peers("n1", Access((), float))
         self.health = PeerHealth(now)
+        self.metrics = Metrics()
         self.finder = HerdFinder(
             self.resolver,
             service,  # type: ignore[arg-type]  # what the finder needs of it
@@ -107,7 +108,7 @@ class Bench:
             self.store,
             self.health,
             now,
-            Metrics(),
+            self.metrics,
         )
 
 
@@ -626,6 +627,23 @@ def test_only_small_responses_arrive() -> None:
         service.asked.clear()
         assert bench.finder.find(large) is None
         assert len(service.asked) == 1
+
+
+@pytest.mark.parametrize(
+    ("reply", "has_left", "outcome"),
+    [
+        (HerdReply("upstream"), False, "upstream"),
+        (HerdReply("upstream"), True, "cancelled"),
+        (HerdReply("parent", "unknown"), False, "given_up"),
+        (None, False, "no_coordinator"),
+    ],
+)
+def test_outcome_of_a_wait(reply: HerdReply | None, has_left: bool, outcome: str) -> None:
+    """The metric shows why a request went to the registry."""
+    seconds = count()
+    bench = Bench(Service(reply), lambda: next(seconds) * 3)
+    assert bench.finder.find(query(client_left=lambda: has_left)) is None
+    assert bench.metrics.registry.get_sample_value("rykte_herd_wait_seconds_count", {"outcome": outcome}) == 1
 
 
 def test_holder_that_did_not_deliver() -> None:

@@ -26,6 +26,12 @@ def unpack_and_discard(lab: Lab, node: Node, base: Image) -> None:
     eventually(lambda: not any(node.has_file(layer.digest) for layer in base.layers), 30, "the layers are deleted")
 
 
+def sent_bytes(lab: Lab, image: Image) -> int:
+    """Return how many bytes of the image's layers the registry has sent."""
+    digests = [layer.digest for layer in image.layers]
+    return sum(request.sent_bytes for request in lab.upstream.requests() if any(d in request.path for d in digests))
+
+
 def sent_times(lab: Lab, image: Image) -> dict[str, int]:
     """Return how often the registry sent each large layer completely."""
     sent = {layer.digest: 0 for layer in image.layers if layer.size > MEBIBYTE}
