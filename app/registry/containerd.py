@@ -11,7 +11,11 @@ Versions 2.1.0 to 2.1.4 request further chunks even then, so they must get each 
 import re
 from dataclasses import replace
 
+import structlog
+
 from app.source import Query
+
+log = structlog.get_logger()
 
 _VERSION = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})(?:\.([0-9]{1,4}))?", re.ASCII)
 #: From this version on, containerd has three download slots, which all its pulls share, and can download in chunks.
@@ -34,6 +38,12 @@ class ContainerdClient:
         if version < _SHARES_SLOTS or query.start is None:
             return query
         if query.start == 0:
+            if has_range and not self._uses_chunks and version < _ACCEPTS_WHOLE:
+                log.warning(
+                    "this containerd downloads in chunks, so a pull fails if its peers fail: update containerd to"
+                    " 2.1.5 or later, or remove concurrent_layer_fetch_buffer from its configuration",
+                    containerd=user_agent[:100],
+                )
             self._uses_chunks = self._uses_chunks or has_range
         if not has_range or self._uses_chunks is False:
             return replace(query, shares_slots=True)

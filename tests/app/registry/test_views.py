@@ -344,6 +344,16 @@ def test_rest_of_a_layer(registry: Registry, version: str, earlier: list[str], s
     assert registry.peers.asked[-1].start == start
 
 
+@pytest.mark.parametrize(("version", "warnings"), [("2.1.4", 1), ("2.1.5", 0), ("1.7.0", 0)])
+def test_warning_about_chunks(registry: Registry, version: str, warnings: int) -> None:
+    """The log warns once if this containerd uses chunks, and can't continue them at another host."""
+    client = registry.client()
+    with capture_logs() as logs:
+        for headers in ({}, {"Range": "bytes=0-"}, {"Range": "bytes=0-"}):
+            client.get(blob_path(b"new"), headers={"User-Agent": f"containerd/{version}"} | headers)
+    assert sum("update containerd" in line["event"] for line in logs) == warnings
+
+
 def test_chunks_in_the_query(registry: Registry) -> None:
     """A containerd that offers chunks shares downloads only if it also accepts a single stream."""
     client, first = registry.client(), {"Range": "bytes=0-"}
