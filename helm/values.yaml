@@ -190,6 +190,8 @@ herd:
   enabled: true
   # -- How many nodes may download the same content from its registry at the same time.
   maxDownloads: 1
+  # -- Whether another node takes over a shared download that is much slower than usual. This may download the image twice.
+  replaceSlow: true
 
 upload:
   # -- Maximum number of bodies larger than 4 MiB that a node sends to other mirrors at the same time. 0: no limit.

@@ -228,9 +228,13 @@ class Config:
         " nodes the same value."
     )
     herd_max_downloads: int = Option("--herd-max-downloads N", values.count(1, 100), default="1").help(
-        "How many nodes may download the same content from its registry at the same time. A larger value helps if"
-        " the links between the nodes are slower than the link to the registry. It multiplies the traffic from the"
-        " registry."
+        "How many nodes may download the same content from its registry at the same time. A larger value multiplies"
+        " the traffic from the registry. It only affects nodes that request the content before any other node has a"
+        " part of it: later ones copy it from these."
+    )
+    herd_replace_slow: bool = Option("--herd-replace-slow BOOL", default="true").help(
+        "Whether another node takes over a shared download if this node gets less than a quarter of the usual speed"
+        " from the registry. If in fact the registry is slow for all nodes, the image may then be downloaded twice."
     )
     verify_relayed: str = Option(
         "--verify-relayed WHOM", values.choice("suspects", "always", "never"), default="suspects"

@@ -34,8 +34,9 @@ class Herd:
         metrics: Metrics,
         *,
         most_downloads: int,
+        is_replaceable: bool,
     ) -> None:
-        """See `Coordinator` for `most_downloads`."""
+        """See `Coordinator` for `most_downloads`, and `Pulls` for `is_replaceable`."""
         self._membership = membership
         self._growth = Growth()
         self.source = GrowingSource(store, self._growth)
@@ -46,6 +47,7 @@ class Herd:
             lambda: membership.local().name,
             lambda: [(self.service.member_name(node), digest) for node, digest in self.source.children],
             lambda report: self.service.send(report),
+            is_replaceable,
         )
         self.service = HerdService(membership, peers, self._pulls, clock, most_downloads=most_downloads)
         self.finder = HerdFinder(resolver, self.service, self._pulls, peers, store, health, clock, metrics)

@@ -56,6 +56,8 @@ class Pulls:
     _children: Callable[[], Sequence[tuple[str, Digest]]]
     #: Sends a message to the coordinator, and returns the reply, if there is one. It may block.
     _send: Callable[[Report | Progress], HerdReply | None]
+    #: Whether another node may replace this one as a root if it downloads slowly.
+    _is_replaceable: bool = True
 
     def __post_init__(self) -> None:
         self.images = Images(self._store, self._clock)
@@ -284,7 +286,7 @@ class Pulls:
                 running = offsets.keys() - self.pending.keys()
                 if not offsets or not (running or received):  # all have ended, or wait for a download slot
                     continue
-                name, awaited = Digest.of(registry.encode()), self._awaited(registry)
+                name, awaited = Digest.of(registry.encode()), self._awaited(registry) if self._is_replaceable else 0
                 progress = Progress(name, self._own_name(), run, received, period_ms, len(running), awaited)
                 is_slow, pause_s = self._tell(replace(progress, registry=registry))
                 if is_slow:

@@ -292,6 +292,7 @@ class Node:
             time.monotonic,
             self.metrics,
             most_downloads=self._config.herd_max_downloads,
+            is_replaceable=self._config.herd_replace_slow,
         )
 
     def _make_sources(self) -> list[Source]:

@@ -45,6 +45,7 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--private-registry": ("privateRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
     "--herd": ("herd.enabled", False, "false"),
     "--herd-max-downloads": ("herd.maxDownloads", 2, "2"),
+    "--herd-replace-slow": ("herd.replaceSlow", False, "false"),
     "--verify-relayed": ("verify.relayed", "always", "always"),
     "--upload-slots": ("upload.slots", 1000, "1000"),
     "--upload-rate": ("upload.rate", "50MB", "50MB"),

@@ -222,6 +222,21 @@ def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool) ->
     assert bench.next_report().ended
 
 
+def test_root_that_must_not_be_replaced(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With `--no-herd-replace-slow`, a root reports its speed, but no bytes that another root could download."""
+    monkeypatch.setattr(pulls, "PROGRESS_S", 0.001)
+    children = [("n2", bench.file.digest)]
+    bench.pulls = Pulls(bench.store, bench.growth, time.monotonic, lambda: "n1", children.copy, bench.send, False)
+    image = build_image([CONTENT])
+    bench.pulls.images.requested(image.digest, is_manifest=True)
+    bench.pulls.images.set_root(image.digest, "n1", is_first=True)
+    bench.store.put_blob(image.manifest.content)
+    bench.pulls.follow(bench.file.digest)
+    bench.file.grow(1_000_000)
+    progress = bench.progress.get(timeout=10)
+    assert (progress.received, progress.awaited) == (1_000_000, 0)
+
+
 def test_no_speed_without_a_download_slot(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """The time in which all downloads wait for a download slot does not count for the node's speed."""
     monkeypatch.setattr(pulls, "PROGRESS_S", 0.001)
