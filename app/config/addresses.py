@@ -4,6 +4,7 @@ import errno
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from ipaddress import ip_address
 
 # Addresses reserved for documentation (RFC 5737, RFC 3849). Connecting a datagram socket sends nothing: the kernel only
 # chooses a route, and with it the address that packets would leave from.
@@ -28,8 +29,10 @@ def is_own_address(address: str, open_socket: Callable[..., socket.socket] = soc
     """Return whether an interface of this machine has the address now."""
     try:
         with open_socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind((address, 0))
-            probe.connect((address, 9))  # sends nothing; with `ip_nonlocal_bind`, only this fails for a foreign address
+            # With `ip_nonlocal_bind`, any address can be bound. With IPv4, the connect then fails. With IPv6 it does
+            # not, but the kernel chooses each of its addresses as the source for packets to that same address.
+            probe.bind(("::" if ":" in address else address, 0))
+            probe.connect((address, _ANY_PORT))
+            return ip_address(probe.getsockname()[0]) == ip_address(address)
     except OSError as error:
         return error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH)  # others don't mean that it is missing
-    return True

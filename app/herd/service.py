@@ -225,7 +225,7 @@ class HerdService:
                 connect_s = _CONNECT_S if what == "ask" and not self._dead else inf
                 return self._post(member, what, message, hold_s + _CALL_S, connect_s)
             except Declined as error:
-                log.info("coordinator refused, its log has the reason", peer=member.name, reason=str(error))
+                log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None
             except PeerError as error:
                 log.info("coordinator does not respond, asking the next", peer=member.name, reason=str(error))

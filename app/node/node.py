@@ -220,7 +220,7 @@ class Node:
         self._access = Access((), time.time)
         self._keys = KeyFile(config.key_file, self._access, encrypts_gossip=config.encrypts_gossip)
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
-        self.peers = Peers(config.node_name, self._access, config.advertise_addr if self._had_address else "")
+        self.peers = Peers(config.node_name, self._access)
         self.health = PeerHealth(time.monotonic)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone
@@ -385,8 +385,9 @@ class Node:
     # -- other nodes --
 
     def _check_address(self) -> None:
-        """Warn if a Serf agent announces a different address from the configured one."""
+        """Connect to peers from the gossip address. Warn if a Serf agent announces another than the configured one."""
         gossiped, advertised = self.membership.local().host, self._config.advertise_addr
+        self.peers.source = gossiped if is_own_address(gossiped) else ""
         if ip_address(gossiped) != ip_address(advertised):
             log.warning(
                 "the Serf agent has another address than --advertise-addr: other nodes use the address of the agent",

@@ -39,7 +39,7 @@ class Peers:
     access: Access
     #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
     #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
-    source: str = ""
+    source: str = field(default="", init=False)
     #: Maximum time to open a connection. A dead node delays a request by this time. A longer timeout would not help,
     #: since the kernel repeats a lost packet only after 1 s. A shorter one would exclude nodes on other continents.
     connect_timeout_s: float = 0.3

@@ -39,7 +39,7 @@ class PeerConnection:
         with _mapped(peer):
             self.socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
             try:
-                if source and (":" in source) == (":" in host):
+                if source and _scope(source) == _scope(host):
                     with suppress(OSError):  # the machine has lost this address
                         self.socket.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
                         self.socket.bind((source, 0))
@@ -172,6 +172,11 @@ class PeerStream:
         if not self._closed:
             self._closed = True
             self.settle(self.connection, self.left == 0 and self.head.keeps_alive)
+
+
+def _scope(address: str) -> tuple[bool, bool]:
+    """Return whether this address is IPv6, and whether it is loopback. A connection needs two of the same kind."""
+    return ":" in address, address == "::1" or address.startswith("127.")
 
 
 def _left_until(deadline: float) -> float:

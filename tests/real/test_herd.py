@@ -58,6 +58,16 @@ def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
     assert sent_times(herd, image) == {top: 1}
 
 
+def test_a_node_with_two_addresses(herd: Lab) -> None:
+    """Coordinators accept the messages of a node whose kernel prefers another address than the gossip's."""
+    name, node = f"herd/{herd.release.label}-addresses", herd.nodes["n1"]
+    herd.upstream.push(Image.of(name, *[MEBIBYTE + 1] * 8), name, "v1")
+    with node.namespace.other_source_address():
+        node.pull(f"{name}:v1")
+    assert node.rykte.sample("rykte_herd_wait_seconds_count", outcome="no_coordinator") == 0
+    assert node.rykte.sample("rykte_herd_wait_seconds_count", outcome="upstream") > 0
+
+
 def test_a_pull_into_another_namespace(herd: Lab) -> None:
     """A pull into a containerd namespace that the mirror does not serve asks no coordinator, so nobody waits for it."""
     name, node = f"herd/{herd.release.label}-namespace", herd.nodes["n1"]

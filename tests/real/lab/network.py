@@ -6,6 +6,8 @@ Each run uses the addresses 10.77.0.x, which exist only inside the namespaces.
 import ctypes
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -69,6 +71,17 @@ class Namespace:
     def delete(self) -> None:
         """Delete the namespace and its link."""
         run("ip", "netns", "delete", self.name)
+
+    @contextmanager
+    def other_source_address(self) -> Iterator[None]:
+        """Give this host a second address, which the kernel prefers for new connections."""
+        subnet = self.address.rpartition(".")[0]
+        route = f"{subnet}.0/25 dev eth0 src {subnet}.200"
+        _ip(self.name, f"address add {subnet}.200/24 dev eth0", f"route add {route}")
+        try:
+            yield
+        finally:
+            _ip(self.name, f"route delete {route}", f"address delete {subnet}.200/24 dev eth0")
 
     def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
         """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.
