@@ -231,12 +231,12 @@ class Pulls:
     def _silent_s(self) -> float:
         """Return for how long no download of this node has got a byte.
 
-        This includes copies from peers that nobody follows, since these can occupy all download slots too.
+        This includes unreported copies from peers, since they can occupy all download slots too.
         """
         now = self._clock()
         if now - max(self._received_at, self._looked_at) > REPORT_S:
             offsets = {each: self.images.offset(each) for each in self._store.ingests() if each not in self.sources}
-            if offsets.items() - self._offsets.items():
+            if any(offset > self._offsets.get(each, offset) for each, offset in offsets.items()):
                 self._received_at = now
             self._offsets, self._looked_at = offsets, now
         return now - self._received_at

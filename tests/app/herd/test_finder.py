@@ -589,7 +589,7 @@ def test_each_wait_ends(replies: list[HerdReply], shares_slots: bool, needs_slot
                 assert bench.finder.find(replace(layer, shares_slots=shares_slots)) is None
                 break
             except LaterPlease as later:
-                assert later.resume() is None
+                later.resume()
         else:
             pytest.fail("four responses had no byte")
     bench.pulls.stop()

@@ -324,14 +324,32 @@ def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
     bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
     waiting = GrowingFile(bench.store, tmp_path, b"new layer")
     bench.pulls.follow(waiting.digest)
-    for count in (1000, 1000, 1000, 1000, 0, 0):
+    for grown in (1000, 1000, 1000, 1000, 0, 0):
         assert waiting.digest in bench.pulls.sources
-        bench.file.grow(count)
+        bench.file.grow(grown)
         clock.now += 4
         waiting.path.touch()  # wakes the greenlet that follows the download
         gevent.sleep(0.01)
-    assert waiting.digest not in bench.pulls.sources
+    while not bench.next_report().ended:
+        pass
     waiting.cancel()
+
+
+def test_silent_downloads_end_together(bench: Bench, tmp_path: Path) -> None:
+    """The empty file of a download that was given up does not make other nodes wait longer for the next one."""
+    clock = FakeClock()
+    bench.pulls = Pulls(bench.store, bench.growth, clock, lambda: "n1", list, bench.send)
+    files = [GrowingFile(bench.store, tmp_path, content) for content in (b"one", b"two")]
+    for file in files:
+        bench.pulls.follow(file.digest)
+    gevent.sleep(0.01)
+    for file, seconds in zip(files, (6, 1), strict=True):
+        clock.now += seconds
+        file.path.touch()
+        while not bench.next_report().ended:
+            pass
+    for file in files:
+        file.cancel()
 
 
 @pytest.mark.parametrize(("parent", "reports"), [("n2", 1), ("", 4)])
