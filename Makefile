@@ -112,8 +112,10 @@ bench: setup ## repeat the measurements in docs/figures.md
 	  $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$(basename $$script .py)" || exit 1; done
 	@$(MAKE) --no-print-directory bench-data
 
-bench-herd: setup ## measure many nodes that pull a new image at the same time; ARGS selects cases, containerd and rounds
-	@$(BIN)/python -m bench.herd $(ARGS)
+bench-herd: setup ## measure many nodes that pull a new image at once; ARGS selects cases, all together take many hours
+	@tests/setup/programs.sh containerd-2.4
+	@for releases in containerd-1.6 containerd-2.4 'containerd-1.6 --containerd containerd-2.4'; do \
+	  $(BIN)/python -m bench.herd --off --without --containerd $$releases $(ARGS) || exit 1; done
 
 bench-data: setup ## compare the speed of downloads with Go and nginx; ARGS=--short for a quick run
 	@tests/setup/parts.sh nginx-light

@@ -90,6 +90,8 @@ class Case:
     is_second: bool = False
     #: Whether the pulls of the first node (with `fail`: of the root) can't succeed, so that they are not counted.
     is_lost: bool = False
+    #: The case fails if the column `uplink` of its row `herd` is higher.
+    most_uplink: float = 1.1
 
     def scaled(self, divisor: int) -> "Case":
         """Return this case with slower links, and with smaller layers except for the small image."""
@@ -168,12 +170,12 @@ CASES = {
     "pulled-again": Case(4, [_IMAGE], fail=_pull_again),
     "containerd-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].containerd.process.kill(), is_lost=True),
     "root-cut": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].namespace.cut(), is_lost=True),
-    "root-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 0), is_second=True),
-    "root-slows": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 4), is_second=True),
+    "root-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 0), is_second=True, most_uplink=1.3),
+    "root-slows": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 4), is_second=True, most_uplink=1.3),
     "child-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(1, 0)),
     "child-slows": Case(4, [[100] * 3], start_s=_in_turn, slow=(1, 4)),
-    "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill()),
-    "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror),
+    "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill(), most_uplink=2.05),
+    "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror, most_uplink=1.3),
     "coordinator-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[-1].rykte.kill()),
 }
 _MORE_ROWS = {"without": "without mirrors", "ideal": "with an uplink for each node", "off": "with --no-herd"}
@@ -373,12 +375,14 @@ def main() -> None:
         for name in options.cases or CASES
     )
     if failed:
-        raise SystemExit("some pulls have failed: see the rows with FAILED")
+        raise SystemExit("some pulls have failed, or the registry has sent too much: see the rows with FAILED")
 
 
 def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: Sequence[str]) -> int:
     """Run one case and print its rows. `rows` selects some of `_MORE_ROWS`. Return the number of failures."""
     failed: list[int] = []
+    # With chunks, even a single node makes the registry send a layer several times.
+    most_uplink = inf if any(release.in_chunks for release in releases) else case.most_uplink
 
     def show(what: str, case: Case, *, mirrors: bool = False) -> None:
         for _ in range(rounds):
@@ -389,13 +393,12 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: S
             if mirrors and case.is_second:
                 pull_all(lab, Case(1, case.images, uplink=case.uplink))
             result = pull_all(lab, case)
-            failed.append(result.failed)
+            failed.append(result.failed + (what == "herd" and result.uplink > most_uplink))
             seconds = (result.on_disk_s, result.done_s, result.late_s, result.still_s)
             cpu = (result.mirrors_cpu_s, result.containerds_cpu_s, result.idle)
             row = "{:9.2f} {:8.2f} {:7.2f} {:6.1f} {:13.2f} {:17.2f} {:5.0%}".format(*seconds, *cpu)
             print(
-                f"{name:20} {what:8} {result.uplink:6.2f}{row}"
-                + (f"  {result.failed} FAILED" if result.failed else ""),
+                f"{name:20} {what:8} {result.uplink:6.2f}{row}" + (f"  {failed[-1]} FAILED" if failed[-1] else ""),
                 flush=True,
             )
 
