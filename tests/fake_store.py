@@ -104,7 +104,7 @@ class FakeStore(ContentStore):
 
     @contextmanager
     def unreadable(self) -> Iterator[None]:
-        """Let each read of a manifest fail for a while."""
+        """Let `reader.read` fail within the `with` block."""
         self._memory.is_available = False
         yield
         self._memory.is_available = True

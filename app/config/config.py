@@ -230,7 +230,7 @@ class Config:
     herd_max_downloads: int = Option("--herd-max-downloads N", values.count(1, 100), default="1").help(
         "How many nodes may download the same content from its registry at the same time. A larger value multiplies"
         " the traffic from the registry. It only affects nodes that request the content before any other node has a"
-        " part of it: later ones copy it from these."
+        " part of it. Nodes that request it later copy it from other nodes."
     )
     herd_replace_slow: bool = Option("--herd-replace-slow BOOL", default="true").help(
         "Whether another node takes over a shared download if this node gets less than a quarter of the usual speed"

@@ -251,7 +251,7 @@ class HerdFinder:
         return None
 
     def _without_parent(self, waiting: _Waiting, reply: HerdReply | None) -> Holders | None:
-        """End a wait after the reply `upstream`, or without a reply. In the second case, a busy holder must serve."""
+        """End a wait after the reply `upstream`. If there is no reply, use the busy holder, if there is one."""
         waiting.outcome = "no_coordinator" if reply is None else "upstream"
         if reply is None:
             return self._resolver.find(waiting.query) if waiting.query.busy else None

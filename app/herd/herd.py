@@ -55,7 +55,7 @@ class Herd:
     def status(self) -> dict[str, list[str]]:
         """Return node names: `parents` send new content to this node, and `children` get new content from it.
 
-        This node `waits_for` roots that have not begun a download, and is `awaited_by` nodes for the same reason.
+        `waits_for`: the roots that this node waits for. `awaited_by`: some nodes that wait for this one.
         """
         names = {member.name: node_name(member) for member in self._membership.members()}
         members = {
