@@ -175,7 +175,7 @@ class PeerStream:
 
 
 def _scope(address: str) -> tuple[bool, bool]:
-    """Return whether this address is IPv6, and whether it is loopback. A connection needs two of the same kind."""
+    """Return whether this address is IPv6, and whether it is loopback. Both ends of a connection must match."""
     return ":" in address, address == "::1" or address.startswith("127.")
 
 

@@ -39,7 +39,7 @@ def busy_unless_insisted(peer: FakePeer, connection: socket.socket, request: Req
 
 
 def test_busy_holder_without_a_coordinator() -> None:
-    """If a holder wants a coordinator to be asked, and none names a parent, the holder must send the content itself."""
+    """If a holder is busy and the coordinator names no parent, the holder sends the content after all."""
     peer = FakePeer(busy_unless_insisted)
     with peer, RelayBench(holders(CONTENT, [peer.member]), registry_bytes_per_s=1000) as bench:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)

@@ -31,7 +31,7 @@ def test_requests_of_other_mirrors_are_not_relayed() -> None:
 
 
 def test_resent_body_without_new_bytes() -> None:
-    """If the client has got no further with a resent body, the registry is asked once before the peers are again."""
+    """If a resent body ends at the same byte again, only the next request goes to the registry."""
     with FakePeer(fake_peers.good(CONTENT)) as peer, RelayBench(*[holders(CONTENT, [peer.member])] * 4) as bench:
         served = []
         for skips in (5, 7, 7, 7):
