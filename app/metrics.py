@@ -58,6 +58,8 @@ class Metrics:
         )
         self.requests_inflight = gauge("requests_inflight", "Responses that are being sent.")
         self.sent_bytes = counter("sent_bytes", "Body bytes sent.", source=_FROM, to=("client", "peer"))
+        for saved in (("peer", "client"), ("growing", "peer")):  # start at 0, so that the dashboard sees all bytes
+            self.sent_bytes.labels(*saved)
         self.uploads_running = gauge("uploads_running", "Bodies over 1 MiB being sent to other mirrors.")
         self.uploads_refused = counter("uploads_refused", "Requests refused because of the upload limit.")
 
