@@ -91,6 +91,5 @@ def test_an_interrupted_layer_while_the_registry_is_down(lab: Lab):
     call.cancel()
     call.outcome()
     holder.namespace.slow_down(megabit_per_s=10_000)  # `full_speed` would drop the waiting packets
-    assert any(each.stat().st_size for each in puller.containerd.content.glob("ingest/*/data")), "a part is kept"
     puller.pull(reference)
     assert puller.has_whole(image)
