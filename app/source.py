@@ -57,7 +57,7 @@ class Query:
     platform: str = ""  # the tag's image must be complete for this platform; empty if the request names none
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
-    is_patient: bool = False  # the registry has failed, so a slow holder is better than none; see `PATIENCE`
+    is_patient: bool = False  # the registry has failed, so even a silent holder is worth a wait; see `PATIENCE`
     trace: Trace = field(default_factory=Trace, compare=False, repr=False)
 
     @property
@@ -66,8 +66,8 @@ class Query:
         return self.start is not None or self.skips > 0
 
 
-#: If no holder is left for a patient query, it asks the slow ones again, with time limits that are this many times as
-#: long. On a full link, TCP may pause one of several bodies for seconds.
+#: If no other holder is left, a slow one gets time limits that are this many times as long. It must be delivering
+#: something (see `PeerHealth`), unless the query is patient.
 PATIENCE = 10
 #: containerd downloads this many blobs at a time: for each pull, and from version 2.1 on for all pulls together.
 DOWNLOAD_SLOTS = 3

@@ -194,7 +194,7 @@ class Config:
     probe_deadline_s: float = Option("--probe-deadline DURATION", values.duration("10ms", "30s"), default="1s").help(
         "After this time the search for content ends with 404, and containerd asks the next host. With a"
         " larger value, content on very busy peers is found. If peers hang, a pull is delayed by at most this time,"
-        " unless the registry has failed too."
+        " unless the registry has failed too. A peer that is sending other content to this node gets ten times as long."
     )
     resolve_tags: bool = Option("--resolve-tags BOOL", default="true").help(
         "Whether this mirror resolves tags at all. If not, only the registries do, and no tag can be pulled while its"

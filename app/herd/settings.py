@@ -115,6 +115,7 @@ MOST_MANIFEST_REFUSALS, MOST_BUSY_REFUSALS = 4, 7
 #: only this node can't reach it.
 OUT_OF_REACH_S = 2 * LEASE_S
 
+# The search before the wait is not included. It is long only if a peer does not respond; see `app.source.PATIENCE`.
 assert max(HEAD_S + MOST_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
 assert GIVE_UP_S + MOST_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
 assert SHORT_HOLD_S < REQUEUE_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"

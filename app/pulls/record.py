@@ -116,9 +116,9 @@ class Pull:
     #: Whether requests are left to the registry now, and whether any was; see `deadline.py`.
     is_late: bool = False
     was_late: bool = False
-    #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and slow
-    #: holders are used; see `Query.is_patient`.
-    is_patient: bool = False
+    #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and its
+    #: queries are patient.
+    needs_peers: bool = False
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
     ending: Ending | None = None

@@ -112,10 +112,10 @@ class PullSource:
         hold = partial(self._hold, pull, watch, part)
         watch.may_end = watch.may_end and query.client.is_containerd
         watch.lag.shares_slots = query.client.shares_slots
-        if watch.may_end and not pull.is_patient and (pull.is_late or part in watch.ended):
+        if watch.may_end and not pull.needs_peers and (pull.is_late or part in watch.ended):
             self._leave(query, part, is_late=True)
             return None
-        is_patient = pull.is_patient or self.has_failed(query.key)
+        is_patient = pull.needs_peers or self.has_failed(query.key)
         try:
             with hold(lambda: 0):
                 content = self.peers.find(replace(query, trace=part, is_patient=is_patient))
@@ -220,7 +220,7 @@ class PullSource:
 
     def _judge(self, pull: Pull, watch: _Watch) -> None:
         """Decide whether the pull is late. If so, end its requests."""
-        may_be_late = watch.may_end and not pull.is_patient and pull.missing + len(watch.held) > 0
+        may_be_late = watch.may_end and not pull.needs_peers and pull.missing + len(watch.held) > 0
         delay_s = sorted(self._delays_s)[1]  # the median, since a single stall says nothing about the next request
         used = watch.lag.used(partial(self._pace, watch), self.max_slowdown, delay_s) if may_be_late else 0.0
         pull.is_late = used > _CHECK_AT and (pull.is_late or self.can_deliver(pull.key)) and used > 1

@@ -90,7 +90,7 @@ class Pulls:
         start = min(start, part.size or start)  # a client can ask for any range
         if part.origin is not None:
             self.advance(pull, part, start)
-        pull.is_patient = pull.is_patient or part.is_handed_back
+        pull.needs_peers = pull.needs_peers or part.is_handed_back
         pull.active_at, part.requested_at = now, part.requested_at or now
         pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
@@ -181,7 +181,7 @@ class Pulls:
             self._tags[key] = self._clock()
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
-            pull.is_patient = pull.is_patient or (is_same and pull.registry == key.registry and pull.is_refused)
+            pull.needs_peers = pull.needs_peers or (is_same and pull.registry == key.registry and pull.is_refused)
 
     def _of_manifest(self, key: Key, digest: Digest) -> Pull:
         """Return the pull of a requested manifest. It continues the pull of an index that lists the manifest."""
@@ -223,7 +223,7 @@ class Pulls:
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
         if earlier is not None and earlier.ending is Ending.FAILED and now - earlier.active_at < _REPEATED_S:
-            pull.is_patient = earlier.is_refused or earlier.is_patient
+            pull.needs_peers = earlier.is_refused or earlier.needs_peers
         if len(self.running) >= _MOST_RUNNING:
             self._end(self.running[0])
         self.running.append(pull)

@@ -2,8 +2,12 @@
 
 Holders are asked in this order: the winner of the search, the search's other candidates, the results of another search,
 and last the holders that closed the connection early. Those may work again, since a restarted mirror is back within
-half a second. No holder is asked more than twice, except those at their upload limit: waiting for a free slot is often
-faster than the registry. If the query is patient, the holders that were too slow come last, and get more time.
+half a second. Holders at their upload limit are asked again and again: waiting for a free slot is often faster than the
+registry.
+
+A holder that is slow, but delivers, is given up only for another holder. If that one fails, the slow one is asked
+again, and gets more time. So does a silent one if the query is patient. Whether the registry would be faster is for the
+deadline to decide (`app/pulls`).
 
 A holder is used only after the first bytes of its body have arrived. If it fails before it has sent `LEAST_BYTES`, it
 is not asked for this digest again for some time. Otherwise containerd, which repeats its request when a body ends
@@ -17,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from itertools import chain
+from math import inf
 from random import Random
 
 import gevent
@@ -57,6 +62,10 @@ HASHED_BYTES = 128 * 1024
 Take = Callable[[PeerStream], int | None]
 
 
+class StillArriving(Exception):
+    """The holder needs too long for `Download.verified`. No byte is lost: go on with `hashed_pieces`."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Downloader:
     """The parts and time limits that all downloads share. Without limits, a silent holder delayed a pull by 170 s."""
@@ -72,7 +81,7 @@ class Downloader:
     first_byte_s: float = 2.0
     #: Maximum seconds to search for the next holder. The client gets no bytes during this time.
     search_s: float = 10.0
-    #: A holder counts as stalled if it sends fewer bytes than this in `progress_s` seconds, unless the body ends.
+    #: A holder is slow or silent if it sends fewer bytes than this in `progress_s` seconds, unless the body ends.
     progress_bytes: int = 256 * 1024
     progress_s: float = 2.0  # counts only the time in which this node waits for the holder
     #: Assumed speed of the registry. If no holder has a free upload slot, this node waits for one as long as the
@@ -106,6 +115,7 @@ class Download:
         self._strikes: Counter[str] = Counter()
         self._line = self._candidates(self.holders)
         self._asked: set[str] = set()
+        self._others: tuple[Member, ...] = ()  # those of the latest search
         self._worth_asking_again: list[Member] = []
         self._too_slow: dict[str, Member] = {}
         self._patience = 1  # the factor for the time limits of the present holder
@@ -138,15 +148,16 @@ class Download:
         if self._next() is None:
             raise SourceGone(f"no holder sends {self.descriptor.digest}")
 
-    def verified(self, *, keep: bool) -> bytearray:
+    def verified(self, *, keep: bool, within_s: float = inf) -> bytearray:
         """After `begin`, download all content and check its digest before anyone gets it. Raises `SourceGone`.
 
         Each holder starts at the first byte, so that it is clear who sent wrong bytes. Without `keep`, this only finds
         a holder with the right bytes: the result is empty, and the next stream comes from the same holder.
+        With `keep`, raises `StillArriving` if a holder needs more than `within_s`.
         """
         while (stream := self._stream or self._next()) is not None:
             try:
-                content = self._checked(stream, keep=keep)
+                content = self._checked(stream, time.monotonic() + within_s, keep=keep)
             except PeerError as error:
                 self._failed(error)
                 continue
@@ -158,11 +169,14 @@ class Download:
             return content
         raise SourceGone(f"no holder sends {self.descriptor.digest} with the right bytes")
 
-    def _checked(self, stream: PeerStream, *, keep: bool) -> bytearray:
+    def _checked(self, stream: PeerStream, ends: float, *, keep: bool) -> bytearray:
         digest, size = self.descriptor.digest, self.descriptor.size
         content, buffer = bytearray(), memoryview(bytearray(min(size, HASHED_BYTES)))
         state = hashlib.new(digest.algorithm)
         while stream.early or stream.left:
+            if keep and time.monotonic() > ends:
+                stream.early = bytes(content) + stream.early
+                raise StillArriving
             count = self._take_from(stream, lambda each: each.read_into(buffer))
             state.update(buffer[:count])
             if keep:
@@ -229,17 +243,18 @@ class Download:
     def close(self) -> None:
         """End the open stream, without blaming its holder. Idempotent."""
         if self._stream is not None:
-            if self._stream.received >= PROOF_BYTES:
-                self._health.delivered(self.peer)
             self._stream.close()
             self._stream = None
             self._health.ended(self.peer)
 
     def _take_from(self, stream: PeerStream, take: Take) -> int:
         """Call `take` until it has moved something, and return how much. Raises `PeerError`."""
+        received, waited_before_s = stream.received, self.waited_s
         while (count := take(stream)) is None:
             if self._allowed_wait_s <= 0:
-                raise PeerError("stalled", self.peer, f"sends too slowly, {stream.left} bytes are missing")
+                if not self._stays(self.waited_s - waited_before_s):
+                    raise PeerError("stalled", self.peer, f"sends too slowly, {stream.left} bytes are missing")
+                self._limit_wait(stream)
             began = time.monotonic()
             stream.wait_readable(self._allowed_wait_s)
             waited_s = time.monotonic() - began
@@ -247,10 +262,19 @@ class Download:
             self._allowed_wait_s -= waited_s
             waits, node = self.query.trace.waited_s, node_name(self._member)
             waits[node] = waits.get(node, 0.0) + waited_s
+        if stream.received // PROOF_BYTES > received // PROOF_BYTES:
+            self._health.delivered(self.peer)
         self._missing -= count
         if self._missing <= 0:
             self._limit_wait(stream)
         return count
+
+    def _stays(self, pause_s: float) -> bool:
+        """Return whether to go on with a holder that has missed its time limit. The body has paused for `pause_s`."""
+        untried = [each for each in self._others if each.name not in self._asked]
+        if self.is_shared or (self._patience == 1 and (untried or self._busy)):
+            return False
+        return self._health.is_delivering(self.peer) and pause_s < PATIENCE * self.network.progress_s
 
     def _limit_wait(self, stream: PeerStream) -> None:
         if self._parent is None:
@@ -265,10 +289,15 @@ class Download:
         log.warning("body ends early", problem=problem, digest=digest, bytes_by_peer=peers, size=self.span.length)
         return Interrupted(f"{digest}: {problem}")
 
+    @property
+    def _has_last_resort(self) -> bool:
+        return self.query.is_patient or bool(self._too_slow)
+
     def _next(self) -> PeerStream | None:
         """Ask the next holders for the remaining bytes. Return the first stream with exactly these bytes, or None."""
-        give_up = time.monotonic() + self.network.search_s * (PATIENCE if self.query.is_patient else 1)
+        began = time.monotonic()
         for member in self._line:
+            give_up = began + self.network.search_s * (PATIENCE if self._has_last_resort else 1)
             # Busy holders must be asked even after a long wait for a parent. `_wait_for_busy` has its own time limit.
             if time.monotonic() > give_up and self._opened is None and not self._insists:
                 break
@@ -348,7 +377,7 @@ class Download:
         if reason in ("closed", "refused"):  # quick failures that say nothing about the content
             self._worth_asking_again.append(self._member)
         is_slow = reason in ("stalled", "timeout")
-        if is_slow:
+        if is_slow and (self.query.is_patient or self._health.is_delivering(name)):
             self._too_slow[name] = self._member
         if is_slow and received < LEAST_BYTES:
             self._health.stalled(name)
@@ -372,7 +401,7 @@ class Download:
                 break
         yield from tuple(self._worth_asking_again)  # a copy, because holders that fail again are appended to the list
         yield from self._wait_for_busy()
-        if self.query.is_patient:
+        if self._has_last_resort:
             self._patience, self._parent = PATIENCE, None
             yield from tuple(self._too_slow.values())
             yield from self._wait_for_busy()
@@ -408,7 +437,7 @@ class Download:
 
     def _new(self, holders: Holders) -> Iterator[Member]:
         """Yield the holders that were not asked before. One that has already begun its response comes first."""
-        self._opened, self._parent = holders.opened, holders.parent
+        self._opened, self._parent, self._others = holders.opened, holders.parent, holders.others
         if holders.opened is not None:
             self._asked.add(holders.winner.name)
             yield holders.winner
@@ -438,8 +467,8 @@ class ManifestDownload(Download):
             self.descriptor, self.span = Descriptor(self.descriptor.digest, size, media_type), Span(0, size)
         super()._check_head(head)
 
-    def _checked(self, stream: PeerStream, *, keep: bool) -> bytearray:
-        content = super()._checked(stream, keep=keep)
+    def _checked(self, stream: PeerStream, ends: float, *, keep: bool) -> bytearray:
+        content = super()._checked(stream, ends, keep=keep)
         if media_type_of(bytes(content)) != self.descriptor.media_type:
             raise PeerError("protocol", self.peer, f"gave the wrong type {self.descriptor.media_type!r} for a manifest")
         return content

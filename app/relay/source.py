@@ -27,7 +27,7 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.peers.connection import PeerStream
-from app.relay.download import Download, Downloader, ManifestDownload
+from app.relay.download import Download, Downloader, ManifestDownload, StillArriving
 from app.relay.history import History
 from app.resolver.resolver import Holders, Pending
 from app.source import VERIFIED_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
@@ -85,6 +85,9 @@ class PeerSource:
     store: ContentStore  # shows what containerd is downloading
     verify: str = "suspects"  # which large bodies to hash while they are sent, see `--verify-relayed`
     verified_bytes: int = VERIFIED_BYTES
+    #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a small blob that is not here after
+    #: this time is hashed while it is sent.
+    buffering_s: float = 10.0
     #: Memory for small bodies. If it is used up, small bodies are hashed while they are sent. There is as much memory
     #: again for bodies that come from several holders at once. If that is used up, such bodies come from one holder.
     buffers_bytes: int = 32 * 1024 * 1024
@@ -172,10 +175,13 @@ class PeerSource:
         # Bytes from a parent go to containerd at once, because children of this node may wait for them.
         if whole and small and not download.is_shared and self.buffers.take(size):
             try:
-                return _from_memory(memoryview(download.verified(keep=True)), self.buffers, size)
+                content = download.verified(keep=True, within_s=self.buffering_s)
+            except StillArriving:
+                return CopiedBody(download.hashed_pieces(), _ending(self.buffers, size, download.close))
             except BaseException:
                 self.buffers.give_back(size)
                 raise
+            return _from_memory(memoryview(content), self.buffers, size)
         if whole and self.verify != "never" and self.history.is_doubtful(digest):
             download.verified(keep=False)
             self.history.right(digest, download.peer)
@@ -257,10 +263,16 @@ class CopiedBody:
 
 def _from_memory(content: memoryview, budget: ByteBudget, taken: int) -> CopiedBody:
     """Return a body with this content. At its end, it gives back the `taken` bytes of the budget."""
+    pieces = [content[start : start + SLICE_BYTES] for start in range(0, len(content), SLICE_BYTES)]
+    return CopiedBody(pieces, _ending(budget, taken))
+
+
+def _ending(budget: ByteBudget, taken: int, close: Callable[[], None] = lambda: None) -> Callable[[], None]:
+    """Return an idempotent function that calls `close`, and gives back the `taken` bytes of the budget."""
     ending = ExitStack()
     ending.callback(budget.give_back, taken)
-    pieces = [content[start : start + SLICE_BYTES] for start in range(0, len(content), SLICE_BYTES)]
-    return CopiedBody(pieces, ending.close)
+    ending.callback(close)
+    return ending.close
 
 
 @dataclass(eq=False, slots=True)

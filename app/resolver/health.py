@@ -10,6 +10,9 @@ There are three kinds of failure:
   if no other peer has the content, by trial requests, for which clients don't wait long. A response to HEAD does not
   end this, because it fits into one packet, and a body may still not arrive.
 
+A peer *is delivering* while bytes of its bodies keep arriving. If it misses a time limit meanwhile, it is only slow: on
+a full link, TCP pauses some connections for seconds.
+
 Failures of one peer never count against another. But if the bodies of several peers stall, and none arrives, the cause
 is probably this node's network, such as a wrong MTU. See `no_bodies_arrive`.
 
@@ -37,7 +40,9 @@ _LATENCY_STEP_S = 0.001
 _REST_S = 1.0
 _REST_CAP_S = 60.0
 #: A peer is responsive if this much of a body arrives: more than one packet, but little data for a trial request.
-PROOF_BYTES = 64 * 1024
+PROOF_BYTES = 16 * 1024
+#: A peer is delivering for this long after each `PROOF_BYTES`. So 66 kbit/s are enough.
+_DELIVERING_S = 2.0
 #: How long a peer's reported load is used.
 _LOAD_S = 5.0
 #: How long a peer is excluded for a digest after it sent wrong bytes, because a retry would not help. During this time,
@@ -70,6 +75,7 @@ class _Record:
     timeouts: int = 0  # since the peer last delivered a body
     trial_at: float = 0.0
     unresponsive_until: float = 0.0
+    delivering_until: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +154,10 @@ class PeerHealth:
         """Return whether the peer timed out lately, and has delivered no body since."""
         return self._clock() < self._records.get(name, _UNKNOWN).unresponsive_until
 
+    def is_delivering(self, name: str) -> bool:
+        """Return whether any body of the peer has just grown by `PROOF_BYTES`."""
+        return self._clock() < self._records.get(name, _UNKNOWN).delivering_until
+
     @property
     def no_bodies_arrive(self) -> bool:
         """Return whether bodies of several peers stalled lately, and no peer has delivered one since.
@@ -211,9 +221,10 @@ class PeerHealth:
         self._next_trials_at = self._clock() + _TRIALS_PAUSE_S
 
     def delivered(self, name: str) -> None:
-        """Record that the peer sent `PROOF_BYTES` of a body."""
+        """Record that the peer sent `PROOF_BYTES` of a body, or as many again."""
         record = self._record(name)
         record.timeouts, record.unresponsive_until = 0, 0.0
+        record.delivering_until = self._clock() + _DELIVERING_S
         self._stalled.clear()
 
     def broke_off(self, name: str) -> None:

@@ -12,13 +12,15 @@ background, so that the peer is used again once it delivers.
 
 While `PeerHealth.no_bodies_arrive` is true, all peers are asked by trial requests.
 
-If all this finds nothing for a patient query, the peers that were too slow get a HEAD request with a longer time limit.
+If all this finds nothing because a peer did not respond, the peers that are delivering other bodies get a HEAD request
+with a longer time limit. For a patient query, all peers get it, also those that were too slow for this content.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
+from math import inf
 from random import Random
 from typing import Protocol
 
@@ -48,6 +50,8 @@ MAX_PROBES = 512
 #: How long a request waits for peers that timed out before. A healthy peer may need 0.1 s to check a large layer, or
 #: 0.25 s to report that it has no free upload slot.
 TRIAL_WAIT_S = 0.3
+#: A search that waits for slow peers looks this often whether they still deliver.
+_LOOK_S = 0.25
 #: Maximum number of candidates to rank. About a dozen of them are asked. If more peers match, nearly all of them have
 #: the content, and ranking thousands would block the hub.
 MAX_RANKED = 24
@@ -110,7 +114,10 @@ class Finder(Protocol):
 
 @dataclass(kw_only=True, eq=False)
 class Resolver:
-    """Finds the holders of some content. `find` switches greenlets. A search takes at most `rules.deadline_s`."""
+    """Finds the holders of some content. `find` switches greenlets.
+
+    A search takes at most `rules.deadline_s`, and `PATIENCE` times as long again if it waits for slow peers.
+    """
 
     directory: DirectoryService
     peers: Peers
@@ -126,9 +133,8 @@ class Resolver:
         """Return a holder and alternatives, or None if no peer has the content. Errors of peers are never raised."""
         started = self.clock()
         found = self._search(query)
-        if found is None and query.is_patient and query.trace.was_unreachable:
-            ends, ask = self.clock() + PATIENCE * self.rules.deadline_s, partial(self._head, patience=PATIENCE)
-            found = self._race(query, self._candidates(query, is_patient=True), ends, ask)
+        if found is None and query.trace.was_unreachable:
+            found = self._search_slow(query)
         outcome = "miss" if found is None else "hit"
         self.metrics.resolve_duration.labels(outcome).observe(self.clock() - started)
         return found
@@ -169,6 +175,14 @@ class Resolver:
             query.trace.was_unreachable = True
         return found
 
+    def _search_slow(self, query: Query) -> Holders | None:
+        def is_awaited(member: Member) -> bool:
+            return query.is_patient or self.health.is_delivering(member.name)
+
+        slow = list(filter(is_awaited, self._candidates(query, is_patient=query.is_patient)))
+        ends, ask = self.clock() + PATIENCE * self.rules.deadline_s, partial(self._head, patience=PATIENCE)
+        return self._race(query, slow, ends, ask, lambda: any(map(is_awaited, slow)))
+
     def _ask(self, query: Query, candidates: Sequence[Member], ends: float) -> Holders | None:
         if query.start == 0 and len(candidates) == 1 and isinstance(query.key.reference, Digest):
             found = self._get(query, candidates[0], ends)
@@ -176,7 +190,14 @@ class Resolver:
                 return found if isinstance(found, Holders) else None
         return self._race(query, candidates, ends, self._head_or_try)
 
-    def _race(self, query: Query, candidates: Sequence[Member], ends: float, ask: _Ask) -> Holders | None:
+    def _race(
+        self,
+        query: Query,
+        candidates: Sequence[Member],
+        ends: float,
+        ask: _Ask,
+        may_wait: Callable[[], bool] = lambda: True,
+    ) -> Holders | None:
         now, order = self.clock(), self.health.rank(candidates, self.zone(), self.rng)
         rules = replace(self.rules, deadline_s=ends - now)
         is_tag = isinstance(query.key.reference, Tag)
@@ -184,14 +205,14 @@ class Resolver:
             rules = replace(rules, width=len(order), resolve_timeout_s=LATEST_S)
         race = Race(order, rules, compare=is_tag, now=now)
         answers: Queue[tuple[Member, Answer]] = Queue()
-        while (verdict := race.verdict(self.clock())) is None:
+        while (verdict := race.verdict(self.clock() if may_wait() else inf)) is None:
             for member in race.ask(self.clock()):
                 if self.probes.free_count():
                     self.probes.spawn(_probe, ask, query, member, answers)
                 else:
                     answers.put((member, Full()))
             try:
-                member, answer = answers.get(timeout=max(0.0, race.wake_at() - self.clock()))
+                member, answer = answers.get(timeout=min(max(0.0, race.wake_at() - self.clock()), _LOOK_S))
             except Empty:
                 continue
             if isinstance(answer, Hit) and answer.age_s is not None:

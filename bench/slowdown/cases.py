@@ -96,6 +96,7 @@ _FAST = replace(_herd(nodes=4), most_copies=1.15)
 _THIN = Case([2.5] * 6, _together(4), uplink=50, links=200, most_copies=1.05)
 
 CASES = {
+    "holder-1mbit-8-layers": _hit(Event("link", 0, 1), layers=[2] * 8),
     "holder-2mbit": _hit(Event("link", 0, 2), layers=[8]),
     "holder-8mbit": _hit(Event("link", 0, 8), layers=[24]),
     "holder-20mbit": _hit(Event("link", 0, 20)),
@@ -124,6 +125,9 @@ CASES = {
     "registry-down": _without_time_bar(_hit(Event("link", 0, 20), Event("stop_registry", 0), layers=[4, 4])),
     "registry-refuses": _without_time_bar(_hit(Event("link", 0, 20), Event("refuse", 1, 403), layers=[8])),
     "registry-down-2mbit": _without_time_bar(_hit(Event("link", 0, 2), Event("stop_registry", 0), layers=[1.5] * 4)),
+    "registry-down-small-layers": _without_time_bar(
+        _hit(Event("link", 0, 2), Event("stop_registry", 0), layers=[3.5] * 3)  # each needs more than 30 s
+    ),
     "registry-refuses-8-layers": _without_time_bar(_hit(Event("link", 0, 8), Event("refuse", 1, 403), layers=[2] * 8)),
 }
 

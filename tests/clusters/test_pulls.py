@@ -142,6 +142,15 @@ def test_a_slow_child(run: Run) -> None:
     assert outcome.pulls[2].seconds < outcome.scenario.fastest_s + 1
 
 
+@pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
+@pytest.mark.parametrize("layers", [[6 * MB], [4 * MB] * 3, [200_000] * 9], ids=["large", "buffered", "many"])
+def test_a_slow_holder_without_a_deadline(run: Run, host: Host, layers: list[int]) -> None:
+    """With `--max-slowdown off`, the registry is not used while a peer delivers."""
+    hosts, at_s = [replace(host, link=100_000), host], sum(layers) / 100_000 + 10
+    outcome = run(Scenario(hosts, [Image("app", layers)], [Pull(0, "app"), Pull(1, "app", at_s)], patience_s=60))
+    assert outcome.pulls[1].registry_bytes < 10_000
+
+
 def test_a_slow_root(run: Run) -> None:
     """If the root is much slower than an earlier download, the other hosts lose only some seconds."""
     images = [Image("earlier", [20 * MB]), _IMAGE]

@@ -206,7 +206,7 @@ def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: 
     scene.cancel()
     scene.wait(pause_s)
     second = scene.begin(image)
-    assert (first.ending, scene.pulls.running, second.is_patient) == (Ending.FAILED, [second], "refused" in end)
+    assert (first.ending, scene.pulls.running, second.needs_peers) == (Ending.FAILED, [second], "refused" in end)
 
 
 @pytest.mark.parametrize("why", list(Why))
@@ -218,7 +218,7 @@ def test_a_holder_may_have_had_it(scene: PullScene, why: Why, pause_s: float) ->
     first.parts[FIRST.digest].why, first.parts[FIRST.digest].is_handed_back = why, why is Why.DEADLINE
     scene.cancel()
     scene.wait(pause_s)
-    assert scene.begin().is_patient == (why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY))
+    assert scene.begin().needs_peers == (why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY))
 
 
 def test_a_run(scene: PullScene) -> None:

@@ -73,11 +73,11 @@ def holders(content: bytes, members: Sequence[Member], *, size: int | None = Non
 class RelayBench:
     """A `PeerSource` with fixed search results. Use it in a `with` statement."""
 
-    def __init__(self, *found: Holders | Pending | None, **options: object) -> None:
+    def __init__(self, *found: Holders | Pending | None, health_clock: Any = None, **options: object) -> None:
         """`options` are the arguments of `PeerSource`, and the limits of `Downloader` that differ from `PATIENT`."""
         self.finder = FixedFinder(*found)
         self.metrics = Metrics()
-        self.health = PeerHealth(time.monotonic)
+        self.health = PeerHealth(health_clock or time.monotonic)
         self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
         self.clock = FakeClock()
         self.history = History(self.clock)

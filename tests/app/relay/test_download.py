@@ -9,12 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 from gevent import socket
+from gevent.event import Event
 
 from app.oci.key import Digest
 from app.peers.http_message import ResponseHead
 from app.relay.download import Download
+from app.resolver.health import PeerHealth
 from app.resolver.resolver import Failover, ParentTerms, Pending
-from app.source import SourceGone, Span
+from app.source import Interrupted, SourceGone, Span
 from tests import fake_peers
 from tests.app.relay.clients import MIB, RelayBench, holders, receive
 from tests.fake_clock import FakeClock
@@ -105,6 +107,40 @@ def test_a_good_holder_comes_before_a_slow_one() -> None:
         assert len(slow.requests) == len(good.requests) == 1
 
 
+def test_a_slow_holder_comes_after_one_that_fails() -> None:
+    """A holder that delivers is given up only for another holder. If that one fails, the first one goes on."""
+    pauses_once = Breaking(CONTENT, after=100_000, end=fake_peers.silent, cuts=1)
+    with fake_peers.fake_peers(pauses_once, fake_peers.closing) as (slow, bad):
+        with relay(slow, bad, progress_s=0.5, health_clock=FakeClock()) as bench:
+            assert receive(bench.open(CONTENT)) == (CONTENT, None)
+        assert [request.span for request in slow.requests] == [None, (100_000, len(CONTENT))]
+        assert bad.requests
+
+
+@pytest.mark.parametrize("is_right", [True, False])
+def test_a_small_blob_that_takes_long(is_right: bool) -> None:
+    """The response begins before all bytes are here. The last ones are sent only if the digest is right."""
+    has_begun = Event()
+
+    def slowly(_peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        head, body = fake_peers.Served(CONTENT if is_right else WRONG, digest=DIGEST).answer(request)
+        connection.sendall(head)
+        for sent in range(1, len(body)):
+            connection.sendall(body[sent - 1 : sent])
+            if has_begun.wait(0.01):
+                break
+        connection.sendall(body[sent:])
+        return True
+
+    with FakePeer(slowly) as peer, RelayBench(holders(CONTENT, [peer.member]), buffering_s=0.1) as bench:
+        free, body = bench.source.buffers.left, bench.open(CONTENT)
+        has_begun.set()
+        received, failure = receive(body)
+        assert CONTENT.startswith(received)
+        assert (received == CONTENT, isinstance(failure, Interrupted)) == (is_right, not is_right)
+        assert (len(peer.requests), bench.source.buffers.left) == (1, free)
+
+
 FLOOR, WINDOW_S = 100, 2.0
 
 
@@ -124,6 +160,7 @@ class ScriptedStream:
             return None
         count = int(self.events.pop(0))
         self.left -= count
+        self.received += count
         return count
 
     def wait_readable(self, timeout_s: float) -> None:
@@ -133,12 +170,15 @@ class ScriptedStream:
         pass
 
 
-def is_stalled(monkeypatch: pytest.MonkeyPatch, total: int, events: Sequence[float | int]) -> bool:
-    """Return whether the holder counts as stalled before all these events are over."""
+def is_stalled(
+    monkeypatch: pytest.MonkeyPatch, total: int, events: Sequence[float | int], floor: int = FLOOR, others: int = 0
+) -> bool:
+    """Return whether the holder is given up before all these events are over."""
     stream = ScriptedStream(total, events)
     monkeypatch.setattr("app.relay.download.time", SimpleNamespace(monotonic=lambda: stream.now))
-    found = replace(holders(bytes(total), [fake_peers.dead_member()]), opened=stream)  # type: ignore[arg-type]
-    with RelayBench(progress_bytes=FLOOR, progress_s=WINDOW_S) as bench:
+    everyone = [fake_peers.dead_member(f"peer-{number}") for number in range(1 + others)]
+    found = replace(holders(bytes(total), everyone), opened=stream)  # type: ignore[arg-type]
+    with RelayBench(progress_bytes=floor, progress_s=WINDOW_S, health_clock=lambda: stream.now) as bench:
         download = Download(bench.source.network, fake_peers.query_for(bytes(total)), found, Span(0, total), Counter())
         download.begin()
         while stream.events and download.move(ScriptedStream.take):  # type: ignore[arg-type]
@@ -163,6 +203,29 @@ def is_stalled(monkeypatch: pytest.MonkeyPatch, total: int, events: Sequence[flo
 def test_verdicts(monkeypatch: pytest.MonkeyPatch, total: int, events: list[float | int], stalled: bool) -> None:
     """A holder must send a minimum number of bytes in each period. Waiting for the client does not count."""
     assert is_stalled(monkeypatch, total, events) is stalled
+
+
+@pytest.mark.parametrize(
+    ("events", "others", "stalled"),
+    [
+        pytest.param([1.0, 20_000] * 30, 0, False, id="slow"),
+        pytest.param([1.0, 20_000] * 30, 1, True, id="slow, and another holder"),
+        pytest.param([1.0, 20_000] * 5 + [1.0] * 4 + [1], 0, True, id="slow, then silent"),
+        pytest.param([1.0, 20_000] * 5 + [1.0, 1] * 5, 0, True, id="slow, then a trickle"),
+    ],
+)
+def test_a_holder_that_delivers(
+    monkeypatch: pytest.MonkeyPatch, events: list[float | int], others: int, stalled: bool
+) -> None:
+    """A holder that sends too little is kept as long as it delivers, unless there is another one."""
+    assert is_stalled(monkeypatch, MIB, events, 256 * 1024, others) is stalled
+
+
+@pytest.mark.parametrize(("pause_s", "stalled"), [(19, False), (22, True)])
+def test_a_starved_body(monkeypatch: pytest.MonkeyPatch, pause_s: int, stalled: bool) -> None:
+    """While other bodies of the holder arrive, one may pause for a long time, but not for ever."""
+    monkeypatch.setattr(PeerHealth, "is_delivering", lambda _self, _name: True)
+    assert is_stalled(monkeypatch, MIB, [1.0] * pause_s + [1]) is stalled
 
 
 CONTENT = Random(8).randbytes(MIB + 777)

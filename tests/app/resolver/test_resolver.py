@@ -337,6 +337,44 @@ def test_a_patient_query_prefers_a_healthy_peer(bench: Bench) -> None:
         assert not slow.requests
 
 
+def _delivers(bench: Bench, peer: FakePeer) -> None:
+    """Let the peer count as delivering for longer than any stall of the machine."""
+    bench.clock_skew_s = LONG
+    bench.health.delivered(peer.member.name)
+    bench.clock_skew_s = 0.0
+
+
+@pytest.mark.parametrize("is_delivering", [True, False])
+def test_a_peer_that_is_delivering_gets_more_time(bench: Bench, is_delivering: bool) -> None:
+    """A peer whose link is full of other bodies may miss the first request. Without such bodies, it is given up."""
+
+    def misses_one(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        return (fake_peers.good(LAYER) if len(peer.requests) > 1 else fake_peers.silent)(peer, connection, request)
+
+    with FakePeer(misses_one) as peer:
+        bench.directory.members, resolver = [peer.member], bench.make(probe_deadline_s=0.5)
+        if is_delivering:
+            _delivers(bench, peer)
+        assert (resolver.find(query_for(LAYER)) is not None) is is_delivering
+        resolver.stop()
+
+
+def test_a_peer_that_stops_delivering(bench: Bench) -> None:
+    """The longer time limit ends when the peer's other bodies stop too."""
+
+    def freezes(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        if len(peer.requests) == 1:
+            return fake_peers.status(500)(peer, connection, request)
+        bench.clock_skew_s = 2 * LONG
+        return fake_peers.silent(peer, connection, request)
+
+    with FakePeer(freezes) as peer, gevent.Timeout(LONG):  # the time limit is ten times `LONG`
+        bench.directory.members = [peer.member]
+        _delivers(bench, peer)
+        assert bench.resolver.find(query_for(LAYER)) is None
+        assert len(peer.requests) == 2
+
+
 def _slow(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
     """Respond after 0.11 s by the slow clock, like a holder that has to check a large layer first."""
     slow_clock.now += 0.11

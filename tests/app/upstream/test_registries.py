@@ -1,12 +1,13 @@
 """The health checks of registries, and the requests that wait for them. Without network or real time."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import gevent
 import pytest
 from gevent.event import Event
 
-from app.oci.key import Key
+from app.oci.key import Digest, Key
 from app.upstream.health import HostReport, Result, State
 from app.upstream.registries import Registries
 from tests.fake_clock import FakeClock
@@ -173,6 +174,19 @@ def test_can_deliver_after_a_check(bench: Bench, result: Result) -> None:
         gevent.idle()
         assert bench.registries.can_deliver(TAG) is (result is Result.VERDICT)
         bench.clock.now += 10
+
+
+def test_has_failed(reached: Bench) -> None:
+    """An outage that a tag has shown counts for blobs too, until a check succeeds. The question begins no check."""
+    blob = replace(TAG, reference=Digest.of(b"layer"))
+    for result in (Result.UNREACHABLE, Result.VERDICT):
+        reached.check.result = result
+        reached.is_down()
+        checks = len(reached.check.checked)
+        reached.clock.now += 4
+        assert reached.registries.has_failed(blob) is (result is Result.UNREACHABLE)
+        gevent.idle()
+        assert len(reached.check.checked) == checks
 
 
 def test_can_deliver_never_waits(reached: Bench) -> None:

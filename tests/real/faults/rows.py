@@ -27,6 +27,7 @@ _TWO_STALLS_S = 9.0
 #: With this link, the registry needs 4 s for the large layer.
 _SLOW_MEGABIT_PER_S = 50
 _VERY_SLOW_MEGABIT_PER_S = 8
+_CRAWLING_MEGABIT_PER_S = 2
 #: Seconds between the starts of two pulls. The registry refuses the first one, which must not have failed yet when the
 #: second one starts.
 _HEAD_START_S = 0.1
@@ -108,6 +109,12 @@ def _slow_link(scene: Scene) -> Outcome:
     """The preferred holder would need 25 s for the layer."""
     scene.prefer(scene.holders[0])
     scene.holders[0].namespace.slow_down(_VERY_SLOW_MEGABIT_PER_S)
+    return scene.pull()
+
+
+def _slow_only_holder(scene: Scene) -> Outcome:
+    """Each body gets less than 1 Mbit/s, and TCP pauses some of them. Probes get lost too."""
+    scene.holders[0].namespace.slow_down(_CRAWLING_MEGABIT_PER_S)
     return scene.pull()
 
 
@@ -296,6 +303,12 @@ def _upstream_down(scene: Scene) -> Outcome:
     return scene.pull()
 
 
+def _upstream_down_one_stalls(scene: Scene) -> Outcome:
+    """In an outage, a silent holder gets more time, but not while a good one has the layer."""
+    scene.spoil("stall", MIDDLE)
+    return _upstream_down(scene)
+
+
 ROWS = (
     Row("no-fault", lambda scene: scene.pull(), important=True),
     Row("peer-killed-before", _killed_before),
@@ -305,6 +318,7 @@ ROWS = (
     Row("stall", _spoilt("stall", MIDDLE), important=True),
     Row("trickle", _spoilt("trickle", MIDDLE)),
     Row("slow-link", _slow_link, limit_s=_ONE_STALL_S),
+    Row("slow-link-only-holder", _slow_only_holder, holders=1, important=True, layers=(400_000,) * 5),
     Row("short-body", _spoilt("end", MIDDLE)),
     Row("short-body-only-holder", _spoilt("end", MIDDLE), holders=1, from_upstream=True, important=True),
     Row("no-body-closed", _spoilt("end")),
@@ -354,6 +368,7 @@ ROWS = (
     Row("only-holder-suspected", _suspected, holders=1),
     Row("only-holder-resting", _resting, holders=1),
     Row("upstream-down", _upstream_down),
+    Row("upstream-down-one-stalls", _upstream_down_one_stalls, limit_s=_ONE_STALL_S),
     Row("registry-with-own-directory", _own_directory),
     Row("sharing", _sharing(lambda _node, _pull: None), holders=0),
     Row("sharing-cancelled", _sharing(lambda _node, pull: pull.cancel()), holders=0, from_upstream=True),
