@@ -65,6 +65,11 @@ class Query:
         """Whether a client on this node wants all bytes that it does not have yet."""
         return self.start is not None or self.skips > 0
 
+    @property
+    def waits_for_slow_peers(self) -> bool:
+        """False for the HEAD request of a manifest: no deadline would end its wait, and it saves no traffic."""
+        return self.is_download or self.kind is Kind.BLOB
+
 
 #: If no other holder is left, a slow one gets time limits that are this many times as long. It must be delivering
 #: something (see `PeerHealth`), unless the query is patient.

@@ -343,6 +343,7 @@ class Node:
     def _make_peer_source(self) -> PullSource:
         network = Downloader(
             finder=self._herd.finder,
+            candidates=self._resolver.candidates,
             peers=self.peers,
             health=self.health,
             rechecks=self._rechecks,

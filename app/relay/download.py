@@ -6,8 +6,8 @@ half a second. Holders at their upload limit are asked again and again: waiting 
 registry.
 
 A holder that is slow, but delivers, is given up only for another holder. If that one fails, the slow one is asked
-again, and gets more time. So does a silent one if the query is patient. Whether the registry would be faster is for the
-deadline to decide (`app/pulls`).
+again in a last round. If the query is patient, so are silent ones, with longer time limits. Whether the registry would
+be faster is for the deadline to decide (`app/pulls`).
 
 A holder is used only after the first bytes of its body have arrived. If it fails before it has sent `LEAST_BYTES`, it
 is not asked for this digest again for some time. Otherwise containerd, which repeats its request when a body ends
@@ -71,6 +71,7 @@ class Downloader:
     """The parts and time limits that all downloads share. Without limits, a silent holder delayed a pull by 170 s."""
 
     finder: Finder
+    candidates: Callable[[Query], Collection[Member]]  # see `Resolver.candidates`
     peers: Peers
     health: PeerHealth
     rechecks: Rechecks
@@ -115,10 +116,9 @@ class Download:
         self._strikes: Counter[str] = Counter()
         self._line = self._candidates(self.holders)
         self._asked: set[str] = set()
-        self._others: tuple[Member, ...] = ()  # those of the latest search
         self._worth_asking_again: list[Member] = []
         self._too_slow: dict[str, Member] = {}
-        self._patience = 1  # the factor for the time limits of the present holder
+        self._is_last_round = False
         self._busy: list[Member] = []
         self._insists = False  # whether busy holders must serve this node although no coordinator has sent it
         self._error: PeerError | None = None
@@ -127,6 +127,7 @@ class Download:
         self._stream: PeerStream | None = None
         self._allowed_wait_s = 0.0
         self._missing = 0
+        self._grown_at_s = 0.0  # `waited_s` when the stream began, or last grew by `PROOF_BYTES`
 
     @property
     def peer(self) -> str:
@@ -153,11 +154,12 @@ class Download:
 
         Each holder starts at the first byte, so that it is clear who sent wrong bytes. Without `keep`, this only finds
         a holder with the right bytes: the result is empty, and the next stream comes from the same holder.
-        With `keep`, raises `StillArriving` if a holder needs more than `within_s`.
+        With `keep`, raises `StillArriving` if that takes more than `within_s`.
         """
+        ends = time.monotonic() + within_s
         while (stream := self._stream or self._next()) is not None:
             try:
-                content = self._checked(stream, time.monotonic() + within_s, keep=keep)
+                content = self._checked(stream, ends, keep=keep)
             except PeerError as error:
                 self._failed(error)
                 continue
@@ -173,11 +175,15 @@ class Download:
         digest, size = self.descriptor.digest, self.descriptor.size
         content, buffer = bytearray(), memoryview(bytearray(min(size, HASHED_BYTES)))
         state = hashlib.new(digest.algorithm)
-        while stream.early or stream.left:
+
+        def take(_: PeerStream) -> int | None:
             if keep and time.monotonic() > ends:
                 stream.early = bytes(content) + stream.early
                 raise StillArriving
-            count = self._take_from(stream, lambda each: each.read_into(buffer))
+            return stream.read_into(buffer)
+
+        while stream.early or stream.left:
+            count = self._take_from(stream, take)
             state.update(buffer[:count])
             if keep:
                 content += buffer[:count]
@@ -249,10 +255,10 @@ class Download:
 
     def _take_from(self, stream: PeerStream, take: Take) -> int:
         """Call `take` until it has moved something, and return how much. Raises `PeerError`."""
-        received, waited_before_s = stream.received, self.waited_s
+        received = stream.received
         while (count := take(stream)) is None:
             if self._allowed_wait_s <= 0:
-                if not self._stays(self.waited_s - waited_before_s):
+                if not self._stays():
                     raise PeerError("stalled", self.peer, f"sends too slowly, {stream.left} bytes are missing")
                 self._limit_wait(stream)
             began = time.monotonic()
@@ -264,17 +270,27 @@ class Download:
             waits[node] = waits.get(node, 0.0) + waited_s
         if stream.received // PROOF_BYTES > received // PROOF_BYTES:
             self._health.delivered(self.peer)
+            self._grown_at_s = self.waited_s
         self._missing -= count
         if self._missing <= 0:
             self._limit_wait(stream)
         return count
 
-    def _stays(self, pause_s: float) -> bool:
-        """Return whether to go on with a holder that has missed its time limit. The body has paused for `pause_s`."""
-        untried = [each for each in self._others if each.name not in self._asked]
-        if self.is_shared or (self._patience == 1 and (untried or self._busy)):
+    def _stays(self) -> bool:
+        """Return whether to go on with a holder that has missed its time limit."""
+        pause_s = self.waited_s - self._grown_at_s
+        if self.is_shared or not self._delivers(self._member) or pause_s >= PATIENCE * self.network.progress_s:
             return False
-        return self._health.is_delivering(self.peer) and pause_s < PATIENCE * self.network.progress_s
+        has_others = self._busy or any(each.name not in self._asked for each in self.network.candidates(self.query))
+        return self._is_last_round or not has_others
+
+    def _delivers(self, member: Member) -> bool:
+        return self.query.waits_for_slow_peers and self._health.is_delivering(member.name)
+
+    @property
+    def _patience(self) -> int:
+        """The factor for the time limits."""
+        return PATIENCE if self._is_last_round and self.query.is_patient else 1
 
     def _limit_wait(self, stream: PeerStream) -> None:
         if self._parent is None:
@@ -320,6 +336,7 @@ class Download:
             self._health.ended(member.name)
             raise
         self._check_head(stream.head)
+        self._grown_at_s = self.waited_s
         self._limit_wait(stream)
         if not stream.early and stream.left:
             buffer = memoryview(bytearray(_BEGINNING_BYTES))
@@ -335,9 +352,8 @@ class Download:
         path = path_of(self.query.kind, self.query.key)
         headers = range_header(self.offset, self.span.stop, self.descriptor.size)
         headers |= {INSIST: "1"} if self._insists else {}
-        stream = self.network.peers.get(
-            member, path, headers, self._patience * self.network.first_byte_s, self._patience
-        )
+        patience = PATIENCE if self._is_last_round and self._delivers(member) else self._patience
+        stream = self.network.peers.get(member, path, headers, patience * self.network.first_byte_s, patience)
         self._health.answered(member.name, time.monotonic() - began)
         return stream
 
@@ -377,7 +393,7 @@ class Download:
         if reason in ("closed", "refused"):  # quick failures that say nothing about the content
             self._worth_asking_again.append(self._member)
         is_slow = reason in ("stalled", "timeout")
-        if is_slow and (self.query.is_patient or self._health.is_delivering(name)):
+        if is_slow and (self.query.is_patient or self._delivers(self._member)):
             self._too_slow[name] = self._member
         if is_slow and received < LEAST_BYTES:
             self._health.stalled(name)
@@ -402,7 +418,7 @@ class Download:
         yield from tuple(self._worth_asking_again)  # a copy, because holders that fail again are appended to the list
         yield from self._wait_for_busy()
         if self._has_last_resort:
-            self._patience, self._parent = PATIENCE, None
+            self._is_last_round, self._parent = True, None
             yield from tuple(self._too_slow.values())
             yield from self._wait_for_busy()
 
@@ -410,12 +426,13 @@ class Download:
         """Yield the busy holders again and again, and new holders as soon as they are found.
 
         The pauses are random, so that many nodes don't ask at the same time. A holder lets a request wait for a free
-        upload slot. But it refuses at once when it has too many connections: then the pauses grow.
+        upload slot. But it refuses at once when it has too many connections: then the pauses grow. There is no time
+        limit while a holder delivers other content to this node, which may occupy the slot.
         """
         registry_s = self.descriptor.size / self.network.registry_bytes_per_s
         give_up = time.monotonic() + self._patience * min(registry_s, self.network.search_s)
         pause_s, self._insists = _BUSY_PAUSE_S, True
-        while self._busy and time.monotonic() < give_up:
+        while self._busy and (time.monotonic() < give_up or any(map(self._delivers, self._busy))):
             gevent.sleep(self.network.rng.uniform(0.0, pause_s))
             busy, self._busy = self._busy, []
             if (fresh := self._search()) is not None:
@@ -437,7 +454,7 @@ class Download:
 
     def _new(self, holders: Holders) -> Iterator[Member]:
         """Yield the holders that were not asked before. One that has already begun its response comes first."""
-        self._opened, self._parent, self._others = holders.opened, holders.parent, holders.others
+        self._opened, self._parent = holders.opened, holders.parent
         if holders.opened is not None:
             self._asked.add(holders.winner.name)
             yield holders.winner

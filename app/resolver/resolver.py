@@ -151,7 +151,8 @@ class Resolver:
         """End the probes that still run. May be called twice."""
         self.probes.kill()
 
-    def _candidates(self, query: Query, *, is_patient: bool = False) -> Sequence[Member]:
+    def candidates(self, query: Query, *, is_patient: bool = False) -> Sequence[Member]:
+        """Return members that may have the content according to the directory, and are not excluded. Never blocks."""
         digest, matching = query.key.reference, self.directory.sample(query.key.fingerprint, MAX_RANKED)
         if not isinstance(digest, Digest):
             return matching
@@ -160,7 +161,7 @@ class Resolver:
         return allowed
 
     def _search(self, query: Query) -> Holders | None:
-        ends, candidates = self.clock() + self.rules.deadline_s, self._candidates(query)
+        ends, candidates = self.clock() + self.rules.deadline_s, self.candidates(query)
         well = [each for each in candidates if not self.health.unresponsive(each.name)]
         if self.health.no_bodies_arrive:
             well = []
@@ -177,9 +178,9 @@ class Resolver:
 
     def _search_slow(self, query: Query) -> Holders | None:
         def is_awaited(member: Member) -> bool:
-            return query.is_patient or self.health.is_delivering(member.name)
+            return query.is_patient or (query.waits_for_slow_peers and self.health.is_delivering(member.name))
 
-        slow = list(filter(is_awaited, self._candidates(query, is_patient=query.is_patient)))
+        slow = list(filter(is_awaited, self.candidates(query, is_patient=query.is_patient)))
         ends, ask = self.clock() + PATIENCE * self.rules.deadline_s, partial(self._head, patience=PATIENCE)
         return self._race(query, slow, ends, ask, lambda: any(map(is_awaited, slow)))
 

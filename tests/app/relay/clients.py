@@ -76,6 +76,8 @@ class RelayBench:
     def __init__(self, *found: Holders | Pending | None, health_clock: Any = None, **options: object) -> None:
         """`options` are the arguments of `PeerSource`, and the limits of `Downloader` that differ from `PATIENT`."""
         self.finder = FixedFinder(*found)
+        #: The members that the directory names.
+        self.candidates = [it for each in found if isinstance(each, Holders) for it in (each.winner, *each.others)]
         self.metrics = Metrics()
         self.health = PeerHealth(health_clock or time.monotonic)
         self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
@@ -90,6 +92,7 @@ class RelayBench:
         self.rechecks = Rechecks(self.store, self.history, membership, self.peers)
         network = Downloader(
             finder=self.finder,
+            candidates=lambda _query: self.candidates,
             peers=self.peers,
             health=self.health,
             rechecks=self.rechecks,

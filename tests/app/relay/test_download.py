@@ -18,7 +18,7 @@ from app.resolver.health import PeerHealth
 from app.resolver.resolver import Failover, ParentTerms, Pending
 from app.source import Interrupted, SourceGone, Span
 from tests import fake_peers
-from tests.app.relay.clients import MIB, RelayBench, holders, receive
+from tests.app.relay.clients import LONG, MIB, RelayBench, holders, receive
 from tests.fake_clock import FakeClock
 from tests.fake_peers import Breaking, FakePeer, Request, members
 
@@ -117,6 +117,35 @@ def test_a_slow_holder_comes_after_one_that_fails() -> None:
         assert bad.requests
 
 
+def test_a_holder_that_has_frozen_gets_no_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A holder may still seem to deliver when it is given up. In the last round, it has the usual time limit."""
+    clock, limits_s = FakeClock(), []
+
+    def fails(_peer: FakePeer, _connection: socket.socket, _request: Request) -> bool:
+        clock.now += 2
+        return False
+
+    with fake_peers.fake_peers(Breaking(CONTENT, after=100_000, end=fake_peers.silent, cuts=1), fails) as peers:
+        with relay(*peers, progress_s=0.5, health_clock=clock) as bench:
+            get = bench.peers.get
+            monkeypatch.setattr(bench.peers, "get", lambda *each: limits_s.append(each[3]) or get(*each))
+            receive(bench.open(CONTENT))
+        assert (len(peers[0].requests), set(limits_s)) == (2, {LONG})
+
+
+def test_a_busy_holder_that_delivers(clock: FakeClock) -> None:
+    """The wait for an upload slot lasts as long as the holder sends other content to this node."""
+
+    def busy_at_first(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        clock.now += 1
+        bench.health.delivered(peer.member.name)
+        behave = fake_peers.good(CONTENT) if len(peer.requests) > 30 else fake_peers.status(503)
+        return behave(peer, connection, request)
+
+    with FakePeer(busy_at_first) as peer, relay(peer) as bench:
+        assert receive(bench.open(CONTENT)) == (CONTENT, None)
+
+
 @pytest.mark.parametrize("is_right", [True, False])
 def test_a_small_blob_that_takes_long(is_right: bool) -> None:
     """The response begins before all bytes are here. The last ones are sent only if the digest is right."""
@@ -177,8 +206,9 @@ def is_stalled(
     stream = ScriptedStream(total, events)
     monkeypatch.setattr("app.relay.download.time", SimpleNamespace(monotonic=lambda: stream.now))
     everyone = [fake_peers.dead_member(f"peer-{number}") for number in range(1 + others)]
-    found = replace(holders(bytes(total), everyone), opened=stream)  # type: ignore[arg-type]
+    found = replace(holders(bytes(total), everyone[:1]), opened=stream)  # type: ignore[arg-type]
     with RelayBench(progress_bytes=floor, progress_s=WINDOW_S, health_clock=lambda: stream.now) as bench:
+        bench.candidates = everyone
         download = Download(bench.source.network, fake_peers.query_for(bytes(total)), found, Span(0, total), Counter())
         download.begin()
         while stream.events and download.move(ScriptedStream.take):  # type: ignore[arg-type]
@@ -209,7 +239,7 @@ def test_verdicts(monkeypatch: pytest.MonkeyPatch, total: int, events: list[floa
     ("events", "others", "stalled"),
     [
         pytest.param([1.0, 20_000] * 30, 0, False, id="slow"),
-        pytest.param([1.0, 20_000] * 30, 1, True, id="slow, and another holder"),
+        pytest.param([1.0, 20_000] * 30, 1, True, id="slow, and a holder has appeared since the search"),
         pytest.param([1.0, 20_000] * 5 + [1.0] * 4 + [1], 0, True, id="slow, then silent"),
         pytest.param([1.0, 20_000] * 5 + [1.0, 1] * 5, 0, True, id="slow, then a trickle"),
     ],
@@ -221,11 +251,12 @@ def test_a_holder_that_delivers(
     assert is_stalled(monkeypatch, MIB, events, 256 * 1024, others) is stalled
 
 
-@pytest.mark.parametrize(("pause_s", "stalled"), [(19, False), (22, True)])
+@pytest.mark.parametrize(("pause_s", "stalled"), [(18, False), (22, True)])
 def test_a_starved_body(monkeypatch: pytest.MonkeyPatch, pause_s: int, stalled: bool) -> None:
     """While other bodies of the holder arrive, one may pause for a long time, but not for ever."""
     monkeypatch.setattr(PeerHealth, "is_delivering", lambda _self, _name: True)
     assert is_stalled(monkeypatch, MIB, [1.0] * pause_s + [1]) is stalled
+    assert is_stalled(monkeypatch, MIB, [1.0, 1] * pause_s + [1.0, 1]) is stalled
 
 
 CONTENT = Random(8).randbytes(MIB + 777)

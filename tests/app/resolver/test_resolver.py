@@ -17,6 +17,7 @@ from app.peers.client import Peers
 from app.resolver.health import PeerHealth
 from app.resolver.race import RaceRules
 from app.resolver.resolver import CONFIRM_BYTES, MAX_RANKED, Resolver
+from app.source import Kind
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
 from tests import fake_peers
@@ -344,19 +345,24 @@ def _delivers(bench: Bench, peer: FakePeer) -> None:
     bench.clock_skew_s = 0.0
 
 
-@pytest.mark.parametrize("is_delivering", [True, False])
-def test_a_peer_that_is_delivering_gets_more_time(bench: Bench, is_delivering: bool) -> None:
-    """A peer whose link is full of other bodies may miss the first request. Without such bodies, it is given up."""
+@pytest.mark.parametrize(
+    ("is_delivering", "kind", "is_found"),
+    [(True, Kind.BLOB, True), (False, Kind.BLOB, False), (True, Kind.MANIFEST, False)],
+)
+def test_a_peer_that_is_delivering_is_asked_again(
+    bench: Bench, is_delivering: bool, kind: Kind, is_found: bool
+) -> None:
+    """A peer whose link is full of other bodies may miss the first request. The HEAD of a manifest does not wait."""
 
     def misses_one(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
-        return (fake_peers.good(LAYER) if len(peer.requests) > 1 else fake_peers.silent)(peer, connection, request)
+        behave = fake_peers.good(LAYER) if len(peer.requests) > 1 else fake_peers.status(500)
+        return behave(peer, connection, request)
 
     with FakePeer(misses_one) as peer:
-        bench.directory.members, resolver = [peer.member], bench.make(probe_deadline_s=0.5)
+        bench.directory.members = [peer.member]
         if is_delivering:
             _delivers(bench, peer)
-        assert (resolver.find(query_for(LAYER)) is not None) is is_delivering
-        resolver.stop()
+        assert (bench.resolver.find(query_for(LAYER, kind)) is not None) is is_found
 
 
 def test_a_peer_that_stops_delivering(bench: Bench) -> None:
