@@ -57,6 +57,7 @@ class Lag:
     #: How far a download from the registry is behind `_SLOW_SHARE` of the pace. It is a time, not a number of bytes, so
     #: that a moment with much too high a pace counts only as a moment.
     _lost_s: float = 0.0
+    _hand_back_s: float = 0.0
 
     def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
         """Record a time in which the mirror held requests of the pull, or all download slots that the pull may use.
@@ -90,7 +91,9 @@ class Lag:
             done_s += min(rival.received / pace_of(other), most_s)
         round_trips_s = _ROUND_TRIPS * pull.resolve_s if pull.resolve_s <= _LONGEST_RESOLVE_S else 0.0
         parts = sum(part.origin is not Origin.REGISTRY for _, part in pull.open_parts())
-        behind_s = self.spent_s - done_s + _TURNS * delay_s * parts / DOWNLOAD_SLOTS
+        # A late pull is spending this time. If the estimate fell with each part, the peers would be used again.
+        self._hand_back_s = max(_TURNS * delay_s * parts / DOWNLOAD_SLOTS, self._hand_back_s if pull.is_late else 0.0)
+        behind_s = self.spent_s - done_s + self._hand_back_s
         return behind_s / ((max_slowdown - 1) * (work_s + round_trips_s) + SLACK_S)
 
     def downloaded(self, seconds: float, received: Mapping[Pull, int], pace: float) -> bool:

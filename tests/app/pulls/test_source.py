@@ -133,6 +133,15 @@ def test_a_throttled_mirror_hands_back_earlier(scene: Scene, ticks_s: list[float
     assert client.ready() is is_late
 
 
+def test_a_throttled_mirror_does_not_take_a_pull_again(scene: Scene) -> None:
+    """After the hand-back, the mirror has less to do, and its timers are on time again. The pull stays late."""
+    scene.get(scene.request(FIRST))
+    for seconds in [0.8] * 4 + [0.2] * 3:
+        scene.clock.now += seconds
+        scene.look()
+    assert scene.pull.is_late
+
+
 def test_bytes_buy_time(scene: Scene) -> None:
     """Each byte from a peer moves the deadline by the time that the registry would need for it."""
     scene.peers.hangs_in, scene.peers.sent = "body", 9 * MB
