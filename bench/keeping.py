@@ -6,6 +6,8 @@ Method: two nodes with real containerds that discard layers pull images from a r
   without. After half of the pulls they swap the option. The figure is the difference of the medians.
 - *Lost*: one node pulls images of one tiny layer, whose pulls are shortest; every tenth image has 30 layers. Meanwhile
   containerd's garbage collector runs all the time, and the mirror is stopped for 90 ms of every 100 ms.
+- *Lost in repeated pulls*: each pull is cancelled after its first layer, and repeated at once, while the collector
+  deletes what the first attempt has left.
 
 Run it on an idle machine, as root and after `make setup`: `python -m bench.keeping [--containerd LABEL]…`.
 The exit code is 1 if a layer was lost.
@@ -20,12 +22,13 @@ import argparse
 import os
 import signal
 import sys
+from random import Random
 from statistics import median
 
 import gevent
 
 from tests.real.lab.containerd import known_releases, releases
-from tests.real.lab.image import Image
+from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
 
@@ -90,12 +93,37 @@ def lost_layers(lab: Lab, pulls: int) -> int:
     return sum(not node.has_intact(layer.digest) for image in images.values() for layer in image.layers)
 
 
+def lost_in_repeated_pulls(lab: Lab, pulls: int) -> int:
+    """Return how many layers are missing after pulls that were cancelled and repeated at once."""
+    node, rng, lost = lab.nodes["n1"], Random(1), 0
+    for name in (f"repeated/{n}" for n in range(pulls)):
+        image = Image.of(name, 1000, 1000, 6 * MEBIBYTE)
+        lab.upstream.push(image, name, "v1")
+        attempt = node.start_pull(f"{name}:v1")
+        while not (attempt.is_done() or node.has_file(image.layers[0].digest)):
+            gevent.sleep(0.001)
+        attempt.cancel()
+        attempt.outcome()
+        attempt = node.start_pull(f"{name}:v1")
+        gevent.sleep(rng.uniform(0, 0.02))
+        while not attempt.is_done():
+            node.collect_garbage()
+        if not attempt.outcome().ok:  # containerd 1.6 can delete a snapshot that the attempt uses
+            print(f"{name} is pulled a third time: {attempt.outcome().message}", file=sys.stderr)
+            node.collect_garbage()
+            node.pull(f"{name}:v1")
+        node.collect_garbage()
+        lost += sum(not node.has_intact(layer.digest) for layer in image.layers)
+    return lost
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.keeping", description=__doc__.partition("\n")[0])
     parser.add_argument("--containerd", action="append", choices=known_releases(), help="default: 1.6 and 2")
     parser.add_argument("--pulls", type=int, default=100, help="number of pulls for each figure")
     options = parser.parse_args()
-    print(f"{'containerd':<16}{'ms without':>12}{'ms with':>10}{'ms added':>10}  layers lost in {options.pulls} pulls")
+    heads = f"{'containerd':<16}{'ms without':>12}{'ms with':>10}{'ms added':>10}"
+    print(f"{heads}  layers lost in {options.pulls} pulls, and in as many repeated ones")
     has_lost = False
     for release in [known_releases()[label] for label in options.containerd or ()] or releases():
         with Lab(release, ("n1", "n2")) as lab:
@@ -103,9 +131,10 @@ def main() -> None:
                 node.containerd.discard_layers()
             lab.heal()
             without, kept = (1000 * each for each in pull_seconds(lab, options.pulls))
-            lost = lost_layers(lab, options.pulls)
-        print(f"{release.label:<16}{without:>12.0f}{kept:>10.0f}{kept - without:>10.0f}  {lost}", flush=True)
-        has_lost = has_lost or lost > 0
+            lost = lost_layers(lab, options.pulls), lost_in_repeated_pulls(lab, options.pulls)
+        times = f"{without:>12.0f}{kept:>10.0f}{kept - without:>10.0f}"
+        print(f"{release.label:<16}{times}  {lost[0]}, {lost[1]}", flush=True)
+        has_lost = has_lost or any(lost)
     sys.exit(has_lost)
 
 

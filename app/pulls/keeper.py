@@ -7,6 +7,10 @@ The links must exist before the pull ends. containerd has stored a manifest befo
 the pull can't end while it waits for a response. So the keeper links the layers before the mirror responds. It also
 looks at every manifest that the store gets, since the mirror does not see all pulls.
 
+Links can vanish while the manifest's file stays. After a failed pull, the collector deletes the records first, and the
+files later. An attempt that begins in between makes new records from the files, and may request only layers. So the
+keeper checks the links in each attempt.
+
 See docs/decisions/0014-keeping-layers.md.
 """
 
@@ -45,6 +49,7 @@ _LEAST_PAUSE_S, _MOST_PAUSE_S = 0.01, 30.0
 class _Discarded:
     """The layers of a manifest that containerd has not linked. `is_kept`: the keeper has linked them."""
 
+    config: Digest
     layers: Sequence[Digest]
     is_kept: bool
 
@@ -89,12 +94,14 @@ class Keeper:
         self._jobs.kill()
 
     def requested(self, query: Query) -> None:
-        """Call this after `Pulls.requested`. It blocks for `HOLD_S` at most in one pull, and raises no `StoreError`."""
-        digest = query.key.reference
+        """Call this after `Pulls.requested`. It blocks an attempt for `HOLD_S` at most, and raises no `StoreError`."""
+        digest, repository = query.key.reference, query.key.repository
+        if query.kind is Kind.MANIFEST and query.forwarded_by is None:  # each attempt begins with such a request
+            self._handled.difference_update(pull for pull in self._pulls.running if pull.key.repository == repository)
         if not (self._is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
             return
         if pulls := [pull for pull in self._pulls.with_part(digest) if pull not in self._handled]:
-            job = self._jobs.spawn(self._link_images, pulls)
+            job = self._jobs.spawn(self._link_images, pulls, digest)
             job.join(HOLD_S)
             if not job.ready():
                 log.warning("containerd is slow, the pull continues before its layers are kept", blob=str(digest))
@@ -146,13 +153,25 @@ class Keeper:
     def _is_about_to_link(self, pull: Pull, manifest: Digest) -> bool:
         return pull.manifest == manifest and pull not in self._handled and self._clock() < pull.active_at + HOLD_S
 
-    def _link_images(self, pulls: Sequence[Pull]) -> None:
-        """Link the layers of these pulls. Runs in its own greenlet."""
-        try:
-            self._handled.update(pull for pull in pulls if pull.manifest is None or self._link(pull.manifest))
-        except StoreError as error:
-            self._report(error)
-            self._handled.update(pulls)  # `catch_up` tries again, and no pull waits for that
+    def _link_images(self, pulls: Sequence[Pull], blob: Digest) -> None:
+        """Link the layers of the pulls that have this blob. Runs in its own greenlet."""
+        for pull in pulls:
+            manifests = self._manifests(pull, blob)
+            try:
+                if sum(map(self._link, manifests)) < len(manifests):
+                    continue  # its next request tries again
+            except StoreError as error:
+                self._report(error)
+                for manifest in manifests:
+                    self.arrived(manifest)  # `catch_up` tries again, and no pull waits for that
+            self._handled.add(pull)
+
+    def _manifests(self, pull: Pull, blob: Digest) -> Sequence[Digest]:
+        """Return a pull's manifest. If it is unknown, the pull may repeat one from before the mirror's start."""
+        if pull.manifest is not None:
+            return [pull.manifest]
+        known = self._discarded.items() if pull.is_containerd else ()
+        return [manifest for manifest, each in known if blob == each.config or blob in each.layers]
 
     def _parts(self, digest: Digest) -> Sequence[Digest] | None:
         """Return the config and the layers of a manifest: none for an index, and None if the manifest is missing."""
@@ -190,7 +209,7 @@ class Keeper:
             log.debug("links to layers changed", manifest=str(digest), layers=len(wanted))
         self._discarded.pop(digest, None)
         if unlinked:
-            self._discarded[digest] = _Discarded(unlinked[:MOST_LAYERS], is_kept=bool(wanted))
+            self._discarded[digest] = _Discarded(config, unlinked[:MOST_LAYERS], is_kept=bool(wanted))
         return True
 
     def _collect(self) -> None:

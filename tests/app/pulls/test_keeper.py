@@ -15,7 +15,7 @@ from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.pulls.keeper import MOST_LAYERS, Keeper
 from app.pulls.table import Pulls
-from app.source import Kind, Query
+from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from tests.fake_clock import FakeClock
 from tests.fake_store import FakeStore
@@ -69,7 +69,7 @@ class Scene:
         self.keeper.catch_up()
 
     def request(self, kind: Kind, digest: Digest) -> None:
-        query = Query(kind, Key(*SOURCE, digest), start=0)
+        query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))
         self.pulls.requested(query)
         self.keeper.requested(query)
 
@@ -85,6 +85,14 @@ class Scene:
         self.store_manifest(image)
         self.record(image.config.digest, image=image)
         self.request(Kind.BLOB, image.config.digest)
+
+    def repeat_pull(self, first: Digest) -> None:
+        """Make the steps of an attempt that finds the manifest's file, but no record, up to its first download."""
+        resolve = Query(Kind.MANIFEST, Key(*SOURCE, IMAGE.digest))
+        self.pulls.requested(resolve)
+        self.keeper.requested(resolve)
+        self.record(IMAGE.config.digest)
+        self.request(Kind.BLOB, first)
 
     def kept(self, image: TestImage = IMAGE) -> frozenset[Digest]:
         return self.api.records[image.digest].by_mirror
@@ -108,6 +116,29 @@ def test_linked_before_the_first_response(scene: Scene) -> None:
     for layer in LAYERS:
         scene.request(Kind.BLOB, layer)
     assert scene.api.calls == ["links", "link"]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("first", [IMAGE.config.digest, IMAGE.layers[-1].digest], ids=["config", "layer"])
+def test_attempt_that_reuses_files(scene: Scene, is_restarted: bool, first: Digest) -> None:
+    """The next attempt has a new record without links, although it downloads no manifest, and no file changes."""
+    scene.begin_pull()
+    if is_restarted:
+        scene.restart(Admission())
+    for _ in range(2):
+        scene.repeat_pull(first)
+        assert scene.kept() == LAYERS
+
+
+def test_containerd_refuses_in_a_later_attempt(scene: Scene) -> None:
+    """The keeper tries again in the background, although it had finished with this manifest."""
+    scene.begin_pull()
+    scene.keeper.catch_up()
+    scene.api.before_call = _fail
+    scene.repeat_pull(IMAGE.config.digest)
+    scene.api.before_call = lambda: None
+    scene.keeper.catch_up()
+    assert scene.kept() == LAYERS
 
 
 def test_pull_that_the_mirror_did_not_see(scene: Scene) -> None:
