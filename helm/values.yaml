@@ -199,7 +199,7 @@ herd:
   enabled: true
 
 # -- A pull takes at most this many times as long as without Rykte, plus 2 s. If the peers are too slow for that, the rest
-# comes from the registry. `1.2` prefers speed to saved traffic. With `off`, the registry is never used while a peer delivers.
+# comes from the registry. `1.2` prefers speed to saved traffic. With `off`, a slow peer stays in use while it delivers.
 maxSlowdown: 2
 
 upload:

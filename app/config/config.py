@@ -194,7 +194,8 @@ class Config:
     probe_deadline_s: float = Option("--probe-deadline DURATION", values.duration("10ms", "30s"), default="1s").help(
         "After this time the search for content ends with 404, and containerd asks the next host. With a"
         " larger value, content on very busy peers is found. If peers hang, a pull is delayed by at most this time,"
-        " unless the registry has failed too. A peer that is sending other content to this node gets ten times as long."
+        " unless the registry has failed too. A peer that is sending other content to this node gets ten times as long,"
+        " except for the HEAD request of a manifest."
     )
     resolve_tags: bool = Option("--resolve-tags BOOL", default="true").help(
         "Whether this mirror resolves tags at all. If not, only the registries do, and no tag can be pulled while its"
@@ -234,8 +235,8 @@ class Config:
     )
     max_slowdown: float = Option("--max-slowdown FACTOR", values.slowdown, default="2").help(
         "A pull takes at most this many times as long as without the mirror, plus 2 s. If the peers are too slow for"
-        " that, containerd gets the rest from the registry. `1.2` prefers speed to saved traffic. With `off`, the"
-        " registry is never used while a peer delivers."
+        " that, containerd gets the rest from the registry. `1.2` prefers speed to saved traffic. With `off`, a"
+        " peer stays in use while it sends 16 KiB in every 2 s, unless its link delays packets by more than 0.3 s."
     )
     verify_relayed: str = Option(
         "--verify-relayed WHOM", values.choice("suspects", "always", "never"), default="suspects"
@@ -247,7 +248,8 @@ class Config:
     )
     upload_slots: int = Option("--upload-slots COUNT", values.count(0, 100_000), default="0").help(
         "How many downloads of more than 4 MiB this node serves to other mirrors at the same time. 0: no limit. Further"
-        " mirrors ask other nodes, or wait if that is faster than the registry. The node's containerd is never limited."
+        " mirrors ask other nodes. They wait if that is faster than the registry, or while this node sends them other"
+        " content. The node's containerd is never limited."
     )
     upload_rate: int = Option("--upload-rate BYTES", values.rate, default="0").help(
         "Maximum bytes per second for all downloads of more than 4 MiB by other mirrors together. 0: no limit. Each"
