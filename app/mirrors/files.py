@@ -37,6 +37,7 @@ from app.mirrors.plan import (
     names_any,
     without_mirrors,
 )
+from app.oci.key import CHECK_REGISTRY
 
 BACKUP_DIRECTORY = ".rykte-backup"
 HOSTS_FILE = "hosts.toml"
@@ -363,9 +364,10 @@ class HostsFiles:
                 directory.restore()
             raise
         # Our file includes the settings of the existing one, so no more users than before may read it.
+        has_secrets = mirrors.has_secrets and registry.host != CHECK_REGISTRY
         mode = _FILE_MODE if source is None else source.mode
-        uid, gid = (os.geteuid(), os.getegid()) if source is None or mirrors.has_secrets else (source.uid, source.gid)
-        wanted = FileSnapshot(content, mode & _SECRET_MODE if mirrors.has_secrets else mode, uid, gid)
+        uid, gid = (os.geteuid(), os.getegid()) if source is None or has_secrets else (source.uid, source.gid)
+        wanted = FileSnapshot(content, mode & _SECRET_MODE if has_secrets else mode, uid, gid)
         return Outcome(name, directory.write(wanted, mirrors, by_default=by_default))
 
     def _recover(self, directory: _Directory, registry: Registry, mirrors: Mirrors) -> None:
@@ -381,6 +383,8 @@ class HostsFiles:
 
         Raises `MirrorError` if they can't be seen from here.
         """
+        if registry.host == CHECK_REGISTRY:  # its file keeps no other settings
+            return None, Existing()
         place, file, moved_from = directory.path.parent, directory.original, ""
         if directory.is_only_ours:
             source = self._source(registry)

@@ -1,6 +1,7 @@
 """The command line: output and exit codes."""
 
 import base64
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -141,11 +142,12 @@ def test_mirror_add_and_remove(tmp_path: Path) -> None:
     """`mirror add` and `mirror remove` print what they did in each directory."""
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:5000"]
     both = [*add, "--registry", "https://docker.io", "--registry", "_default", "--no-resolve-tags"]
-    assert _run(*both).stdout.splitlines() == [f"written {tmp_path}/docker.io", f"written {tmp_path}/_default"]
+    names = ["docker.io", "_default", "check.rykte.invalid"]
+    assert _run(*both).stdout.splitlines() == [f"written {tmp_path}/{name}" for name in names]
     assert '"resolve"' not in (tmp_path / "docker.io" / "hosts.toml").read_text()
-    assert _run(*both).stdout.splitlines() == [f"unchanged {tmp_path}/docker.io", f"unchanged {tmp_path}/_default"]
+    assert _run(*both).stdout.splitlines() == [f"unchanged {tmp_path}/{name}" for name in names]
     remove = ["mirror", "remove", "--certs-dir", str(tmp_path)]
-    assert _run(*remove).stdout.splitlines() == [f"removed {tmp_path}/_default", f"removed {tmp_path}/docker.io"]
+    assert _run(*remove).stdout.splitlines() == [f"removed {tmp_path}/{name}" for name in sorted(names)]
     assert _run(*remove).stdout == f"nothing to restore in {tmp_path}\n"
     assert list(tmp_path.iterdir()) == []
 
@@ -167,7 +169,8 @@ def test_mirror_add_for_private_registries(tmp_path: Path, private: str, without
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:1", "--registry", "_default"]
     result = _run(*add, "--replace", "--private-registry", private)
     files = tmp_path.glob("*/hosts.toml")
-    assert {file.parent.name for file in files if '"resolve"' not in file.read_text()} == without_resolve
+    found = {file.parent.name for file in files if '"resolve"' not in file.read_text()}
+    assert found - {"check.rykte.invalid"} == without_resolve
     assert ("still asks the mirror for tags" in result.stderr) == (not without_resolve)
     _run(*add, "--replace")
     files = tmp_path.glob("*/hosts.toml")
@@ -196,10 +199,16 @@ def test_mirror_add_keeps_other_registries(tmp_path: Path) -> None:
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:1", "--registry"]
     _run(*add, "_default")
     assert _run(*add, "a.test").stdout.splitlines()[0] == f"written {tmp_path}/a.test"
-    assert {each.name for each in tmp_path.glob("*")} == {"_default", "a.test", "rykte.invalid", ".rykte-backup"}
+    assert {each.name for each in tmp_path.glob("[!.]*")} == {
+        "_default",
+        "a.test",
+        "rykte.invalid",
+        "check.rykte.invalid",
+    }
     lines = _run(*add, "_default", "--replace").stdout.splitlines()
     assert lines == [
         f"unchanged {tmp_path}/_default",
+        f"unchanged {tmp_path}/check.rykte.invalid",
         f"removed {tmp_path}/a.test",
         f"removed {tmp_path}/rykte.invalid",
     ]
@@ -214,7 +223,7 @@ def test_mirror_add_with_an_invalid_file(tmp_path: Path) -> None:
     )
     assert (result.exit_code, result.stdout.splitlines()) == (
         0,
-        [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io"],
+        [f"written {tmp_path}/_default", f"written {tmp_path}/check.rykte.invalid", f"kept {tmp_path}/docker.io"],
     )
     assert f"note: {tmp_path}/docker.io/hosts.toml is left as it is" in result.stderr
 
@@ -237,6 +246,26 @@ def test_mirror_add_covers_the_doctors_image(tmp_path: Path) -> None:
     text = (tmp_path / "rykte.invalid" / "hosts.toml").read_text()
     assert 'server = "http://127.0.0.1:5000"' in text
     assert text.count("[host.") == 1
+
+
+def test_the_file_for_checks_has_only_the_mirror(tmp_path: Path) -> None:
+    """The hosts.toml for checks has no credential and no other host, neither from options nor from `_default`."""
+    certs, key, header = tmp_path / "certs.d", tmp_path / "key", tmp_path / "header"
+    (certs / "_default").mkdir(parents=True)
+    (certs / "_default/hosts.toml").write_text('header = {a = "secret"}\n[host."https://cache.test"]\n')
+    key.write_text(_run("keygen").stdout)
+    header.write_text("X-Key: secret\n")
+    add = ["mirror", "add", f"--certs-dir={certs}", "--registry=_default", "--replace", f"--key-file={key}"]
+    add += ["--mirror=http://[::1]:7950", "--mirror=https://second.test", f"--header-file={header}"]
+    file = certs / "check.rykte.invalid/hosts.toml"
+    for _ in ("at first", "after the backups were lost"):
+        assert _run(*add).exit_code == 0
+        assert tomllib.loads(file.read_text()) == {"server": "http://[::1]:7950", "skip_verify": True, "host": {}}
+        assert file.stat().st_mode & 0o777 == 0o644
+        shutil.rmtree(certs / ".rykte-backup")
+    _run(*add)
+    _run("mirror", "remove", f"--certs-dir={certs}")
+    assert not file.parent.exists()
 
 
 def test_mirror_remove_keeps_an_edited_file(tmp_path: Path) -> None:
