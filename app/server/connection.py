@@ -8,6 +8,7 @@ import logging
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache, partial
@@ -52,8 +53,27 @@ _STATUS = re.compile(r"[0-9]{3} [\t\x20-\x7e]*", re.ASCII)
 _FIELDS = re.compile(r"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t\x20-\x7e\x80-\xff]*\r\n)*")
 #: Responses without a body (RFC 9112 §6.3).
 _BODILESS = ("1", "204", "304")
+#: The first bytes of a TLS handshake (RFC 8446 §5.1).
+TLS_HANDSHAKE = b"\x16\x03"
 
 log = logging.getLogger(__name__)  # not structlog, see `master.py`
+
+
+def decline_tls(client: socket) -> None:
+    """Respond to a TLS handshake in plain HTTP. Raises no errors that a client causes.
+
+    If hosts.toml has a TLS option for a mirror, as it has for checks, containerd tries TLS first. It repeats the request
+    in plain HTTP if the response begins with `HTTP/`, but not after a reset or a close (its `httpFallback`). A parser
+    would wait for the end of the first line, which a handshake need not have.
+    """
+    with suppress(OSError):
+        client.sendall(_refusal("400 Bad Request"))
+
+
+def _refusal(status: str) -> bytes:
+    text = f"{status[4:]}\n"
+    fields = f"Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}"
+    return f"HTTP/1.1 {status}\r\n{fields}\r\n\r\n{text}".encode()
 
 
 @dataclass(eq=False)
@@ -160,6 +180,9 @@ class Connection:
         else:
             wait(readable, timeout=self.idle_s)
             received = self.client.recv(_RECEIVE_BYTES)
+        if received.startswith(TLS_HANDSHAKE):
+            decline_tls(self.client)
+            return False
         request = self._read_head(parser, received) if received else None
         if request is None:
             return False
@@ -234,6 +257,4 @@ class Connection:
                 body.close()
 
     def _refuse(self, status: str) -> None:
-        text = f"{status[4:]}\n"
-        fields = f"Connection: close\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}"
-        self.client.sendall(f"HTTP/1.1 {status}\r\n{fields}\r\n\r\n{text}".encode())
+        self.client.sendall(_refusal(status))

@@ -23,10 +23,10 @@ from gevent.socket import socket, wait_read
 from gunicorn.config import Config as GunicornConfig
 
 from app.net.address import client_address
-from app.server.connection import Connection
+from app.server.connection import TLS_HANDSHAKE, Connection, decline_tls
 from app.server.plain_head import environ_of
 from app.source import ResponseBody, WsgiApp
-from app.transfer.sockets import bind, shut_down
+from app.transfer.sockets import bind, end, shut_down
 
 #: If a client has too many connections, each new one has to send a request that is admitted within this time. So an
 #: attacker can't keep containerd out, even if both have the same address. That happens if they use the
@@ -131,7 +131,14 @@ class Listener:
         strangers = 0
         if len(self._connections) >= self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
             strangers = sum(of == origin and not each.is_admitted for each, of in self._connections.items())
-        may_stay = strangers < self.max_strangers or self._is_admitted(client, address)
+        may_stay = strangers < self.max_strangers
+        if not may_stay:
+            head = _first_bytes(client)
+            if head.startswith(TLS_HANDSHAKE):  # a check begins like this, and can't prove anything yet
+                decline_tls(client)
+                end(client)
+                return
+            may_stay = bool(head) and self.admits(head, environ_of(address, client.getsockname()))
         has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
         if not has_room:
             self.refused("connections", address[0])
@@ -155,14 +162,6 @@ class Listener:
             connection.serve()
         finally:
             connections.pop(connection, None)
-
-    def _is_admitted(self, client: socket, address: tuple[Any, ...]) -> bool:
-        """Wait for the first request of a connection, and return whether it is admitted. Leaves the request unread."""
-        try:
-            wait_read(client.fileno(), timeout=_PROOF_S)
-            return self.admits(client.recv(_PROOF_BYTES, MSG_PEEK), environ_of(address, client.getsockname()))
-        except OSError:
-            return False
 
     def _make_room(self, origin: str) -> bool:
         """Close a connection of any client, to make room for one of `origin`. Return False if none may be closed."""
@@ -189,6 +188,15 @@ class Listener:
         del self._connections[closed]
         shut_down(closed.client)
         return True
+
+
+def _first_bytes(client: socket) -> bytes:
+    """Wait for the first bytes of a connection, and return them; none if they come too late. Leaves them unread."""
+    try:
+        wait_read(client.fileno(), timeout=_PROOF_S)
+        return bytes(client.recv(_PROOF_BYTES, MSG_PEEK))
+    except OSError:
+        return b""
 
 
 def _client_of(host: str) -> str:

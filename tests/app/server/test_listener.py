@@ -122,6 +122,22 @@ def test_few_connections_without_a_valid_request() -> None:
         assert [each.get("/").status for each in held] == [200] * 75
 
 
+@pytest.mark.parametrize("strangers", [0, 64])
+def test_tls_gets_a_plain_response(strangers: int) -> None:
+    """A TLS handshake gets an HTTP response without a reset, also beyond the limit, and is not reported as a refusal."""
+    refused: list[tuple[str, str]] = []
+    with listening(admitting, 1000, lambda *each: refused.append(each)) as listener, ExitStack() as opened:
+        for _ in range(strangers):
+            opened.enter_context(Client(listener.address))
+        clients = [opened.enter_context(socket.create_connection(listener.address)) for _ in range(150)]
+        for client in clients:
+            client.sendall(b"\x16\x03\x01" + bytes(10_000))  # it has no end of a line
+        for client in clients:
+            with client.makefile("rb") as response:
+                assert response.read().startswith(b"HTTP/1.1 400 ")
+        assert refused == []
+
+
 def test_attacker_with_the_address_of_containerd() -> None:
     """A client with a valid credential is served even if an attacker with the same address has used up the limit."""
     with listening(admitting, 1000) as listener, ExitStack() as opened:
