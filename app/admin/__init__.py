@@ -2,6 +2,6 @@
 
 - `documents.py` has the responses, `api.py` the operations, and `openapi.py` describes both. `views.py` is the HTTP.
 - Each node makes reports about itself (`reports.py`, `progress.py`). The node that is asked collects those of its peers
-  while somebody looks (`collector.py`), and merges them (`overview.py`).
+  while somebody looks (`collector.py`), and merges them (`overview.py`). `bounds.py` limits their size.
 - `status.py` and `explain.py` answer from what this node knows, and from a few requests for content.
 """

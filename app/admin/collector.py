@@ -13,13 +13,14 @@ from math import inf
 from typing import Generic, Protocol, TypeVar
 
 import gevent
-import msgspec
 from gevent import Greenlet
 from gevent.event import Event
 from gevent.lock import Semaphore
 from gevent.pool import Group
 
+from app.admin.bounds import TooLarge, read_document
 from app.admin.documents import Document, NodeState, to_json
+from app.json_size import count_values
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import Count, Name, PeerMessage, parse_message
 from app.peers.tags import latest_starts, registry_port
@@ -29,8 +30,8 @@ PREFIX = "/_rykte/v1/reports"
 
 _AT_ONCE, _PER_S = 64, 200
 _TIMEOUT_S = 2.0
-#: The list of 5,000 images has about 1.3 MB.
-_MOST_BYTES = 4 * 1024 * 1024
+#: The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for an invalid report.
+MOST_REPORT_BYTES = 2 * 1024 * 1024
 #: Memory for the reports of all peers: about 240,000 copies of images. If it is full, the largest reports are dropped.
 _MOST_KEPT_BYTES = 100_000_000
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
@@ -170,9 +171,9 @@ class Collector(Generic[T]):
     def _ask(self, entry: Collected[T]) -> None:
         ask = Ask(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
         try:
-            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), _MOST_BYTES, _TIMEOUT_S)
+            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MOST_REPORT_BYTES, _TIMEOUT_S)
             if body or not ask.known:
-                entry.report, entry.known = msgspec.json.decode(body, type=self.kind), _hash(body)
+                entry.report, entry.known = read_document(body, self.kind), _hash(body)
                 entry.state, entry.problem, entry.memory_bytes = NodeState.WELL, None, _memory_bytes(body)
                 self._make_room(entry.memory_bytes)
         except PeerError as error:
@@ -180,6 +181,8 @@ class Collector(Generic[T]):
                 _set_missing(entry, NodeState.OTHER_VERSION, "it is of an older version, which sends no reports")
             else:
                 _set_missing(entry, NodeState.SILENT, str(error).partition(": ")[2])
+        except TooLarge:
+            self._drop_report(entry)
         except (ValueError, RecursionError) as error:
             _set_missing(entry, NodeState.OTHER_VERSION, f"its report can't be read: {error!s:.200}")
 
@@ -191,13 +194,16 @@ class Collector(Generic[T]):
             self._kept_bytes = sum(each.memory_bytes for each in kept)
             while self._kept_bytes > self.most_kept_bytes:
                 self._kept_bytes -= (largest := kept.pop()).memory_bytes
-                largest.dropped_at = self.clock()
-                _set_missing(largest, NodeState.WARNING, "its report is too large for this cluster: ask it directly")
+                self._drop_report(largest)
+
+    def _drop_report(self, entry: Collected[T]) -> None:
+        entry.dropped_at = self.clock()
+        _set_missing(entry, NodeState.WARNING, "its report is too large for this cluster: ask it directly")
 
 
 def _memory_bytes(body: bytes) -> int:
     """Estimate the memory of a decoded report. Each value is an object, and a character can take four bytes."""
-    return len(body) * (1 if body.isascii() and b"\\u" not in body else 4) + 32 * body.count(b",")
+    return len(body) * (1 if body.isascii() and b"\\u" not in body else 4) + 32 * count_values(body)
 
 
 def _set_missing(entry: Collected[T], state: NodeState, problem: str | None) -> None:

@@ -2,6 +2,7 @@
 
 Sizes are in bytes, durations in seconds, and fields that end in `_at` are Unix times. Mirrors send each other these
 types too, so a new field needs a default value. Every text may come from another machine: escape it before you show it.
+`bounds.py` limits the size of all fields.
 """
 
 import json
@@ -13,6 +14,8 @@ import msgspec
 
 #: The largest number that JavaScript holds exactly.
 MOST = 2**53 - 1
+#: The header of a response that was too large. It has the number of entries that were left out of its lists.
+LEFT_OUT = "Rykte-Left-Out"
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MOST)]
 Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MOST)]

@@ -60,7 +60,7 @@ class HeldImage(Document, frozen=True):
 class Holdings(Document, frozen=True):
     """The images of a node."""
 
-    platform: str
+    platform: Annotated[str, msgspec.Meta(max_length=64)]  # each image in the API repeats it
     images: list[HeldImage]
 
 

@@ -21,7 +21,8 @@ from werkzeug.exceptions import HTTPException
 
 from app.admin import openapi
 from app.admin.api import OPERATIONS, Api, Refusal, types_of
-from app.admin.documents import Document, Failure, to_json
+from app.admin.bounds import fit_response
+from app.admin.documents import LEFT_OUT, Document, Failure, to_json
 from app.net.address import client_address
 
 _OPEN_METRICS = "application/openmetrics-text"
@@ -81,7 +82,11 @@ def _call(api: Api, operation: Callable[[Api, Any], Document], **in_path: str) -
         parameters = msgspec.convert({**given, **in_path}, kind, strict=False)
     except msgspec.ValidationError as error:
         raise Refusal(400, f"{error!s:.200}: /api/v1/openapi.json describes the parameters") from error
-    return _json(operation(api, parameters))
+    document, left_out = fit_response(operation(api, parameters))
+    response = _json(document)
+    if left_out:
+        response.headers[LEFT_OUT] = str(left_out)
+    return response
 
 
 def _file(name: str) -> Response:

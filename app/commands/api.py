@@ -12,7 +12,7 @@ import click
 import msgspec
 import requests
 
-from app.admin.documents import Document, Failure
+from app.admin.documents import LEFT_OUT, Document, Failure
 from app.commands.terminal import Block, Terminal, printable
 from app.config.config import OPTIONS
 from app.net.http_client import NoResponse, body_of, reason_of
@@ -80,6 +80,8 @@ class Api:
             with session.get(
                 f"{self.base}{path}", params=query, headers=headers, timeout=self.timeout_s, stream=True
             ) as response:
+                if left_out := response.headers.get(LEFT_OUT):
+                    click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
                 return self._decode(response.status_code, b"".join(body_of(response, _MAX_RESPONSE_BYTES)), kind)
 
     def collect(self, path: str, kind: type[_D], *, cluster: bool, **query: str | None) -> _D:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from app.content.values import Descriptor
+from app.json_size import MOST_VALUES, count_values
 from app.oci.key import Digest, InvalidName
 from app.oci.media_types import IMAGE_TYPES, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.oci.platform import platform_of
@@ -83,8 +84,11 @@ def parse_manifest(content: bytes, what: str) -> Manifest:
     """Read a manifest or index. `what` is its name in errors. Raises `MalformedManifest`."""
     if len(content) > MAX_MANIFEST_BYTES:
         raise MalformedManifest(f"{what} has more than {MAX_MANIFEST_BYTES} bytes, too many for a manifest")
+    if count_values(content) > MOST_VALUES:
+        raise MalformedManifest(f"{what} has more than {MOST_VALUES} values, too many for a manifest")
     try:
-        document = json.loads(content)
+        # The fields that matter are ASCII. As UTF-8, one emoji would make the whole text four times as large.
+        document = json.loads(content.decode("latin-1"))
     except (ValueError, RecursionError) as error:
         raise MalformedManifest(f"{what} is not JSON: {error}") from error
     if not isinstance(document, dict):

@@ -32,13 +32,13 @@ from app.directory.versions import ENTRY, FilterSnapshot, Origin, Vector, Versio
 
 #: The kinds of requests. They are the last part of the path.
 KINDS = COMPARE, FILTERS = "compare", "filters"
-#: Maximum bytes of a request and of a response. Filters that don't fit into a response are sent with the next one.
+#: Maximum bytes of a request and of a response, also after decompression. Filters that don't fit into a response are
+#: sent with the next one. The receiver needs up to four times their size.
 MAX_REQUEST_BYTES = 1 << 20
-MAX_ANSWER_BYTES = 16 << 20
+MAX_ANSWER_BYTES = 8 << 20
 
 _VERSION = 1
 _MAX_VECTOR_BYTES = 32_768 * ENTRY.size
-_MAX_FILTERS_BYTES = 128 << 20  # limit for all filters of a response after decompression
 _PIECE = 1 << 16
 _COMPRESSION_LEVEL = 1  # finds what equal nodes have in common. The rest looks random: a higher level saves nothing
 
@@ -85,13 +85,12 @@ def answer_filters(body: bytes, vector: Vector, snapshot: Callable[[Origin], Fil
     known = _decode_vector(rest)
     wanted = [o for o in (vector if everything else known) if vector.get(o, Version()) > known.get(o, Version())]
     packer = zlib.compressobj(_COMPRESSION_LEVEL)
-    room = MAX_ANSWER_BYTES - 1 - 4 * _PIECE  # leave room for bytes that the compressor still holds
+    room = MAX_ANSWER_BYTES - 1 - 4 * _PIECE  # leave room for the last filter, and for what the compressor adds
     yield bytes([_VERSION])
     for found in filter(None, map(snapshot, wanted)):
         filter_ = found.filter.encode()
-        packed = packer.compress(_FILTER.pack(found.origin, *found.version, found.sequence, len(filter_)) + filter_)
-        room -= len(packed)
-        yield packed
+        room -= _FILTER.size + len(filter_)
+        yield packer.compress(_FILTER.pack(found.origin, *found.version, found.sequence, len(filter_)) + filter_)
         if room < 0:
             break
     yield packer.flush()
@@ -101,7 +100,7 @@ def decode_filters(answer: bytes) -> Iterator[FilterSnapshot]:
     """Yield the filters of a response. Raises `DirectoryError` at the first invalid one; those before it are valid."""
     _check_version(answer)
     buffer = bytearray()
-    for piece in _inflate(answer[1:], _MAX_FILTERS_BYTES):
+    for piece in _inflate(answer[1:], MAX_ANSWER_BYTES):
         buffer += piece
         at = 0
         while len(buffer) - at >= _FILTER.size:

@@ -22,4 +22,4 @@ def platform_of(document: object) -> str:
     described = document.get("platform") if isinstance(document, dict) else None
     if not isinstance(described, dict) or not described.get("os") or not described.get("architecture"):
         return ""
-    return f"{described['os']}/{described['architecture']}"
+    return f"{described['os']!s:.64}/{described['architecture']!s:.64}"

@@ -19,6 +19,7 @@ import msgspec
 from app.access.access import PLATFORM, Access, Gate, containerd_token, http_key, password
 from app.access.key_file import parse_keys
 from app.admin import overview, reports
+from app.admin.bounds import read_document
 from app.admin.collector import Ask, Collected
 from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
@@ -347,7 +348,7 @@ def report(data: bytes) -> None:
     """Decode the report of two peers, and merge it. The commands must be able to decode the responses."""
     members = [fake_mirror(number).member for number in range(2)]
     try:
-        told = msgspec.json.decode(data, type=reports.Holdings if b'"platform"' in data else reports.Report)
+        told: Document = read_document(data, reports.Holdings if b'"platform"' in data else reports.Report)
     except (ValueError, RecursionError):
         return
     collected: list[Collected[Any]] = [Collected(each, told) for each in members]

@@ -39,6 +39,7 @@ class FakeMirror:
     state: Report
     images: list[HeldImage] = field(default_factory=list)
     fault: str = ""
+    body: bytes = b""  # if not empty, it is sent instead of any report
 
     @property
     def name(self) -> str:
@@ -124,7 +125,7 @@ class FakeFleet:
             raise PeerError("timeout", member.name, "did not answer in time")
         if mirror.fault:
             raise PeerError("refused", member.name, "Connection refused")
-        return self.api_of(mirror).answer_peer(path.rpartition("/")[2], body, self.local().host)
+        return mirror.body or self.api_of(mirror).answer_peer(path.rpartition("/")[2], body, self.local().host)
 
 
 def fake_mirror(number: int, name: str = "") -> FakeMirror:

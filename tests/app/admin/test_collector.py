@@ -10,6 +10,7 @@ from gevent.event import Event
 
 from app.admin.collector import Ask, Collector
 from app.admin.documents import Document, NodeState
+from app.json_size import MOST_VALUES
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name
@@ -105,7 +106,7 @@ def test_unchanged_reports_are_not_sent_again(crowd: Crowd) -> None:
         (Declined("x", 404, "knows no reports"), NodeState.OTHER_VERSION),
         (b'{"number": "many"}', NodeState.OTHER_VERSION),
         (b"\xff", NodeState.OTHER_VERSION),
-        (b'{"x":' + b"[" * 100_000, NodeState.OTHER_VERSION),
+        (b'{"x":' + b"[" * 50_000, NodeState.OTHER_VERSION),
     ],
     ids=lambda value: repr(value)[:30],
 )
@@ -191,10 +192,11 @@ def test_memory_is_bounded(crowd: Crowd, padding: bytes) -> None:
         assert Counter(crowd.collect().values()) == {0: 3, 1: 1, NodeState.WARNING: 2}
 
 
-def test_dropped_report_is_not_requested_each_time(crowd: Crowd) -> None:
+@pytest.mark.parametrize("most_kept_bytes", [1000, 10**9], ids=["no room", "too many values"])
+def test_dropped_report_is_not_requested_each_time(crowd: Crowd, most_kept_bytes: int) -> None:
     """A node whose report was too large is asked again only after a minute."""
-    crowd.collector.most_kept_bytes = 1000
-    crowd.faults["node-1"] = b'{"number":1,"x":"%b"}' % (b"x" * 5000)
+    crowd.collector.most_kept_bytes = most_kept_bytes
+    crowd.faults["node-1"] = b'{"number":1,"x":[%b0]}' % (b"0," * (MOST_VALUES if most_kept_bytes > 1000 else 100))
     crowd.collect()
     crowd.faults.clear()
     assert (crowd.collect(after_s=59)["node-1"], list(dict(crowd.responses))) == (NodeState.WARNING, ["node-2"])

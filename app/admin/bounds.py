@@ -1,0 +1,66 @@
+"""Limits the size of the documents that come from peers, and of the responses that are made from them. Pure.
+
+The limits apply to every field, whatever its name and type. So a new field needs no limit of its own.
+"""
+
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import force_setattr, replace
+
+from app.admin.documents import Document, to_json
+from app.json_size import MOST_VALUES, count_values
+
+#: A longer text of a peer is cut. The doctor's longest sentences have about 400 characters.
+MOST_CHARACTERS = 2000
+#: The list of 5,000 nodes has about 2 MB, and as much again for a finding on each.
+MOST_RESPONSE_BYTES = 12_000_000
+
+T = TypeVar("T", bound=Document)
+
+
+class TooLarge(ValueError):
+    """A document has more than `MOST_VALUES` values."""
+
+
+def read_document(body: bytes, kind: type[T]) -> T:
+    """Decode a peer's document, and cut its long texts. Raises `TooLarge`, `ValueError` or `RecursionError`."""
+    if count_values(body) > MOST_VALUES:
+        raise TooLarge(f"it has more than {MOST_VALUES} values")
+    document: T = _cut(msgspec.json.decode(body, type=kind))
+    return document
+
+
+def _cut(value: Any) -> Any:
+    """Return the value without long texts. Changes documents in place, so nobody else may have them yet."""
+    if isinstance(value, str):
+        return value if len(value) <= MOST_CHARACTERS else f"{value[: MOST_CHARACTERS - 3]}..."
+    if isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            force_setattr(value, name, _cut(getattr(value, name)))
+    elif isinstance(value, dict):
+        return {_cut(key): _cut(each) for key, each in value.items()}
+    elif isinstance(value, (list, tuple, set, frozenset)):
+        return type(value)(map(_cut, value))
+    return value
+
+
+def fit_response(response: T, most_bytes: int = MOST_RESPONSE_BYTES) -> tuple[T, int]:
+    """Leave out the largest entries of the response's lists, until these have at most `most_bytes` as JSON.
+
+    Returns the response, and the number of entries that were left out. The largest go first, so that a few nodes with
+    huge reports can't push out all others.
+    """
+    lists = {name: value for name in response.__struct_fields__ if isinstance(value := getattr(response, name), list)}
+    # One entry at a time, since entries can share texts, and so be much larger as JSON than in memory.
+    sizes = [(len(to_json(each)) + 1, name, at) for name, entries in lists.items() for at, each in enumerate(entries)]
+    excess, dropped = sum(size for size, _, _ in sizes) - most_bytes, set()
+    if excess <= 0:
+        return response, 0
+    sizes.sort()
+    while excess > 0:
+        size, name, at = sizes.pop()
+        excess -= size
+        dropped.add((name, at))
+    kept = {name: [each for at, each in enumerate(lists[name]) if (name, at) not in dropped] for name in lists}
+    return replace(response, **kept), len(dropped)

@@ -1,0 +1,136 @@
+"""Invariant: no message of a peer that is within its limit makes a node grow by more than 50 MB.
+
+Each test takes a valid message, and blows up one value after another until the message is at its limit. So a new field
+is tried as soon as it has a value in the samples. `test_bombs.py` has inputs that are made by hand.
+"""
+
+import json
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from app.admin.bounds import MOST_CHARACTERS, MOST_RESPONSE_BYTES
+from app.admin.collector import MOST_REPORT_BYTES
+from app.admin.documents import Document, Finding, to_json
+from app.admin.reports import Report
+from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
+from app.json_size import MOST_VALUES, count_values
+from app.peers.messages import MAX_BYTES, PeerMessage
+from tests.app.admin.fakes import fake_cluster
+from tests.fuzz.targets import PEER_MESSAGES, REPORTS, peer_message
+
+#: Less than 50 MB, since Python's own count leaves out what the allocator wastes.
+ALLOWED_BYTES = 42_000_000
+
+
+def growth(work: Callable[[], object]) -> int:
+    """Return the highest number of bytes that `work` has allocated at a time."""
+    tracemalloc.start()
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def encode(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def distinct(value: Any, number: int) -> Any:
+    """Return the smallest value of this shape that differs for each number, so that merging can't fold the copies."""
+    if isinstance(value, dict):
+        return {
+            name: each if name in ("kind", "state", "source") else distinct(each, number)
+            for name, each in value.items()
+        }
+    return f"{number:x}" if isinstance(value, str) else [] if isinstance(value, list) else value
+
+
+def longest(value: Any, room: int) -> Iterator[Any]:
+    """Yield copies in which one text has `room` bytes. Its emoji makes each character take four bytes."""
+    if isinstance(value, str):
+        yield "\N{BOMB}".ljust(room - 3, "x")
+    yield from _inside(value, partial(longest, room=room))
+
+
+def most(value: Any, room: int, values: int) -> Iterator[Any]:
+    """Yield copies in which one list has as many entries as fit into `room` bytes and `values` values."""
+    if isinstance(value, list) and value:
+        entry = encode(distinct(value[0], values))
+        fitting = min(room // (len(entry) + 1), values // (count_values(entry) + 1))
+        for length in {fitting, min(fitting, 1000)}:  # some lists have a limit of their own
+            yield [distinct(value[0], number) for number in range(length)]
+    yield from _inside(value, partial(most, room=room, values=values))
+
+
+def _inside(value: Any, change: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
+    if isinstance(value, dict):
+        yield from (value | {name: other} for name in value for other in change(value[name]))
+    elif isinstance(value, list) and value:
+        yield from ([other, *value[1:]] for other in change(value[0]))
+
+
+def blown_up(valid: Any, limit: int) -> Iterator[bytes]:
+    """Yield messages of up to `limit` bytes: with one long text, with one long list, and with both."""
+    room, values = limit - len(encode(valid)), MOST_VALUES - count_values(encode(valid))
+    yield from map(encode, longest(valid, room))
+    yield from map(encode, most(valid, room, values))
+    for crowded in most(valid, room // 2, values):  # a response may repeat a text for each entry of a list
+        for name in (name for name, each in valid.items() if isinstance(each, str)):
+            yield encode(crowded | {name: "\1" * min(MOST_CHARACTERS, room // 12)})
+
+
+def responses(body: bytes) -> None:
+    """Let a peer send this report, and request everything about the cluster."""
+    fleet = fake_cluster(2)
+    fleet.mirrors[1].body = body
+    try:
+        for path in ("nodes", "pulls", "images"):
+            query = {"scope": "cluster", "wait": 30} | ({} if path == "nodes" else {"limit": 100_000})
+            response = fleet.app.test_client().get(f"/api/v1/{path}", query_string=query)
+            assert response.status_code == 200
+            assert len(response.data) < MOST_RESPONSE_BYTES
+            assert b"x" * MOST_CHARACTERS not in response.data
+    finally:
+        fleet.api.stop()
+
+
+@pytest.mark.parametrize("valid", REPORTS, ids=lambda each: type(each).__name__)
+def test_reports(valid: Document) -> None:
+    """No report makes the API need much memory, and no response has a long text of it."""
+    if isinstance(valid, Report):
+        valid = replace(valid, not_ready="starting", findings=[Finding(*"abcdef")], finished=[])
+    for body in blown_up(json.loads(to_json(valid)), MOST_REPORT_BYTES):
+        assert growth(partial(responses, body)) < ALLOWED_BYTES, body[:300]
+
+
+@pytest.mark.parametrize("valid", PEER_MESSAGES, ids=lambda each: type(each).__name__)
+def test_small_messages(valid: PeerMessage) -> None:
+    """The messages about downloads and speeds need little memory, whatever their fields have."""
+    for body in blown_up(json.loads(valid.to_json()), MAX_BYTES):
+        assert growth(partial(peer_message, body)) < 1_000_000, body[:300]
+
+
+def parse(content: bytes) -> None:
+    with suppress(MalformedManifest):
+        parse_manifest(content, "the manifest")
+
+
+def test_manifests() -> None:
+    """A manifest needs little memory, also if a field that nobody reads has many small values."""
+    child = {"digest": f"sha256:{'0' * 64}", "size": 1, "mediaType": "a", "platform": {"os": "a", "architecture": "b"}}
+    keys = map(hex, count())
+    paddings = ([{}] * (MAX_MANIFEST_BYTES // 4), [{next(keys): {next(keys): {}}} for _ in range(MOST_VALUES // 4 - 9)])
+    for valid in ({"manifests": [child]}, {"config": child, "layers": [child]}):
+        for content in blown_up(valid, MAX_MANIFEST_BYTES):
+            assert growth(partial(parse, content)) < ALLOWED_BYTES, content[:300]
+    for padding in paddings:
+        content = encode({"manifests": [], "unread": padding, "text": "\N{BOMB}"})[:-2]
+        assert growth(partial(parse, content.ljust(MAX_MANIFEST_BYTES - 2, b"x") + b'"}')) < ALLOWED_BYTES
