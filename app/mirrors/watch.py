@@ -50,7 +50,7 @@ def _names(directory: str) -> list[str]:
 class Mark:
     """A file in the directory of the backups that this process keeps open.
 
-    `rykte mirror remove` writes into it, and deletes it. Other programs only delete it.
+    `rykte mirror remove` writes into it, and deletes it. Other programs only delete or move it.
     """
 
     def __init__(self, path: str) -> None:
@@ -61,7 +61,7 @@ class Mark:
         """Return whether `rykte mirror remove` was run. If not, create the file unless it exists."""
         if self._descriptor is not None:
             about = os.fstat(self._descriptor)
-            if about.st_size or about.st_nlink:
+            if about.st_size or self._is_in_place(about):
                 return about.st_size > 0
             self.close()
         try:  # importing `contextlib` takes memory
@@ -70,6 +70,12 @@ class Mark:
         except OSError:  # `rykte mirror add` will report the error
             pass
         return False
+
+    def _is_in_place(self, about: os.stat_result) -> bool:
+        try:
+            return os.path.samestat(about, os.stat(self._path))
+        except OSError:
+            return False
 
     def close(self) -> None:
         if self._descriptor is not None:

@@ -62,9 +62,9 @@ log = logging.getLogger(__name__)  # not structlog, see `master.py`
 def decline_tls(client: socket) -> None:
     """Respond to a TLS handshake in plain HTTP. Raises no errors that a client causes.
 
-    If hosts.toml has a TLS option for a mirror, as it has for checks, containerd tries TLS first. It repeats the request
-    in plain HTTP if the response begins with `HTTP/`, but not after a reset or a close (its `httpFallback`). A parser
-    would wait for the end of the first line, which a handshake need not have.
+    If hosts.toml has a TLS option for a mirror, as it has for checks, containerd tries TLS first. So this is no invalid
+    request. containerd continues in plain HTTP if the response begins with `HTTP/`, but not after a reset or a close
+    (its `httpFallback`).
     """
     with suppress(OSError):
         client.sendall(_refusal("400 Bad Request"))

@@ -184,6 +184,46 @@ def test_unknown_directories_are_deleted(written: Node) -> None:
     assert (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text() == THEIRS
 
 
+def _spegel_starts(node: Node) -> None:
+    """Move all files to `_backup`, and write a new `_default`, as Spegel does."""
+    found = list(node.certs_dir.iterdir())
+    (node.certs_dir / "_backup").mkdir()
+    for each in found:
+        each.rename(node.certs_dir / "_backup" / each.name)
+    node.write("_default", '[host."http://10.0.0.1:30020"]\n')
+
+
+def _spegel_cleans_up(node: Node) -> None:
+    """Replace all files by those in `_backup`, as Spegel's uninstall does."""
+    backup = (node.certs_dir / "_backup").rename(node.certs_dir.with_name("_backup"))
+    for each in list(node.certs_dir.iterdir()):
+        shutil.rmtree(each)
+    for each in list(backup.iterdir()):
+        each.rename(node.certs_dir / each.name)
+
+
+def test_spegel_is_uninstalled(node: Node) -> None:
+    """After Spegel's clean-up, the watch writes the files again, without Spegel's host and with the operator's."""
+    node.certs_dir.mkdir()
+    node.write("own.test")
+    _spegel_starts(node)
+    node.add()
+    with pytest.raises(TestOver):
+        node.watch(lambda: _spegel_cleans_up(node))
+    assert node.is_mirrored("_default")
+    assert node.is_mirrored("own.test")
+    assert "30020" not in (node.certs_dir / "_default" / HOSTS_FILE).read_text()
+    HostsFiles(node.certs_dir).remove()
+    assert [(each.name, (each / HOSTS_FILE).read_text()) for each in node.certs_dir.iterdir()] == [("own.test", THEIRS)]
+
+
+def test_backups_are_moved(written: Node) -> None:
+    """If another program moves the backups away, the watch still notices `remove`."""
+    remove = HostsFiles(written.certs_dir).remove
+    assert written.watch(lambda: _spegel_starts(written), lambda: None, remove) is None
+    assert not written.is_mirrored("_default")
+
+
 def test_target_of_a_link_changes(written: Node) -> None:
     """If our file has replaced a link, it follows the changes of the link's target."""
     (written.certs_dir.parent / "shared").mkdir()
