@@ -1,12 +1,12 @@
 """Real mirrors in simulated clusters: the scenarios of some seeds, and cases with tighter limits."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Simulator
+from tests.clusters.pulls import Run, Simulator
 from tests.clusters.pulls.scenario import (
     MB,
     NEW,
@@ -16,34 +16,15 @@ from tests.clusters.pulls.scenario import (
     Host,
     Image,
     Mishap,
-    Outcome,
     Pull,
     Scenario,
     scenario_of,
 )
 
-Run = Callable[[Scenario], Outcome]
 _IMAGE = Image("app", [5 * MB] * 8)
 #: Hosts without a deadline, so that the tests show what the herd itself does.
 _OLD, _NEW = Host(OLD, options=NO_DEADLINE), Host(NEW, options=NO_DEADLINE)
 _CHUNKS = replace(_NEW, chunks=True)
-
-
-@pytest.fixture(scope="module")
-def simulator() -> Iterator[Simulator]:
-    with closing(Simulator()) as simulator:
-        yield simulator
-
-
-@pytest.fixture
-def run(simulator: Simulator) -> Run:
-    def run(scenario: Scenario) -> Outcome:
-        outcome = simulator.run(scenario)
-        print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-        assert not outcome.errors
-        return outcome
-
-    return run
 
 
 def herd(
@@ -56,8 +37,8 @@ def herd(
 
 @pytest.mark.parametrize("seed", range(24))
 def test_seed(simulator: Simulator, seed: int) -> None:
-    """Whatever goes wrong, no pull fails, and all finish soon after the faults have healed."""
-    problems = simulator.run(scenario_of(seed)).problems()
+    """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults."""
+    problems = simulator.problems(simulator.run(scenario_of(seed)))
     assert not problems, f"to see the log, run: .venv/bin/python -m tests.clusters.pulls {seed} --log"
 
 

@@ -15,9 +15,13 @@ import os
 import pickle
 import subprocess
 import sys
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from tests.clusters.pulls.scenario import Outcome, Scenario
+
+Run = Callable[[Scenario], Outcome]
 
 
 class Simulator:
@@ -36,6 +40,12 @@ class Simulator:
         pickle.dump(scenario, self._process.stdin)
         self._process.stdin.flush()
         return pickle.load(self._process.stdout)
+
+    def problems(self, outcome: Outcome) -> list[str]:
+        """Run the outcome's scenario without mirrors too, and return `Outcome.problems`."""
+        if outcome.errors:
+            return outcome.errors
+        return outcome.problems(self.run(replace(outcome.scenario, has_mirrors=False)))
 
     def close(self) -> None:
         self._process.communicate()

@@ -28,7 +28,7 @@ def main(first: int, count: int, log: bool, mirrors: bool) -> None:
             faults = ", ".join(f"{each.mishap.name.lower()} {each.for_s:g} s" for each in scenario.faults)
             figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
             cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
-            problems = outcome.problems() if mirrors else outcome.errors
+            problems = simulator.problems(outcome) if mirrors else outcome.errors
             print(
                 f"seed {seed}: {cluster}, {faults or 'no fault'}: {figures}", *problems, sep="\n  FAILED: ", flush=True
             )

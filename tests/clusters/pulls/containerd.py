@@ -48,6 +48,8 @@ _SLOTS = 3
 _MOST_EARLY_ENDS = 3
 #: containerd 2 asks the next host if the head of a response takes this long.
 _HEAD_S = 30.0
+#: The time limit of containerd's dialer.
+_CONNECT_S = 30.0
 #: The time between a blob's file and its record in the database.
 _RECORD_S = 0.005
 
@@ -260,10 +262,11 @@ class Containerd:
         is_reused = bool(self._idle[address])
         with ExitStack() as ending:
             connection = ending.enter_context(self._idle[address].pop() if is_reused else socket())
-            connection.settimeout(_HEAD_S if self._is_new and address == MIRROR else None)
             try:
                 if not is_reused:
+                    connection.settimeout(_CONNECT_S)
                     connection.connect(address)
+                connection.settimeout(_HEAD_S if self._is_new and address == MIRROR else None)
                 connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)
                 connection.sendall(f"{method} /v2/{path}{query} HTTP/1.1\r\n{names}{token}{fields}\r\n".encode())
                 head = read_head(connection)

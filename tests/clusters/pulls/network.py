@@ -42,6 +42,10 @@ class Machine:
     is_cut: bool = False
     #: The address of a machine to which there is no route.
     blocked: str = ""
+    #: The registry refuses to send blobs to it.
+    is_refused: bool = False
+    #: The last byte of each file that it sends is wrong.
+    lies: bool = False
     listeners: dict[int, "Endpoint"] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -335,7 +339,10 @@ def _sendfile(target: int, file: int, offset: int, most: int) -> int:
     end = LOOP.sockets[target]
     size = max(0, min(most, end.room(), os.fstat(file).st_size - offset))
     zeros = max(0, size - TAIL_BYTES)
-    pieces = ZEROS[:zeros], memoryview(os.pread(file, size - zeros, offset + zeros))
+    tail = os.pread(file, size - zeros, offset + zeros)
+    if end.machine.lies and tail and offset + size == os.fstat(file).st_size and tail[-1]:
+        tail = tail[:-1] + b"?"
+    pieces = ZEROS[:zeros], memoryview(tail)
     return end.send([each for each in pieces if each])
 
 

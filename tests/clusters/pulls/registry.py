@@ -11,7 +11,7 @@ from socket import MSG_PEEK
 import gevent
 from gevent.socket import socket
 
-from tests.clusters.pulls.kernel import Process
+from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import TAIL_BYTES, ZEROS, Machine
 from tests.clusters.pulls.scenario import PLATFORMS, Image
 
@@ -127,6 +127,9 @@ class Registry:
         method, path, _ = request.split(" ", 2)
         if (blob := self._paths.get(path)) is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
+            return
+        if "/blobs/" in path and LOOP.sockets[client.fileno()].peer.machine.is_refused:
+            client.sendall(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n")
             return
         wanted = re.search(r"Range: bytes=(\d+)-", request)
         start, status = (int(wanted[1]), "206 Partial Content") if wanted else (0, "200 OK")

@@ -1,7 +1,7 @@
 """What happens in a simulation, how a seed chooses that, and what is measured. Speeds are in bytes per second."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from math import inf
 from random import Random
@@ -22,7 +22,7 @@ class Host:
     chunks: bool = False
     link: float = 125 * MB
     platform: str = PLATFORMS[0]
-    options: Mapping[str, str] = field(default_factory=dict)
+    options: Mapping[str, str | list[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,8 @@ class Mishap(Enum):
     FREEZE = "the mirror stands still"
     CUT = "the machine has no network"
     BLOCK = "the machine can't reach the registry"
+    REFUSE = "the registry refuses to send blobs to the machine"
+    LIE = "the mirror sends wrong bytes"
     SLOW = "the link has a tenth of its speed"
     CANCEL = "the pulls are cancelled"
     REBOOT = "the machine is off"
@@ -97,7 +99,8 @@ class Scenario:
     @property
     def healed_s(self) -> float:
         """By this time, all pulls have begun and all faults have healed."""
-        return max(each.at_s for each in (*self.pulls, *self.faults)) + sum(fault.for_s for fault in self.faults)
+        lasts_s = max(sum(it.for_s for it in self.faults if it.host in (None, host)) for host in range(len(self.hosts)))
+        return max(each.at_s for each in (*self.pulls, *self.faults)) + lasts_s
 
     @property
     def fastest_s(self) -> float:
@@ -123,13 +126,15 @@ class PullResult:
     pull: Pull
     seconds: float = inf
     registry_bytes: int = 0
+    #: Why attempts have failed.
+    failures: list[str] = field(default_factory=list)
 
 
 @dataclass
 class Outcome:
     scenario: Scenario
     pulls: list[PullResult]
-    #: Pulls that failed or never finished, and errors in the mirrors.
+    #: Pulls that never finished, and errors in the mirrors.
     errors: list[str] = field(default_factory=list)
     #: The log of all mirrors, with the faults and the ends of the pulls.
     log: list[str] = field(default_factory=list)
@@ -144,28 +149,60 @@ class Outcome:
         """The durations of the pulls, shortest first."""
         return sorted(each.seconds for each in self.pulls)
 
-    def problems(self) -> list[str]:
-        """Return the errors, and the limits that were exceeded. These limits hold for every scenario of a seed.
+    def problems(self, without: "Outcome") -> list[str]:
+        """Return the limits that were exceeded. They hold for every scenario of a seed.
+
+        `without` is the outcome of the same scenario without mirrors.
 
         Without faults, the registry sends each layer once, and the cluster is not much slower than a single host. Only
         a registry that is as fast as the peers may get a pull back. After the last fault has healed, the cluster is not
         much slower than without mirrors.
         """
-        scenario, problems = self.scenario, self.errors[:]
-        most_s = scenario.healed_s + (scenario.slowest_s + 15 if scenario.faults else 2 * scenario.fastest_s + 3)
+        scenario, problems = self.scenario, [*self._failures(without), *self._delays(without)]
+        # Hosts that share no downloads, or wait for upload slots, are slower, and may need their own copy.
+        is_limited = bool({"herd", "upload_slots"} & scenario.hosts[0].options.keys())
+        most_s = scenario.healed_s + (
+            scenario.slowest_s + 15 if scenario.faults or is_limited else 2 * scenario.fastest_s + 3
+        )
         if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > most_s:
             problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {most_s:.1f} s")
         has_deadline = any(host.options.get("max_slowdown") != "off" for host in scenario.hosts)
         is_registry_fast = scenario.uplink >= min(host.link for host in scenario.hosts)
         most_copies = 1.15 if has_deadline and is_registry_fast else 1.05
         # Manifests and configs are not in `size`, and may come from the registry more than once.
-        if not scenario.faults and self.copies > most_copies + 50_000 / scenario.size:
+        if not (scenario.faults or is_limited) and self.copies > most_copies + 50_000 / scenario.size:
             problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
         return problems
 
+    def _failures(self, without: "Outcome") -> Iterator[str]:
+        """Yield the failures that the mirrors have caused. A peer that sends wrong bytes may cost one attempt."""
+        lies = sum(fault.mishap is Mishap.LIE for fault in self.scenario.faults)
+        for own, other in zip(self.pulls, without.pulls, strict=True):
+            if len(own.failures) > len(other.failures) + lies:
+                yield f"{own.pull} has failed: {own.failures}"
+
+    def _delays(self, without: "Outcome") -> Iterator[str]:
+        """Yield the pulls that break the promise of the deadline: twice the time without mirrors, plus 2 s.
+
+        Pulls that run at the same time may overtake each other, so the slowest of them counts. A fault of the host
+        itself would hit its pull at another byte. And there is no deadline before the registry's speed is known.
+        """
+        scenario, pairs = self.scenario, list(zip(self.pulls, without.pulls, strict=True))
+        known_s = min(own.pull.at_s + own.seconds for own, _ in pairs) if scenario.faults else 0.0
+        faulty = {fault.host for fault in scenario.faults}
+        for own, _ in pairs:
+            has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
+            if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
+                most_s = 2 * max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3) + 2
+                if own.seconds > most_s and not own.failures:
+                    yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {most_s:.1f} s"
+
 
 def scenario_of(seed: int) -> Scenario:
-    """Return the cluster, the images and the faults that a seed chooses. A quarter of the seeds have no fault."""
+    """Return the cluster, the images and the faults that a seed chooses. A quarter of the seeds have no fault.
+
+    In half of the seeds, all hosts pull new images at once. In the others, some hosts have the images already.
+    """
     rng = Random(seed)
     releases = rng.choice([[Host(OLD)], [Host(NEW)], [Host(OLD), Host(NEW), Host(NEW, chunks=True)]])
     platforms, zones = rng.choice([PLATFORMS[:1], PLATFORMS[:1], PLATFORMS]), rng.choice([[""], [""], ["a", "b"]])
@@ -191,10 +228,12 @@ def scenario_of(seed: int) -> Scenario:
         for host in range(len(hosts))
         if host == 0 or rng.random() < 0.9
     ]
+    if seed % 4 >= 2:
+        return _with_holders(Scenario(hosts, images, pulls, uplink=uplink, seed=seed), rng)
     busy_s = spread_s + Scenario(hosts, images, pulls, uplink=uplink).fastest_s
     faults = [
         Fault(
-            rng.choice(list(Mishap)),
+            rng.choice([each for each in Mishap if each not in (Mishap.REFUSE, Mishap.LIE)]),
             round(rng.uniform(0, busy_s), 3),
             rng.choice([0.3, 2.0, 8.0, 20.0]),
             rng.choice([None, rng.randrange(len(hosts))]),
@@ -202,3 +241,22 @@ def scenario_of(seed: int) -> Scenario:
         for _ in range(rng.randrange(4))
     ]
     return Scenario(hosts, images, pulls, faults, uplink, seed=seed)
+
+
+def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
+    """Let one to three hosts pull first. The faults hit these holders, or the other hosts' way to the registry."""
+    holders = range(rng.randint(1, min(3, len(scenario.hosts) - 1)))
+    options = rng.choice([{}, {}, {"upload_slots": "1"}, {"private_registry": ["*"]}, {"herd": "false"}])
+    hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
+    first = [Pull(host, image.name) for host in holders for image in scenario.images]
+    at_s = round(replace(scenario, pulls=first).slowest_s + 5)
+    later = [replace(each, at_s=each.at_s + at_s) for each in scenario.pulls if each.host not in holders]
+    busy_s = max((each.at_s - at_s for each in later), default=0) + scenario.size / hosts[0].link
+    mishaps = Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.SLOW, Mishap.REBOOT, Mishap.LIE
+    faults = [
+        Fault(rng.choice(mishaps), round(at_s + rng.uniform(-0.2, busy_s), 3), rng.choice([0.3, 2.0, 8.0, 30.0]), host)
+        for host in rng.choices(holders, k=rng.randrange(3))
+    ]
+    if outage := rng.choice([None, None, None, Mishap.BLOCK, Mishap.REFUSE]):
+        faults += [Fault(outage, at_s - 1, 40, host) for host in range(len(holders), len(hosts))]
+    return replace(scenario, hosts=hosts, pulls=first + later, faults=faults)

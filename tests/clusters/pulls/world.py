@@ -123,7 +123,9 @@ class Computer:
         try:
             self.containerd.pull(result, image)
         except PullFailed as error:
-            self._world.fail(self.name, f"the pull of {result.pull.image} has failed: {error}")
+            self._world.note(self.name, f"the pull of {result.pull.image} has failed: {error}")
+            result.failures.append(str(error))
+            self.containerd.process.call_later(_GARBAGE_S, self.containerd.collect_garbage)
             gevent.sleep(_BACK_OFF_S)
             return False
         return True
@@ -135,6 +137,8 @@ class Computer:
             Mishap.FREEZE: [self._frozen],
             Mishap.CUT: [self._cut],
             Mishap.BLOCK: [self._blocked],
+            Mishap.REFUSE: [self._refused],
+            Mishap.LIE: [self._lying],
             Mishap.SLOW: [self._slow],
             Mishap.CANCEL: [self._cancelled],
             Mishap.REBOOT: [self._cancelled, self._killed, self._cut, self._off],
@@ -181,6 +185,18 @@ class Computer:
         self.machine.blocked = registry.ADDRESS[0]
         yield
         self.machine.blocked = ""
+
+    @contextmanager
+    def _refused(self) -> Iterator[None]:
+        self.machine.is_refused = True
+        yield
+        self.machine.is_refused = False
+
+    @contextmanager
+    def _lying(self) -> Iterator[None]:
+        self.machine.lies = True
+        yield
+        self.machine.lies = False
 
     @contextmanager
     def _slow(self) -> Iterator[None]:

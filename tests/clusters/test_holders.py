@@ -1,0 +1,62 @@
+"""Real mirrors in simulated clusters: pulls of an image that some hosts have already."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from tests.clusters.pulls import Run
+from tests.clusters.pulls.scenario import MB, NEW, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+
+#: The holders have pulled the image by this time, and the other hosts begin.
+AT_S = 30.0
+#: Manifests and configs have fewer bytes.
+NO_LAYER = 10_000
+_IMAGE = Image("app", [10 * MB] * 6)
+
+
+def held(holders: Sequence[Host], others: Sequence[Host], *faults: Fault, image: Image = _IMAGE) -> Scenario:
+    """Return a scenario in which the `holders` pull first. The registry needs 6 s for the usual image."""
+    hosts = [*holders, *others]
+    pulls = [Pull(host, image.name, AT_S * (host >= len(holders))) for host in range(len(hosts))]
+    return Scenario(hosts, [image], pulls, faults, 10 * MB)
+
+
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_no_deadline_without_a_registry(run: Run, release: str) -> None:
+    """A pull stays with a slow holder if the registry can't be reached."""
+    faults = Fault(Mishap.SLOW, AT_S - 1, 60, host=0), Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)
+    assert run(held([Host(link=25 * MB)], [Host(release)], *faults)).pulls[1].seconds < 26
+
+
+def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
+    """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
+    faults = Fault(Mishap.SLOW, AT_S - 1, 11, host=0), Fault(Mishap.CRASH, AT_S + 10, 30, host=0)
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 11)]
+    outcome = run(Scenario([Host(link=10 * MB), Host(), Host()], [Image("app", [60 * MB])], pulls, faults, 10 * MB))
+    assert outcome.pulls[1].registry_bytes > 40 * MB
+    assert outcome.pulls[2].registry_bytes < NO_LAYER
+
+
+def test_the_timekeeper_passes_on_the_speeds(run: Run) -> None:
+    """After the only host that knows the registry's speed has restarted, a slow root is still noticed."""
+    images, faults = [Image("earlier", [20 * MB]), Image("app", [5 * MB] * 8)], [Fault(Mishap.RESTART, 6, 1, host=0)]
+    pulls = [Pull(0, "earlier"), Pull(1, "app", 10), Pull(2, "app", 10.1), Pull(3, "app", 10.1)]
+    outcome = run(Scenario([Host(), Host(link=MB), Host(), Host()], images, pulls, faults, 10 * MB))
+    assert max(each.seconds for each in outcome.pulls[2:]) < 2 * 8 + 2  # without mirrors, these two need 8 s
+
+
+def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
+    """The whole image comes from the only holder in the zone of the pulling host."""
+    hosts = [Host(options={"zone": zone}) for zone in ("", "", "b", "a", "b", "a")]
+    outcome = run(held(hosts[:-1], hosts[-1:], image=Image("app", [500_000])))
+    served = [line for line in outcome.log if "n5 info: request method=GET" in line and "source=peer" in line]
+    assert len(served) == 3
+    assert all("peer=n3-" in line for line in served)
+
+
+def test_a_filtered_download_is_not_shared(run: Run) -> None:
+    """A mirror does not send the growing layer of an image that its filter excludes, whatever name a peer gives it."""
+    images = [Image(name, [], base=[60 * MB]) for name in ("secret", "app")]
+    hosts = [Host(options={"registry_filter": ["/secret$"]})] * 2
+    pulls, faults = [Pull(0, "secret"), Pull(1, "app", 3)], [Fault(Mishap.RESTART, 0.5, 0.3, host=0)]
+    assert run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[1].registry_bytes > 60 * MB
