@@ -116,6 +116,8 @@ class Explainer:
         lacking = (digest for digest, each in parts if each.kind == "layer" and each.source != "local")
         if self._config.store == "containerd" and any(map(self._store.inventory.repositories, lacking)):
             yield "Some belong to images on this node, and containerd skips those that it has unpacked."
+        if self._store.remote_snapshotter and any(each.source == "peers" for _, each in parts):
+            yield f"But the snapshotter {self._store.remote_snapshotter} may get the layers from the registry instead."
 
     def _candidates(self, key: Key, is_manifest: bool) -> Sequence[Member]:
         """Return the peers whose filters match. A request tells them the key, so there are none for an excluded one."""

@@ -15,6 +15,7 @@ _WHY = {
     Why.DEADLINE: "the pull was much slower than the registry would have been (--max-slowdown)",
     Why.NOT_SHARED: "it is not shared (--private-registry, --mirrored-registry or --registry-filter)",
     Why.UNSEEN: "containerd did not ask the mirror for it",
+    Why.SNAPSHOTTER: "the snapshotter gets it without the mirror; one that pulls lazily may read only a part of it",
 }
 _SOURCES: dict[Origin | None, Literal["peers", "registry"]] = {Origin.PEERS: "peers", Origin.REGISTRY: "registry"}
 #: A speed over a shorter time says more about the clock than about the source.

@@ -88,6 +88,10 @@ class Inventory:
         pointing = [entry for entry in entries if entry.image.target.digest == digest and self._is_shown(entry)]
         return [entry.key for entry in pointing if isinstance(entry.key.reference, Tag)]
 
+    def targets(self, digest: Digest) -> set[Digest]:
+        """Return the top manifest of each image that has this part, even if the part is missing."""
+        return {self._entries[name].image.target.digest for name in self._naming.get(digest, ())}
+
     def repositories(self, digest: Digest) -> frozenset[tuple[str, str]]:
         """Return the `(registry, repository)` pairs that are known to have the blob, from image names and labels.
 

@@ -62,6 +62,8 @@ class ContentStore:
         self.problem: str | None = "the store is not started"
         #: Why blobs are read through containerd, which is slow. None if their files are read.
         self.files_problem: str | None = None
+        #: The name of a snapshotter that may get layers from the registry itself, without containerd's requests.
+        self.remote_snapshotter: str | None = None
         #: All blobs that can be served. Read-only for callers.
         self.contents: Mapping[Digest, ContentInfo] = self.inventory.contents
         # The blobs in quarantine -> their `Blob.state` when the fault was found, and the time at which the quarantine

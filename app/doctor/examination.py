@@ -85,6 +85,7 @@ class Examination:
         except StoreError as error:
             yield self._silence(error)
         else:
+            yield from self._examine_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
                 yield from self._pull_test_image(self.node)
@@ -101,6 +102,11 @@ class Examination:
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
         yield from self._examine_hosts(certs_dir, later_directories(config_path, certs_dir))
+
+    def _examine_snapshotter(self) -> Iterator[Finding]:
+        with suppress(StoreError):
+            if name := self.containerd.remote_snapshotter():
+                yield Finding("snapshotter-remote", f"containerd uses the snapshotter {name}")
 
     def _silence(self, error: StoreError) -> Finding:
         if isinstance(error.__cause__, FileNotFoundError):

@@ -118,7 +118,11 @@ class HerdFinder:
         digest, store = query.key.reference, self._store
         if not isinstance(digest, Digest) or store.files_problem or store.problem or store.is_unshared(digest):
             return None
-        return _Request(query, digest, self._roots.pull_of(digest, query.key.registry), failover)
+        pull = self._roots.pull_of(digest, query.key.registry)
+        # A remote snapshotter may get the layers itself. So only a request for a layer can make this node a root.
+        if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
+            return None
+        return _Request(query, digest, pull, failover)
 
     def _need(self, request: _Request) -> Need:
         digest, failover = request.digest, request.failover or Failover()

@@ -28,6 +28,7 @@ class Why(StrEnum):
     DEADLINE = "deadline"
     NOT_SHARED = "not_shared"  # see `Admission`
     UNSEEN = "unseen"  # the mirror did not see the request
+    SNAPSHOTTER = "snapshotter"  # see `ContentStore.remote_snapshotter`
 
 
 class Ending(StrEnum):

@@ -30,6 +30,8 @@ log = structlog.get_logger()
 PAUSE_S = 2.0
 #: A pull whose downloads exist, but get no bytes, counts as running for this long. Then containerd cancels it.
 _STALLED_S = 300.0
+#: A pull whose layers are left to a remote snapshotter shows no progress. It counts as running for this long.
+_SNAPSHOTTER_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
 _BEGIN_S = 1.0
 #: A pull gets the name of a tag that containerd has requested at most this long before.
@@ -164,6 +166,8 @@ class Pulls:
                 self._run(pull.registry, part).seen_at = now
                 unseen.setdefault(pull.registry, []).append(min(part.missing, PIECE_BYTES))
             longest_s = PAUSE_S if ingests.isdisjoint(pull.parts) else _STALLED_S
+            if self._follow_snapshotter(pull):
+                longest_s = _SNAPSHOTTER_S
             if not pull.held and now - pull.active_at >= longest_s:
                 self._end(pull)
         for registry, run in self.runs.items():
@@ -306,6 +310,26 @@ class Pulls:
                 has_begun = has_begun or (part.is_layer and (part.origin is not None or digest in ingests))
                 part.is_skipped = part.is_layer and not has_begun
 
+    def _follow_snapshotter(self, pull: Pull) -> bool:
+        """Return whether a remote snapshotter may still be getting the layers. Count them when the image is there.
+
+        Nobody sees its downloads. So each layer that containerd has not requested counts in full as one from the
+        registry, unless this node had it before. The saving is then too low rather than too high.
+        """
+        if not (self._store.remote_snapshotter and pull.is_containerd and pull.manifest and pull.config):
+            return False
+        targets = self._store.inventory.targets
+        if not (images := targets(pull.manifest)):
+            return pull.layers_at == inf and pull.parts[pull.config].is_complete and pull.config in self._store.contents
+        for digest, part in pull.parts.items():
+            was_here = (part.is_complete and part.complete_at is None) or targets(digest) - images
+            if part.is_layer and part.origin is None and not was_here:
+                part.origin, part.why, part.offset = Origin.REGISTRY, Why.SNAPSHOTTER, 0
+                part.is_complete = part.is_skipped = False
+                self._assume_done(part)
+                pull.active_at = self._clock()
+        return False
+
     def _run(self, registry: str, part: Part) -> Run:
         """Return the run that this part belongs to. A new one begins with the first request that it has."""
         run = self.runs.get(registry)
@@ -322,6 +346,8 @@ class Pulls:
         if pull.is_containerd:
             # containerd requests no layer at all if it has them unpacked.
             is_done = all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
+            if self._store.remote_snapshotter and pull.manifest and pull.layers_at == inf:
+                is_done = is_done and bool(self._store.inventory.targets(pull.manifest))
         else:
             is_done = all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
             for _, part in list(pull.open_parts()) if is_done else ():
@@ -331,7 +357,7 @@ class Pulls:
             self._report(pull)
 
     def _assume_done(self, part: Part) -> None:
-        """Assume that another client than containerd had a part already, or has got it from the registry."""
+        """Assume that a client or a snapshotter had a part already, or has got it from the registry."""
         if part.origin is Origin.REGISTRY:
             part.from_registry += part.missing
             self._metrics.registry_bytes.inc(part.missing)

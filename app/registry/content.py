@@ -33,6 +33,9 @@ Environ: TypeAlias = Mapping[str, Any]
 _FORWARDED_BY, _PLATFORM, _PLACED, _INSIST = map(variable, (FORWARDED_BY, PLATFORM, PLACED, INSIST))
 _NODE_NAME_SHOWN = 128
 _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
+#: With this range, a snapshotter that pulls lazily (stargz, SOCI) chooses the host of a layer. It then reads the layer
+#: from that host alone, for as long as containers use it. They get I/O errors once the last holder removes the image.
+_LAZY_RANGE = "bytes=0-1"
 
 log = structlog.get_logger()
 
@@ -98,7 +101,8 @@ class ContentHandler:
 
     def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
         self.requested(query)
-        if (reason := self.exclusion(query.key, query.kind is Kind.MANIFEST)) is not None:
+        reason = self.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
+        if reason is not None:
             record.refusal, record.is_left = reason, query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
         resolves_tag = query.forwarded_by is None and isinstance(query.key.reference, Tag)
@@ -152,6 +156,13 @@ class ContentHandler:
             record.refusal = "sending too much already (--upload-slots, --upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None
         return OciResponse(status, headers, RecordedBody(body, record))
+
+
+def _lazy_mount(query: Query, environ: Environ) -> str | None:
+    """Return why the request is refused if a snapshotter looks for a host to mount a layer from, else None."""
+    if query.forwarded_by is None and query.kind is Kind.BLOB and environ.get("HTTP_RANGE") == _LAZY_RANGE:
+        return "a layer that is pulled lazily must come from the registry, since peers may remove it"
+    return None
 
 
 def _head(query: Query, content: Content, environ: Environ) -> tuple[str, list[tuple[str, str]], Span | None]:

@@ -83,6 +83,22 @@ def test_images_with_the_same_base(run: Run) -> None:
     assert outcome.seconds[-1] < 2
 
 
+@pytest.mark.parametrize("has_index", [False, True])
+def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> None:
+    """A host whose snapshotter gets the layers itself is no root, although it begins first."""
+    images = [replace(_IMAGE, has_index=has_index)]
+    outcome = run(herd([replace(_NEW, snapshotter="soci"), _NEW, _OLD], images=images, uplink=250 * MB))
+    assert outcome.copies < 2.01
+    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 0.7
+
+
+def test_a_remote_snapshotter_with_a_usual_image(run: Run) -> None:
+    """If the snapshotters leave the layers to containerd, the hosts still share one download."""
+    outcome = run(herd([replace(each, snapshotter="stargz") for each in (_NEW, _NEW, _OLD)]))
+    assert outcome.copies < 1.01
+    assert outcome.seconds[-1] < outcome.scenario.fastest_s + 1
+
+
 def test_a_long_download(run: Run) -> None:
     """containerd 2 stays with its mirror, although it waits for some layers for longer than 30 s."""
     outcome = run(herd([_OLD, _NEW], images=[Image("app", [5 * MB] * 3 + [100_000] * 3)], uplink=0.4 * MB))

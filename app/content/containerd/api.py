@@ -61,6 +61,9 @@ _SOURCE_LABEL = "containerd.io/distribution.source."
 _LINK_LABEL = "containerd.io/gc.ref.content."
 _MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
 _LEASE = "rykte-collect-garbage"
+_SNAPSHOTTER = "io.containerd.snapshotter.v1"
+#: The snapshotters that only unpack the layers that containerd has downloaded.
+_UNPACKERS = ("overlayfs", "fuse-overlayfs", "native", "btrfs", "zfs", "aufs", "devmapper", "blockfile", "erofs")
 Reply = TypeVar("Reply", bound=Message)
 
 
@@ -131,9 +134,15 @@ class ContainerdApi:
 
     def exports(self, plugin_type: str) -> Mapping[str, str]:
         """Return the settings that containerd's plugins of this type report."""
-        request = pb.Filters(filters=[f"type=={plugin_type}"])
-        reply = self._call("introspection.v1.Introspection/Plugins", request, pb.PluginsResponse)
-        return {name: value for plugin in reply.plugins for name, value in plugin.exports.items()}
+        return {name: value for plugin in self._plugins(plugin_type) for name, value in plugin.exports.items()}
+
+    def remote_snapshotter(self) -> str | None:
+        """Return a snapshotter of the CRI plugin that may download layers itself, such as `soci` or `stargz`.
+
+        Raises `NotServed` if the plugin is not loaded.
+        """
+        reply = self._call("/runtime.v1.ImageService/ImageFsInfo", Empty(), pb.CriFilesystemsResponse)
+        return to_remote_snapshotter(reply, self._plugins(_SNAPSHOTTER))
 
     def images(self) -> list[Image]:
         """Return all images with a valid target, except for the names that CRI gives to image ids (`sha256:…`)."""
@@ -223,6 +232,10 @@ class ContainerdApi:
         """Pull an image as the kubelet does, over CRI."""
         request = pb.CriPullRequest(image=StringValue(value=name))
         self._call("/runtime.v1.ImageService/PullImage", request, Empty, timeout_s)
+
+    def _plugins(self, plugin_type: str) -> Sequence[pb.Plugin]:
+        request = pb.Filters(filters=[f"type=={plugin_type}"])
+        return self._call("introspection.v1.Introspection/Plugins", request, pb.PluginsResponse).plugins
 
     def _info(self, digest: Digest) -> pb.Info:
         return self._call("content.v1.Content/Info", StringValue(value=str(digest)), pb.ListContentResponse).info[0]
@@ -376,6 +389,16 @@ def to_content(info: pb.Info) -> ContentInfo:
     created_at = info.created_at
     committed_at = created_at.seconds + created_at.nanos / 1e9 if created_at.seconds else None
     return ContentInfo(info.size, frozenset(sources), committed_at)
+
+
+def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:
+    """Return the first remote snapshotter whose directory CRI uses. containerd 2 does not report its name."""
+    directories = [Path(each.fs_id.value) for each in used.image_filesystems]
+    for plugin in snapshotters:
+        name, root = f"{_SNAPSHOTTER}.{plugin.id}", Path(plugin.exports.get("root", "/"))
+        if plugin.id not in _UNPACKERS and any(each.name == name or each == root for each in directories):
+            return plugin.id
+    return None
 
 
 def to_links(info: pb.Info) -> Links:

@@ -258,6 +258,8 @@ class ContainerdStore(ContentStore):
     def _list(self) -> None:
         if self._files is None:
             self._find_root()
+        with suppress(StoreError):  # there is no CRI plugin, or it is still starting
+            self.remote_snapshotter = self._api.remote_snapshotter()
         self.inventory.begin_listing()
         recent = time.monotonic() - _RECORDED_S
         # List images first, so that blobs of listed images are only missing if they were deleted.

@@ -31,6 +31,7 @@ class FakeContainerd:
     said_configuration: Mapping[str, Any] = field(default_factory=dict)
     exported: Mapping[str, str] = field(default_factory=dict)
     images_of: Collection[str] = ("docker.io", "reg.test:5000")
+    snapshotter: str | None = None
     asks: bool = True
     error: StoreError | None = None
     pull_error: StoreError = field(default_factory=lambda: NotFound("not found"))
@@ -50,6 +51,10 @@ class FakeContainerd:
         if self.asks:
             self.noted.append(name.partition("@")[2])
         raise self.pull_error
+
+    def remote_snapshotter(self) -> str | None:
+        self._fail()
+        return self.snapshotter
 
     def registries(self) -> Collection[str]:
         self._fail()

@@ -267,6 +267,10 @@ def _not_mounted(scene: Scene) -> None:
     scene.network.identities["10.0.0.1", 5000] = scene.network.identities["127.0.0.1", 5000]
 
 
+def _soci(scene: Scene) -> None:
+    scene.containerd.snapshotter = "soci"
+
+
 def _impatient(scene: Scene) -> None:
     scene.config.write_text('[plugins."io.containerd.cri.v1.images"]\n  image_pull_progress_timeout = "1m0s"\n')
 
@@ -310,6 +314,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "list that works": (_exports("/a:/b", discards=True), "config-path-elsewhere", "/a:/b", (_SYMPTOM,)),
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
+    "SOCI": (_soci, "snapshotter-remote", "the snapshotter soci", ()),
     "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),
     "impatient 1.x": (_impatient_1x, "progress-timeout-short", "is 30s in containerd's running", ()),
     "no hosts.toml": (_no_hosts, "hosts-missing", "no hosts.toml in", (_SYMPTOM,)),

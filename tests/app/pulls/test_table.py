@@ -136,6 +136,37 @@ def test_another_client_at_the_registry(scene: PullScene) -> None:
     assert (pull.ending, pull.parts[SECOND.digest].from_registry, pull.missing) == (Ending.DONE, 10 * MB, 0)
 
 
+@pytest.mark.parametrize("stores_layers", [False, True])
+@pytest.mark.parametrize("image", [IMAGE, build_index({"linux/amd64": IMAGE})], ids=["manifest", "index"])
+def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers: bool) -> None:
+    """With SOCI, a pull runs until its image is there. Then the layers that no other image has count as downloaded."""
+    scene.store.remote_snapshotter = "soci"
+    scene.store.put_image(f"{REGISTRY}/base:v1", build_image([FIRST.content]))
+    scene.store.drop_blob(FIRST.digest)
+    pull = scene.begin(image)
+    before = scene.metrics.traffic().from_registries
+    scene.wait(400)
+    for layer in (SECOND, THIRD) if stores_layers else ():
+        scene.pulls.arrived(scene.store.put_blob(layer.content))
+    assert pull.ending is None
+    scene.store.put_name(f"{REGISTRY}/app:v1", image.target)
+    scene.wait(3)
+    assert (pull.ending, scene.metrics.traffic().from_registries - before) == (Ending.DONE, 20 * MB)
+    assert [part.why for part in pull.parts.values() if part.is_layer] == [None, Why.SNAPSHOTTER, Why.SNAPSHOTTER]
+    assert pull.seconds(scene.clock()) == pytest.approx(400, abs=1)
+    assert not scene.pulls.runs  # nothing was measured, so the registry's speed stays unknown
+
+
+def test_a_remote_snapshotter_fails(scene: PullScene) -> None:
+    """If containerd deletes the image's parts without a request for a layer, the pull has failed."""
+    scene.store.remote_snapshotter = "soci"
+    pull = scene.begin()
+    scene.wait(10)
+    scene.cancel()
+    scene.wait(0.2)
+    assert (pull.ending, pull.from_registry < MB) == (Ending.FAILED, True)
+
+
 def test_ambiguous_tags_give_no_name(scene: PullScene) -> None:
     """If two tags of a repository were requested, the pull is named by its digest."""
     for tag in ("v1", "v2"):

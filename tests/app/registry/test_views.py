@@ -282,6 +282,14 @@ def test_ranges(registry: Registry, header: str, status: int, data: bytes | None
         assert answer.headers["Content-Length"] == str(len(data))
 
 
+def test_no_layer_is_mounted_lazily(registry: Registry) -> None:
+    """The request with which stargz 0.19 chooses a layer's only host gets a 404, whoever has the layer."""
+    registry.peers.put(b"a peer's layer")
+    for content in (b"layer one", b"a peer's layer"):
+        assert registry.client().get(blob_path(content), headers={"Range": "bytes=0-1"}).status_code == 404
+        assert registry.client().get(blob_path(content), headers={"Range": "bytes=0-2"}).data == content[:3]
+
+
 def test_head_ignores_ranges(registry: Registry) -> None:
     """HEAD ignores the Range header (RFC 9110 §14.2)."""
     answer = registry.client().head(blob_path(b"layer one"), headers={"Range": "bytes=6-"})

@@ -10,6 +10,7 @@ What it does was measured with the real releases:
 - From 2.1 on, all pulls share three slots, and each request waits for one. Layers are requested in random order.
 - With chunks, all further chunks come from the host that has responded with 206, and an error fails the pull. The model
   requests them one after another.
+- With SOCI 0.16 in its parallel mode, it requests only manifests and config. No layer appears in the content store.
 """
 
 import os
@@ -169,7 +170,10 @@ class Containerd:
             self._fetch(result, blob, nullcontext())
         if self._is_new:
             self._rng.shuffle(layers)
-        self._fetch_all(result, layers, nullcontext() if self._is_new else Slots(_SLOTS))
+        if self.host.snapshotter == "soci":
+            self._bypass(result, layers)
+        else:
+            self._fetch_all(result, layers, nullcontext() if self._is_new else Slots(_SLOTS))
         name = f"{registry.NAME}/{result.pull.image}{':' if result.pull.by_tag else '@'}{reference}"
         target = pb.Descriptor(media_type=top.media_type.encode(), digest=top.digest, size=top.size)
         self.images[name] = pb.Image(name=name.encode(), target=target, updated_at={"seconds": int(time.time())})
@@ -181,6 +185,14 @@ class Containerd:
         for directory in (self.root / "ingest").iterdir():
             if self._locks[f"sha256:{directory.name}"].is_free:
                 shutil.rmtree(directory)
+
+    def _bypass(self, result: PullResult, layers: list[Blob]) -> None:
+        """Download the layers as a remote snapshotter does."""
+        for layer in layers:
+            if (response := self._request(registry.ADDRESS, "GET", f"{result.pull.image}/{layer.path}")) is None:
+                raise PullFailed(f"the registry does not send {layer.digest}")
+            with response.connection:
+                result.registry_bytes += sum(sum(map(len, each)) for each in _read(response.connection, layer.size))
 
     def _fetch_all(self, result: PullResult, layers: list[Blob], slots: AbstractContextManager[None]) -> None:
         def fetch(layer: Blob) -> PullFailed | None:
@@ -325,6 +337,11 @@ class Channel:
                 return StringValue(value=containerd.host.containerd)
             case "Namespaces/List":
                 return pb.ListNamespacesResponse(namespaces=[StringValue(value=NAMESPACE)])
+            case "Introspection/Plugins":
+                return pb.PluginsResponse(plugins=[{"id": containerd.host.snapshotter}])
+            case "ImageService/ImageFsInfo":
+                directory = f"/var/lib/containerd/io.containerd.snapshotter.v1.{containerd.host.snapshotter}"
+                return pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": directory}}])
             case "Images/List":
                 return pb.ListImagesResponse(images=containerd.images.values())
             case "Images/Get" if request.value in containerd.images:

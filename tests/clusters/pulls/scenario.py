@@ -23,6 +23,8 @@ class Host:
     link: float = 125 * MB
     platform: str = PLATFORMS[0]
     options: Mapping[str, str | list[str]] = field(default_factory=dict)
+    #: `soci` gets all layers from the registry itself. `stargz` leaves them to containerd, as no image is made for it.
+    snapshotter: str = "overlayfs"
 
 
 @dataclass(frozen=True)

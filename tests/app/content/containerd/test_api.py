@@ -20,6 +20,7 @@ from app.content.containerd.api import (
     to_content,
     to_image,
     to_links,
+    to_remote_snapshotter,
     to_text,
 )
 from app.content.values import ContentInfo, Descriptor, NotFound, StoreUnavailable
@@ -94,7 +95,8 @@ def test_no_update_without_a_mask(api: ContainerdApi) -> None:
 def test_calls_that_write() -> None:
     """The client has only the writing calls that SECURITY.md lists. `Images/Update` can crash containerd."""
     calls = re.findall(r'v1\.(\w+/\w+)"', inspect.getsource(ContainerdApi))
-    writing = [each for each in calls if not re.search("/(Version|List|Plugins|Get|Info|Read|Subscribe|Status)$", each)]
+    reading = re.compile("/(Version|List|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status)$")
+    writing = [each for each in calls if not reading.search(each)]
     assert writing == ["Content/Update", "Leases/Create", "Leases/Delete", "ImageService/PullImage"]
 
 
@@ -244,3 +246,20 @@ def test_whole_read() -> None:
 def test_unreadable_content_does_not_exist(content: bytes, size: int, is_held: bool) -> None:
     """Content only counts as existing if containerd returns its last byte."""
     assert RemoteContents(FakeApi(b"abc", b"")).holds(Digest.of(content), size) is is_held
+
+
+@pytest.mark.parametrize(
+    ("directories", "name"),
+    [
+        (["/c/io.containerd.snapshotter.v1.overlayfs"], None),
+        (["/c/io.containerd.snapshotter.v1.stargz"], "stargz"),
+        (["/var/lib/soci-snapshotter-grpc"], "soci"),
+        (["/c/io.containerd.snapshotter.v1.overlayfs", "/c/io.containerd.snapshotter.v1.stargz"], "stargz"),
+        ([""], None),
+    ],
+)
+def test_remote_snapshotter(directories: list[str], name: str | None) -> None:
+    """A snapshotter counts only if CRI uses its directory, which may be one that the snapshotter exports."""
+    used = pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": each}} for each in directories])
+    soci = pb.Plugin(id="soci", exports={"root": "/var/lib/soci-snapshotter-grpc/"})
+    assert to_remote_snapshotter(used, [pb.Plugin(id="overlayfs"), pb.Plugin(id="stargz"), soci]) == name

@@ -77,6 +77,9 @@ class FakeApi:
     def content_root(self) -> Path:
         return self.root
 
+    def remote_snapshotter(self) -> str | None:
+        return None
+
     def started_at(self) -> float:
         return 0.0
 
