@@ -11,48 +11,73 @@ import click
 
 from app import __version__
 
-#: The commands with their modules in `app/commands`, and what `rykte --help` says of them.
-_COMMANDS = {
-    "agent-config": ("agent_config", "Write the gossip key into a configuration file for a Serf agent."),
-    "doctor": ("doctor", "Look for known faults around the mirror, and name the remedies."),
-    "explain": ("explain", "Show whether an image would come from peers, and if not, why."),
-    "images": ("images", "List the images, and how many nodes have each."),
-    "init-secret": ("init_secret", "Write a new key into a Secret that has none; for the chart."),
-    "keygen": ("keygen", "Print a new random key for the mirrors' key file."),
-    "mirror": ("mirror", "Let containerd ask the mirror first, by its hosts.toml files."),
-    "pre-pull": ("pre_pull", "Prepare a pod that keeps images on its node; for the chart."),
-    "pulls": ("pulls", "Show the running and the latest pulls, or why one of them was slow."),
-    "serve": ("serve", "Run the mirror of this node."),
-    "status": ("status", "Show whether the nodes are well, and how much traffic they save."),
-    "token": ("token", "Print the password for skopeo, podman and other clients of a mirror."),
-    "uninstall": ("uninstall", "Clean all nodes after the mirrors were removed; for the hooks of the chart."),
+#: The name of the kubectl plugin.
+PLUGIN = "kubectl rykte"
+#: The commands with what `rykte --help` says of them. Each has a module of its name in `app/commands`.
+_FOR_CLUSTERS = {
+    "status": "Show whether the nodes are well, and how much traffic they save.",
+    "pulls": "Show the running and the latest pulls, or why one of them was slow.",
+    "images": "List the images, and how many nodes have each.",
+    "explain": "Show whether an image would come from peers, and if not, why.",
+    "doctor": "Look for known faults around the mirrors, and name the remedies.",
+    "ui": "Open the page that shows the whole cluster.",
+    "version": "Show the versions of this command and of the mirrors.",
 }
+_FOR_NODES = {
+    "serve": "Run the mirror of this node.",
+    "mirror": "Let containerd ask the mirror first, by its hosts.toml files.",
+    "keygen": "Print a new random key for the mirrors' key file.",
+    "token": "Print the password for skopeo, podman and other clients of a mirror.",
+    "agent-config": "Write the gossip key into a configuration file for a Serf agent.",
+}
+#: Only the chart runs these, so `--help` does not list them.
+_FOR_THE_CHART = ("init-secret", "pre-pull", "uninstall")
 
 
 class _Commands(click.Group):
     def list_commands(self, _context: click.Context) -> list[str]:
-        return list(_COMMANDS)
+        return [*_FOR_CLUSTERS, *_FOR_NODES, *_FOR_THE_CHART]
 
-    def get_command(self, _context: click.Context, name: str) -> click.Command | None:
-        if name not in _COMMANDS:
+    def get_command(self, context: click.Context, name: str) -> click.Command | None:
+        if name not in self.list_commands(context):
             return None
-        command: click.Command = getattr(import_module(f"app.commands.{_COMMANDS[name][0]}"), name.replace("-", "_"))
+        module = name.replace("-", "_")
+        command: click.Command = getattr(import_module(f"app.commands.{module}"), module)
         return command
 
-    def format_commands(self, _context: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in _COMMANDS.items()])
+            formatter.write_dl(list(_FOR_CLUSTERS.items()))
+        if context.info_name != PLUGIN:
+            with formatter.section("Commands to set up a node"):
+                formatter.write_dl(list(_FOR_NODES.items()))
 
 
 @click.group(
     cls=_Commands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100, "show_default": True},
 )
+# Users of kubectl write these options before the command as often as after it.
+@click.option("--kubeconfig", hidden=True)
+@click.option("--context", hidden=True)
+@click.option("--namespace", "-n", hidden=True)
 @click.version_option(__version__, prog_name="rykte", message="%(prog)s %(version)s")
-def cli() -> None:
-    """Rykte, a registry mirror that lets the nodes of a cluster serve each other the images they hold."""
+def cli(**given: str | None) -> None:
+    """Rykte, a registry mirror that lets the nodes of a cluster serve each other the images they hold.
+
+    The commands ask the mirror of this machine. If there is none, or as `kubectl rykte`, they use kubectl to find a
+    mirror in the cluster of your kubeconfig.
+    """
+    root = click.get_current_context()
+    root.default_map = {each: {name: value for name, value in given.items() if value} for each in _FOR_CLUSTERS}
+    root.obj = root.info_name == PLUGIN  # whether to use kubectl in any case
 
 
-def main() -> NoReturn:
-    cli(prog_name="rykte")
+def main(name: str = "rykte") -> NoReturn:
+    cli(prog_name=name)
     raise AssertionError("click ends the process")
+
+
+def plugin() -> NoReturn:
+    """Run as `kubectl-rykte`, which kubectl finds in the PATH."""
+    main(PLUGIN)

@@ -13,6 +13,8 @@ import os  # noqa: E402  - nothing may be imported before the patch
 # Tests start programs. By default, gRPC stops its own threads around each fork. In one of 25 cases (measured), a
 # channel that is connecting at that moment then hangs for 20 s or more. The product never forks after gRPC has started.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+# A command that finds no mirror must not go on to the developer's own cluster.
+os.environ["KUBECONFIG"] = os.devnull
 
 import gc  # noqa: E402
 from collections.abc import Iterator  # noqa: E402

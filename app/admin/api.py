@@ -10,7 +10,18 @@ from msgspec import Meta
 
 from app.admin import overview
 from app.admin.collector import Cluster, Collected, Collector, Post
-from app.admin.documents import Document, Examination, Explanation, Images, Members, Nodes, Pull, Pulls, Status
+from app.admin.documents import (
+    Document,
+    Examination,
+    Examinations,
+    Explanation,
+    Images,
+    Members,
+    Nodes,
+    Pull,
+    Pulls,
+    Status,
+)
 from app.admin.explain import Explainer
 from app.admin.reports import Holdings, Report
 from app.admin.status import NodeStatus
@@ -18,6 +29,9 @@ from app.oci.key import InvalidName
 from app.peers.messages import BadMessage
 
 T = TypeVar("T", bound=Document)
+
+#: Time limit for the examination of a peer. It takes about 10 s if that peer can't reach others.
+_EXAMINATION_S = 20.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]
@@ -83,6 +97,10 @@ class Api:
         others = self.cluster, self.post, self.clock
         self._reports = Collector("state", Report, self.own.report, *others, 0.5, lambda report: bool(report.running))
         self._holdings = Collector("images", Holdings, self.own.holdings, *others, 2.0)
+        self._examinations = Collector(
+            "doctor", Examination, lambda *_: self.doctor(Parameters()), *others, 2.0, timeout_s=_EXAMINATION_S
+        )
+        self._collectors = self._reports, self._holdings, self._examinations
 
     def status(self, _: Parameters) -> Status:
         """The state and the settings of this node."""
@@ -95,6 +113,10 @@ class Api:
     def doctor(self, _: Parameters) -> Examination:
         """Examine this node now."""
         return msgspec.convert(msgspec.to_builtins(self.examine()), Examination)
+
+    def doctors(self, asked: Scope) -> Examinations:
+        """Examine the nodes now."""
+        return overview.examinations_of(_collect(self._examinations, asked))
 
     def nodes(self, asked: Scope) -> Nodes:
         """The health and the traffic of the nodes."""
@@ -129,14 +151,14 @@ class Api:
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:
         """Respond to another mirror that collects reports. Raises `BadMessage`."""
-        for collector in (self._reports, self._holdings):
+        for collector in self._collectors:
             if collector.name == what:
                 return collector.answer(body)
         raise BadMessage(f"there is no report {what!r:.50}")
 
     def stop(self) -> None:
-        self._reports.stop()
-        self._holdings.stop()
+        for collector in self._collectors:
+            collector.stop()
 
 
 #: By the path below `/api/v1/`. The annotations of a method give the types of its parameters and of its response.
@@ -149,6 +171,7 @@ OPERATIONS: Mapping[str, Callable[[Api, Any], Document]] = {
     "status": Api.status,
     "members": Api.members,
     "doctor": Api.doctor,
+    "doctors": Api.doctors,
 }
 
 

@@ -98,6 +98,7 @@ class Collector(Generic[T]):
     fresh_s: float
     is_busy: Callable[[T], bool] = lambda _report: False
     most_kept_bytes: int = _MOST_KEPT_BYTES
+    timeout_s: float = _TIMEOUT_S
     _kept_bytes: int = field(default=0, init=False)  # may be too high, but never too low
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
     _peers: dict[str, Collected[T]] = field(default_factory=dict, init=False)
@@ -171,7 +172,7 @@ class Collector(Generic[T]):
     def _ask(self, entry: Collected[T]) -> None:
         ask = Ask(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
         try:
-            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MOST_REPORT_BYTES, _TIMEOUT_S)
+            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MOST_REPORT_BYTES, self.timeout_s)
             if body or not ask.known:
                 entry.report, entry.known = read_document(body, self.kind), _hash(body)
                 entry.state, entry.problem, entry.memory_bytes = NodeState.WELL, None, _memory_bytes(body)

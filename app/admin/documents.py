@@ -172,6 +172,12 @@ class Examination(Document, frozen=True):
     member: str | None = None
 
 
+class Examinations(Document, frozen=True):
+    """What the doctors of the nodes find now. A node without a response has the finding `node-silent`."""
+
+    nodes: list[Examination]
+
+
 # -- nodes --
 
 

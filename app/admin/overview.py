@@ -8,10 +8,26 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from app.admin.collector import Collected
-from app.admin.documents import MOST, Image, Images, Node, Nodes, NodeState, Outage, Pull, Pulls, Sample, Traffic
+from app.admin.documents import (
+    MOST,
+    Examination,
+    Examinations,
+    Image,
+    Images,
+    Node,
+    Nodes,
+    NodeState,
+    Outage,
+    Pull,
+    Pulls,
+    Sample,
+    Traffic,
+    Unchecked,
+)
 from app.admin.reports import HISTORY_S, STEP_S, Holdings, Report
+from app.admin.status import findings_of
 from app.background import in_turns
-from app.doctor.diagnosis import Severity
+from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic
 from app.oci.key import InvalidName, parse_typed_name
 from app.peers.tags import node_name, zone
 
@@ -70,6 +86,17 @@ def _history(reports: Sequence[Report], now: float) -> list[Sample]:
                 peers[at] += sample.from_peers
                 registries[at] += sample.from_registries
     return [Sample(at, min(peers[at], MOST), min(registries[at], MOST)) for at in sorted(peers)]
+
+
+def examinations_of(collected: Sequence[Collected[Examination]]) -> Examinations:
+    def examination(entry: Collected[Examination]) -> Examination:
+        reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
+        found = entry.report or Examination([], [Unchecked(Topic.NODE, reason)])
+        if entry.state in (NodeState.FAILED, NodeState.SILENT):
+            found = Examination(findings_of(Diagnosis((Finding("node-silent", reason),))), [])
+        return replace(found, node=node_name(entry.member), member=entry.member.name)
+
+    return Examinations(sorted(map(examination, collected), key=lambda each: each.node or ""))
 
 
 def pulls_of(collected: Sequence[Collected[Report]], now: float, limit: int) -> Pulls:

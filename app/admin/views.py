@@ -39,8 +39,8 @@ _HEADERS = {
 }
 
 _LOCAL_ONLY = (
-    "the JSON API and the page serve only clients on the node itself: run the command there, in the mirror's pod"
-    " (kubectl exec), or through kubectl port-forward or ssh -L"
+    "the JSON API and the page serve only clients on the node itself: run the command there, or use"
+    " `kubectl rykte`, kubectl port-forward or ssh -L"
 )
 _NO_DOMAIN = "the JSON API and the page are not served under a domain name: write the node's address, or localhost"
 _NO_OTHER_SITE = "other sites may not use the JSON API: type its address into the browser"

@@ -1,26 +1,34 @@
 """Options, requests, errors and exit codes of the commands that send requests to a running node."""
 
 import json
+import signal
+import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from enum import IntEnum
-from functools import wraps
+from functools import cached_property, wraps
 from typing import Any, NoReturn, TypeVar
 
 import click
 import msgspec
 import requests
+from click.core import ParameterSource
 
 from app.admin.documents import LEFT_OUT, Document, Failure
+from app.commands.kubectl import KubectlError, Tunnel
 from app.commands.terminal import Block, Terminal, printable
 from app.config.config import OPTIONS
+from app.net.address import host_port
 from app.net.http_client import NoResponse, body_of, reason_of
 
 # A cluster of 5,000 members fills about 1 MB.
 _MAX_RESPONSE_BYTES = 32 * 1024 * 1024
 #: The node waits for its peers for this part of `--timeout`, and for at most as long as the API allows.
 _WAIT_SHARE, _MAX_WAIT_S = 0.4, 30
+
+#: The metrics address of a mirror on this machine, unless it was changed.
+_HERE = "127.0.0.1", OPTIONS["--metrics-addr"].default_value[1]
 
 _D = TypeVar("_D", bound=Document)
 
@@ -55,30 +63,52 @@ class InvalidQuestion(ApiError):
 
 
 @contextmanager
-def explained_errors(address: str, flag: str) -> Iterator[None]:
+def explained_errors(address: str, flag: str, remedy: str = "") -> Iterator[None]:
     """Turn the errors of a request into an `ApiError`. `flag` is the option that gives the address."""
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
-        raise ApiError(
-            f"no usable response from {address} ({reason_of(error)}): is `rykte serve` running there? Give its"
-            f" address by {flag} as http://HOST:PORT"
-        ) from error
+        remedy = remedy or f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
+        raise ApiError(f"no usable response from {address} ({reason_of(error)}): {remedy}") from error
 
 
 class Api:
-    """Sends requests to a node. `base` is a URL or `host:port`. Methods raise `ApiError`."""
+    """Sends requests to a node. Methods raise `ApiError`.
 
-    def __init__(self, base: str, timeout_s: float) -> None:
-        self.base = (base if "://" in base else f"http://{base}").rstrip("/")
-        self.timeout_s = timeout_s
+    `address` is a URL or `host:port`. Without it, `find_tunnel` may return a way to a Kubernetes cluster. It is called
+    once, when a node is needed. If it returns None, the node is this machine.
+    """
+
+    def __init__(
+        self, address: str | None, timeout_s: float, find_tunnel: Callable[[], Tunnel | None] = lambda: None
+    ) -> None:
+        self.address, self.timeout_s, self._find_tunnel = address, timeout_s, find_tunnel
+
+    @cached_property
+    def tunnel(self) -> Tunnel | None:
+        return None if self.address else self._find_tunnel()
+
+    @property
+    def is_any_node(self) -> bool:
+        """Whether the user has chosen a cluster, but none of its nodes. The commands then show all nodes."""
+        return self.tunnel is not None and self.tunnel.node is None
+
+    @property
+    def base(self) -> str:
+        """The URL of the node's metrics port, without a slash at its end."""
+        try:
+            address = self.tunnel.url() if self.tunnel else self.address or host_port(*_HERE)
+        except KubectlError as error:
+            raise ApiError(str(error)) from error
+        return (address if "://" in address else f"http://{address}").rstrip("/")
 
     def get(self, path: str, kind: type[_D], headers: Mapping[str, str] | None = None, **query: str | None) -> _D:
         """Return the response, which must be of this kind. Parameters that are None are not sent."""
-        with explained_errors(self.base, "--api"), requests.Session() as session:
+        base, remedy = self.base, "try again, or ask another mirror by --node" if self.tunnel else ""
+        with explained_errors(base, "--api", remedy), requests.Session() as session:
             session.trust_env = False  # the environment's proxy may not reach this node
             with session.get(
-                f"{self.base}{path}", params=query, headers=headers, timeout=self.timeout_s, stream=True
+                f"{base}{path}", params=query, headers=headers, timeout=self.timeout_s, stream=True
             ) as response:
                 if left_out := response.headers.get(LEFT_OUT):
                     click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
@@ -127,24 +157,58 @@ def json_text(document: object, indent: int | None = None) -> str:
     return json.dumps(msgspec.to_builtins(document), indent=indent)
 
 
-cluster_option = click.option("--cluster", is_flag=True, help="Show all nodes, not only the one that is asked.")
+cluster_option = click.option(
+    "--cluster", is_flag=True, help="Show all nodes. That is the default with a kubeconfig, unless --node is given."
+)
 
 
-def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
-    """Add the options `--json`, `--api` and `--timeout` to a command. It gets the arguments `as_json` and `api`."""
+def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
+    """Add the options that choose a node, and `--timeout`, to a command. It gets the argument `api`."""
 
-    @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+    @click.option("--kubeconfig", metavar="FILE", help="The kubeconfig, if it is not the one that kubectl uses.")
+    @click.option("--context", metavar="NAME", help="The kubeconfig's context, if it is not the current one.")
+    @click.option("--namespace", "-n", metavar="NAME", help="The mirrors' namespace. Without it, all are searched.")
+    @click.option("--node", metavar="NAME", help="Ask the mirror on this node of the Kubernetes cluster.")
     @click.option(
         "--api",
-        "base",
-        default=f"http://127.0.0.1{OPTIONS['--metrics-addr'].default}",
+        "address",
         envvar="RYKTE_API",
         metavar="URL",
-        help="The metrics address of the node.",
+        help=f"Ask the mirror at this metrics address. Without it, the command tries http://{host_port(*_HERE)}, and"
+        " then the cluster of the kubeconfig.",
     )
     @click.option("--timeout", type=click.FloatRange(0.1, 600), default=timeout_s, help="Seconds to wait.")
     @wraps(command)
-    def called(base: str, timeout: float, **more: Any) -> None:
-        command(api=Api(base, timeout), **more)
+    def called(address: str | None, timeout: float, **more: Any) -> None:
+        running = click.get_current_context()
+        given = {name: more.pop(name) for name in ("kubeconfig", "context", "namespace", "node")}
+        if any(given.values()) and running.get_parameter_source("address") is ParameterSource.COMMANDLINE:
+            raise click.UsageError("--api needs no kubectl: leave out --kubeconfig, --context, -n and --node")
+        tunnel, is_wanted = Tunnel(timeout_s=timeout, **given), running.obj or any(given.values())
+
+        def find_tunnel() -> Tunnel | None:
+            if not is_wanted and (_listens(_HERE) or not tunnel.has_context()):
+                return None
+            running.call_on_close(tunnel.close)
+            # Without this, SIGTERM would leave kubectl running.
+            before = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+            running.call_on_close(lambda: signal.signal(signal.SIGTERM, before))
+            return tunnel
+
+        # Options and the plugin take precedence over the variable.
+        is_overruled = is_wanted and running.get_parameter_source("address") is ParameterSource.ENVIRONMENT
+        command(api=Api(None if is_overruled else address, timeout, find_tunnel), **more)
 
     return called
+
+
+def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:
+    """Like `finds_node`, with the option `--json`. The command also gets the argument `as_json`."""
+    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+    return as_json(finds_node(command, timeout_s))
+
+
+def _listens(address: tuple[str, int]) -> bool:
+    with suppress(OSError), socket.create_connection(address, timeout=1):
+        return True
+    return False

@@ -2,6 +2,7 @@
 
 import random
 import socket
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -16,8 +17,8 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import Examination
-from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, finish
+from app.admin.documents import Examination, Examinations
+from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
 from app.commands.wording import advice, by_check, counted, headline, with_advice
@@ -41,6 +42,7 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 
 
 @click.command(epilog=EXIT_CODES)
+@cluster_option
 @partial(asks_node, timeout_s=60.0)
 @click.option(
     "--nodes",
@@ -53,16 +55,19 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @_place("--containerd-socket")
 @_place("--containerd-config")
 @_place("--certs-dir")
-def doctor(api: Api, as_json: bool, nodes: str | None, key_file: Path | None, **places: Any) -> None:
-    """Look for known faults around the mirror of this node, and name the remedies.
+def doctor(api: Api, as_json: bool, cluster: bool, nodes: str | None, key_file: Path | None, **places: Any) -> None:
+    """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
 
     The mirror examines itself. If it does not respond, this command examines the containerd that the options describe.
     """
-    if nodes is None:
+    if nodes is None and not (cluster or api.is_any_node):
         seen, responds = _examine(api, places)
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.WELL, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
-    all_seen = _examine_all(nodes, api.timeout_s, key_file)
+    if nodes is None:
+        all_seen = api.collect("/api/v1/doctors", Examinations, cluster=True).nodes
+    else:
+        all_seen = _examine_all(nodes, api.timeout_s, key_file)
     code = _exit_code(all_seen)
     finish({"healthy": code is Exit.WELL, "nodes": all_seen}, _text_of_all(all_seen), code, as_json=as_json)
 
@@ -79,6 +84,8 @@ def _examine(api: Api, places: dict[str, Any]) -> tuple[Examination, bool]:
     try:
         return api.get("/api/v1/doctor", Examination), True
     except ApiError as error:
+        if api.tunnel or sys.platform != "linux":
+            raise
         from app.doctor.examination import Places, examine  # only now, since it loads gRPC
 
         found = examine(Places(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets

@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from app.admin.documents import ExplainedPart, Explanation, Status
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, finish
@@ -60,10 +59,12 @@ def explain(
             raise click.UsageError("--mirror and --no-layers have an effect only with --measure: add it")
         told = api.get("/api/v1/explain", Explanation, image=image)
         finish(told, _text(told), _exit_code(told), as_json=as_json)
+    if not mirror and api.tunnel:
+        raise click.UsageError("--measure needs the mirror's key: run the command in a mirror's pod, by `kubectl exec`")
     from app.commands.measure import DownloadFailed, download  # only now, since it loads parts of the server
 
     run = partial(download, timeout_s=api.timeout_s, key_file=key_file, layers=layers)
-    if mirror and click.get_current_context().get_parameter_source("base") is ParameterSource.DEFAULT:
+    if mirror and api.address is None:
         downloads = run(key, mirror)
         finish({"image": str(key), "measured": downloads}, _measured(downloads), Exit.WELL, as_json=as_json)
     told = api.get("/api/v1/explain", Explanation, image=image)

@@ -34,7 +34,7 @@ def images(api: Api, as_json: bool, cluster: bool, last_copies: bool, name: str 
 
     NAME selects images: by a name such as `redis:7`, or by a part of a name or digest.
     """
-    cluster = cluster or last_copies
+    cluster = cluster or last_copies or api.is_any_node
     found = api.collect("/api/v1/images", Images, cluster=cluster, q=name, last_copies="true" if last_copies else None)
     text = _text(found, name, cluster=cluster, last_copies=last_copies)
     finish(found, text, Exit.of(is_incomplete=found.unknown_nodes), as_json=as_json)

@@ -75,6 +75,7 @@ def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, pull_id: str | No
 
     With ID, show each layer of that pull: where it came from, how fast, and why. The pull may be of any node.
     """
+    cluster = cluster or api.is_any_node
 
     def ask() -> Pull | Pulls:
         if pull_id:

@@ -44,6 +44,7 @@ def status(api: Api, as_json: bool, cluster: bool) -> None:
 
     With --cluster, show one line for each node, the worst first. Bytes count since the start of each mirror.
     """
+    cluster = cluster or api.is_any_node
     nodes = api.collect("/api/v1/nodes", Nodes, cluster=cluster)
     codes = {_STATES[each.state][1] for each in nodes.nodes}
     code = Exit.of(has_fault=Exit.FAULT in codes, is_incomplete=Exit.NO_ANSWER in codes)

@@ -22,12 +22,11 @@ def commands() -> Iterator[str]:
     yield "# Commands"
     yield "<!-- Made by `make reference` from app/commands: edit there. -->"
     yield (
-        "In Kubernetes, run a command in a mirror's pod: `kubectl -n rykte exec POD -- rykte status`. "
-        "`rykte --help` also lists the commands that only the chart runs."
+        "For a Kubernetes cluster, [install the commands](../how-to/watch.md) on your machine, and run them as "
+        "`kubectl rykte status`. They also work in a mirror's pod: `kubectl -n rykte exec POD -- rykte status`."
     )
     root = click.Context(cli, info_name="rykte", terminal_width=1000, **cli.context_settings)
-    summaries = (line.split(maxsplit=1) for line in root.get_help().partition("Commands:\n")[2].splitlines())
-    contexts = list(_leaves(root, [name for name, summary in summaries if "the chart" not in summary]))
+    contexts = list(_leaves(root, re.findall(r"^  (\S+)  ", root.get_help().partition("Commands:")[2], re.MULTILINE)))
     uses = Counter(row for context in contexts for row in _options(context))
     common = [row for row, count in uses.items() if count >= 3]
     yield "Several commands have these options:"

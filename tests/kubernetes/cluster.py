@@ -3,6 +3,7 @@
 import atexit
 import os
 import subprocess
+import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -94,21 +95,29 @@ class Cluster:
         return self.run("helm", *words)
 
     def run(self, *words: str, text: str = "") -> str:
-        """Run a command of an operator who has `helm`, `kubectl` and all rights. `text` is its input.
+        """Run a command of an operator who has `helm`, `kubectl`, `rykte` and all rights. `text` is its input.
 
         Returns its output. Raises `CommandFailed`.
         """
+        done = self.start(*words, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+        with done:
+            try:
+                output, errors = done.communicate(text, _COMMAND_S)
+            finally:
+                done.kill()
+        if done.returncode:
+            raise CommandFailed(f"{' '.join(words)}: exit {done.returncode}: {errors}{output}")
+        return output
+
+    def start(self, *words: str, **more: Any) -> "subprocess.Popen[str]":
+        """Start a command like `run`. `more` are arguments of `Popen`."""
         home = self.directory / "operator"
         places = {f"HELM_{kind}_HOME": str(home / kind) for kind in ("CACHE", "CONFIG", "DATA")}
-        path = f"{program('helm').parent}:{program('kubectl').parent}:{os.environ['PATH']}"
+        folders = program("helm").parent, program("kubectl").parent, Path(sys.executable).parent
+        path = ":".join([*map(str, folders), os.environ["PATH"]])
         environment = {**os.environ, **places, "HOME": str(home), "PATH": path, "KUBECONFIG": str(self._admin)}
         command = [*inside(self.control, self._hosts), *words]
-        done = subprocess.run(
-            command, input=text, capture_output=True, text=True, timeout=_COMMAND_S, check=False, env=environment
-        )
-        if done.returncode:
-            raise CommandFailed(f"{' '.join(words)}: exit {done.returncode}: {done.stderr}{done.stdout}")
-        return done.stdout
+        return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, **more)
 
     def push(self, image: TestImage, repository: str) -> str:
         """Push an image to the registry with the tag `1`, and return its name for the nodes."""

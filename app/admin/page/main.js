@@ -96,7 +96,7 @@ function lost() {
       <span>
         <strong>The mirror does not respond.</strong>
         ${api.heardAt ? `This is the state of ${clock(api.heardAt)}.` : nothing}
-        The page keeps trying. If you use <code>kubectl port-forward</code>, start it again.
+        The page keeps trying. Check that <code>rykte ui</code> or your port forwarding still runs.
       </span>
     </p>
   `;

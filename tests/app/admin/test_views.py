@@ -143,7 +143,7 @@ def test_api_is_only_for_this_machine(remote: str, server: str, status: int) -> 
     for path in ("/api/v1/status", "/api/v1/explain?image=a/b:1", "/api/v1/doctor", "/api/v1/openapi.json"):
         answer = client().get(path, environ_overrides=environ)
         assert answer.status_code == status
-        assert status == 200 or "kubectl exec" in json.loads(answer.data)["error"]
+        assert status == 200 or "kubectl rykte" in json.loads(answer.data)["error"]
     for path in ("/metrics", "/livez", "/readyz"):
         assert client().get(path, environ_overrides=environ).status_code == 200
 

@@ -1,0 +1,186 @@
+"""Reaches a mirror of a Kubernetes cluster from outside. It runs `kubectl`, so every cloud's login works."""
+
+import random
+import re
+import shutil
+import subprocess
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import click
+
+from app.commands.terminal import printable
+from app.doctor.diagnosis import join_names
+
+#: The chart's value `nameOverride` changes the label with the name, but not these two.
+_SELECTOR = "app.kubernetes.io/component=mirror,helm.sh/chart"
+#: One line for each pod, with the fields of `Pod`.
+_FIELDS = (
+    ".metadata.namespace",
+    ".metadata.name",
+    ".spec.nodeName",
+    r".metadata.labels.helm\.sh/chart",
+    r".metadata.labels.app\.kubernetes\.io/instance",
+    '.spec.containers[?(@.name=="mirror")].ports[?(@.name=="metrics")].containerPort',
+    '.status.containerStatuses[?(@.name=="mirror")].state.running.startedAt',
+    '.status.conditions[?(@.type=="Ready")].status',
+    ".metadata.deletionTimestamp",
+)
+_TEMPLATE = "{range .items[*]}" + ",".join(f"{{{each}}}" for each in _FIELDS) + r'{"\n"}{end}'
+#: The namespace of the installation guide. It is tried if the user may not search all namespaces.
+_USUAL_NAMESPACE = "rykte"
+#: Number of pods to try. The pod of a node that has just died still counts as ready.
+_ATTEMPTS = 3
+_POLL_S = 0.02
+
+
+class KubectlError(Exception):
+    """No mirror can be reached. The message says what to do."""
+
+
+class _NotPermitted(KubectlError):
+    """The user lacks a permission, so another pod would not help."""
+
+
+class Pod(NamedTuple):
+    """The pod of a mirror. A field is empty if the pod does not have it."""
+
+    namespace: str
+    name: str
+    node: str
+    chart: str
+    release: str
+    port: str
+    running_since: str
+    ready: str
+    deleted_at: str
+
+    @property
+    def is_ready(self) -> bool:
+        return self.ready == "True" and not self.deleted_at
+
+
+@dataclass(kw_only=True)
+class Tunnel:
+    """A local port that leads to the metrics port of a mirror. Call `close` at the end.
+
+    Without `namespace`, all namespaces are searched. Without `node`, any mirror is used. `port` 0 is a free one.
+    """
+
+    kubeconfig: str | None = None
+    context: str | None = None
+    namespace: str | None = None
+    node: str | None = None
+    timeout_s: float
+    port: int = 0
+    _process: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
+    _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
+
+    def has_context(self) -> bool:
+        """Return whether kubectl is installed, and knows a cluster."""
+        with suppress(KubectlError):
+            asked = self._command("config", "current-context")
+            return subprocess.run(asked, capture_output=True, check=False).returncode == 0  # noqa: S603 - no shell
+        return False
+
+    def url(self) -> str:
+        """Return the local address. If its pod is gone, the same port leads to another one. Raises `KubectlError`."""
+        if self._process is None or self._process.poll() is not None:
+            *first, last = self._candidates()[:_ATTEMPTS]
+            for pod in first:
+                try:
+                    return self._forward(pod)
+                except _NotPermitted:
+                    raise
+                except KubectlError as error:
+                    click.echo(f"warning: {error}. Trying another mirror", err=True)
+            return self._forward(last)
+        return f"http://127.0.0.1:{self.port}"
+
+    def close(self) -> None:
+        """End kubectl. May be called twice."""
+        self._cleanup.close()
+
+    def _candidates(self) -> list[Pod]:
+        """Return the running mirrors, the ready ones first. One that is not ready can still tell why."""
+        pods = self._pods()
+        if len(releases := {f"{each.namespace}/{each.release}" for each in pods}) > 1:
+            raise KubectlError(f"Rykte is installed more than once ({join_names(list(releases))}): give -n or --node")
+        running = [each for each in pods if each.running_since]
+        if not running:
+            where = f"kubectl -n {pods[0].namespace} describe pod {pods[0].name}"
+            raise KubectlError(f"no mirror is running: `{where}` shows why")
+        if unready := {each.node or each.name for each in pods} - {each.node for each in pods if each.is_ready}:
+            click.echo(f"warning: the mirror's pod is not ready on {join_names(list(unready))}", err=True)
+        random.shuffle(running)
+        return sorted(running, key=lambda each: not each.is_ready)
+
+    def _pods(self) -> list[Pod]:
+        """Return the pods of the mirrors; at least one."""
+        places = {"the cluster": ["--all-namespaces"], "the context's namespace": []}
+        if self.namespace:
+            places = {}
+        name = self.namespace or _USUAL_NAMESPACE
+        places[f"the namespace {name}"] = [f"--namespace={name}"]
+        selectors = [f"--selector={_SELECTOR}", *([f"--field-selector=spec.nodeName={self.node}"] if self.node else [])]
+        problem = f"you may not look for the mirrors: you need `list` on `pods` in their namespace. Is it {name} (-n)?"
+        for place, flags in places.items():
+            if not self._output("auth", "can-i", "list", "pods", *flags).startswith("yes"):
+                continue
+            lines = self._output("get", "pods", *flags, *selectors, f"--output=jsonpath={_TEMPLATE}").splitlines()
+            pods = (Pod(*line.split(",")) for line in lines)
+            if found := [each for each in pods if each.chart.startswith("rykte-")]:
+                return found
+            on_node = f" on the node {self.node!r}" if self.node else ""
+            problem = f"{place} has no mirror{on_node}: check --context and -n, or give an address by --api"
+            if flags == ["--all-namespaces"]:
+                break
+        raise KubectlError(problem)
+
+    def _forward(self, pod: Pod) -> str:
+        """Start `kubectl port-forward`, and return the local address when it listens."""
+        self.close()
+        # kubectl prints a line for each connection. A file, unlike a pipe, needs no reader.
+        log = Path(self._cleanup.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)), "kubectl.log")
+        words = f"--namespace={pod.namespace}", "--address=127.0.0.1", pod.name, f"{self.port or ''}:{pod.port}"
+        with log.open("wb") as file:
+            process = subprocess.Popen(self._command("port-forward", *words), stdout=file, stderr=file)  # noqa: S603
+        self._process = self._cleanup.enter_context(process)
+        self._cleanup.callback(process.kill)
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            is_over = process.poll() is not None or time.monotonic() > deadline
+            said = log.read_text(errors="replace")
+            if listening := re.search(r"Forwarding from 127\.0\.0\.1:(\d+) ", said):
+                self.port = int(listening[1])
+                return f"http://127.0.0.1:{self.port}"
+            if is_over:
+                self.close()
+                raise _failure(pod, printable(" ".join(said.split())) or f"no response in {self.timeout_s:g} s")
+            time.sleep(_POLL_S)
+
+    def _output(self, *words: str) -> str:
+        """Run kubectl, and return what it prints. The user sees its errors, and the questions of a login."""
+        done = subprocess.run(self._command(*words), stdout=subprocess.PIPE, text=True, check=False)  # noqa: S603
+        if done.returncode and not done.stdout.startswith("no"):
+            raise KubectlError("kubectl has failed, see above. Check --context, or give a mirror's address by --api")
+        return done.stdout
+
+    def _command(self, *words: str) -> list[str]:
+        if (program := shutil.which("kubectl")) is None:
+            raise KubectlError("kubectl is not in the PATH: install it, or give a mirror's address by --api")
+        given = {"kubeconfig": self.kubeconfig, "context": self.context}
+        return [program, *words, *(f"--{name}={value}" for name, value in given.items() if value)]
+
+
+def _failure(pod: Pod, said: str) -> KubectlError:
+    if "forbidden" in said.lower():
+        return _NotPermitted(
+            f"you may not forward a port: you need `create` on `pods/portforward` and `get` on `pods` in the namespace"
+            f" {pod.namespace}. kubectl says: {said}"
+        )
+    return KubectlError(f"kubectl can't forward a port to the mirror on {pod.node} ({said})")

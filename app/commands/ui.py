@@ -1,0 +1,41 @@
+"""`rykte ui`: opens the page."""
+
+import time
+import webbrowser
+from contextlib import suppress
+
+import click
+
+from app.admin.documents import Status
+from app.commands.api import Api, ApiError, finds_node
+
+#: How often to look whether the port still leads to a pod.
+_CHECK_S = 1.0
+
+
+@click.command()
+@click.option("--port", type=click.IntRange(1, 65535), help="The local port for a cluster's page; else a free one.")
+@click.option("--browser/--no-browser", default=True, help="Whether to open a browser, or only to print the address.")
+@finds_node
+def ui(api: Api, port: int | None, browser: bool) -> None:
+    """Open the page that shows the pulls, nodes and images of the whole cluster.
+
+    For a Kubernetes cluster, the command runs until Ctrl-C. If its mirror goes away, it continues with another one.
+    """
+    if api.tunnel is not None:
+        api.tunnel.port = port or 0
+    api.get("/api/v1/status", Status)
+    click.echo(f"The page is at {api.base}/{' until you press Ctrl-C' if api.tunnel else ''}")
+    if browser:
+        webbrowser.open(f"{api.base}/")
+    known = None
+    with suppress(KeyboardInterrupt):
+        while api.tunnel is not None:
+            time.sleep(_CHECK_S)
+            try:
+                api.get("/api/v1/status", Status)  # kubectl notices the end of its pod only by a request
+                known = None
+            except ApiError as error:
+                if error.message != known:
+                    click.echo(f"Trying again: {error.message}", err=True)
+                known = error.message

@@ -1,0 +1,188 @@
+"""The commands on a machine outside the cluster. `tests/e2e/test_cluster.py` uses the real kubectl."""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from app import __version__
+from app.cli import PLUGIN, cli
+from app.commands.kubectl import Tunnel
+from tests.app.admin.fakes import FakeFleet
+from tests.app.commands.node_api import run, words
+
+#: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
+_SCRIPT = r"""#!/bin/sh
+cd "${0%/*}"
+printf '%s\n' "$*" >>calls
+case $1 in
+auth) case "$* " in *"$(cat may-list)"*) echo yes ;; *) echo no; exit 1 ;; esac ;;
+get) cat pods ;;
+port-forward)
+    if [ -e "$4.error" ]; then cat "$4.error" >&2; exit 1; fi
+    echo $$ >pid
+    echo "Forwarding from $(cat address) -> 7951"
+    exec sleep 600 ;;
+esac
+"""
+
+
+@dataclass
+class FakeKubectl:
+    """A program `kubectl` in the PATH, whose ports lead to the API of made-up nodes."""
+
+    folder: Path
+
+    def write(self, name: str, *lines: str) -> None:
+        (self.folder / name).write_text("".join(f"{each}\n" for each in lines))
+
+    def calls(self, verb: str) -> list[str]:
+        return [each for each in (self.folder / "calls").read_text().splitlines() if each.startswith(verb)]
+
+    @property
+    def pid(self) -> int:
+        """The process of the latest `port-forward`."""
+        return int((self.folder / "pid").read_text())
+
+
+def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", state: str = "noon,True,") -> str:
+    return f"{namespace},pod-{number},node-{number},{chart},rykte,7951,{state}"
+
+
+def _plugin(*arguments: str) -> Result:
+    return CliRunner().invoke(cli, arguments, prog_name=PLUGIN, catch_exceptions=False)
+
+
+@pytest.fixture
+def kubectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: str) -> FakeKubectl:
+    fake = FakeKubectl(tmp_path)
+    fake.write("kubectl", _SCRIPT)
+    (tmp_path / "kubectl").chmod(0o755)
+    fake.write("address", api)
+    fake.write("may-list")
+    fake.write("pods", _pod(0), _pod(1, "other", chart="another-1.0"))
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    return fake
+
+
+@pytest.mark.parametrize(
+    ("command", "wanted"),
+    [
+        ("status", "nodes 3 well"),
+        ("pulls", "No pull running in the cluster."),
+        ("images", "0 images in the cluster."),
+        ("explain redis:7", "image docker.io/library/redis:7"),
+        ("doctor", "3 nodes examined, all is well"),
+        ("version", f"mirrors {__version__} on 3 nodes"),
+        ("status --node node-0", "node node-0"),
+    ],
+)
+def test_the_commands_find_a_mirror(kubectl: FakeKubectl, command: str, wanted: str) -> None:
+    """Each command shows the whole cluster unless a node is chosen, and ends its kubectl."""
+    result = _plugin(*command.split())
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert wanted in words(result)
+    assert kubectl.calls("port-forward") == ["port-forward --namespace=mirrors --address=127.0.0.1 pod-0 :7951"]
+    with pytest.raises(ProcessLookupError):
+        os.kill(kubectl.pid, 0)
+
+
+@pytest.mark.parametrize("arguments", ["-n a --context b status", "status -n a --context b"])
+def test_the_options_of_kubectl(kubectl: FakeKubectl, arguments: str) -> None:
+    """They may stand before or after the command, reach each call of kubectl, and overrule the variable RYKTE_API."""
+    assert run("127.0.0.1:1", *arguments.split()).exit_code == 0
+    assert all(each.endswith("--context=b") for each in kubectl.calls(""))
+    assert "--namespace=a " in kubectl.calls("get")[0]
+
+
+def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:
+    """The namespace of the installation guide is tried."""
+    kubectl.write("may-list", "--namespace=rykte ")
+    assert _plugin("status").exit_code == 0
+
+
+def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> None:
+    """Pods that are not ready are named, and come last. They are used if no other can be reached."""
+    kubectl.write("pods", _pod(0, state="noon,False,"), _pod(1), _pod(2, state=",False,"))
+    kubectl.write("pod-1.error", "error: no route to host")
+    result = _plugin("status")
+    assert result.exit_code == 0
+    assert [each.split()[3] for each in kubectl.calls("port-forward")] == ["pod-1", "pod-0"]
+    assert "not ready on node-0, node-2\n" in result.stderr
+    assert "mirror on node-1 (error: no route to host)" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("file", "lines", "wanted"),
+    [
+        ("pods", [], "the cluster has no mirror"),
+        ("pods", [_pod(0, state=",False,")], "`kubectl -n mirrors describe pod pod-0` shows why"),
+        ("pods", [_pod(0), _pod(1, "b")], "more than once (b/rykte, mirrors/rykte): give -n"),
+        ("may-list", ["nowhere"], "you need `list` on `pods`"),
+        ("pod-0.error", ['error: pods "pod-0" is forbidden'], "you need `create` on `pods/portforward`"),
+        ("kubectl", ["#!/bin/sh", "exit 1"], "kubectl has failed, see above"),
+    ],
+)
+@pytest.mark.parametrize("command", ["status", "doctor", "doctor --node node-0", "ui"])
+def test_no_mirror_can_be_reached(kubectl: FakeKubectl, command: str, file: str, lines: list[str], wanted: str) -> None:
+    """The error says what is missing. The doctor does not examine this machine instead."""
+    kubectl.write(file, *lines)
+    result = _plugin(*command.split())
+    assert (result.exit_code, result.stdout) == (3, "")
+    assert wanted in result.stderr
+
+
+def test_the_port_outlives_its_pod(kubectl: FakeKubectl, api: str) -> None:
+    """When kubectl has ended, the same local port is forwarded to another pod."""
+    tunnel = Tunnel(timeout_s=60)
+    try:
+        assert tunnel.url() == tunnel.url() == f"http://{api}"
+        kubectl.write("pods", _pod(1))
+        os.kill(kubectl.pid, 9)
+        while len(kubectl.calls("port-forward")) == 1:
+            assert run(api, "version").exit_code == 0  # lets the process notice the end of its child
+            assert tunnel.url() == f"http://{api}"
+    finally:
+        tunnel.close()
+    assert kubectl.calls("port-forward")[1].endswith(f"pod-1 {api.partition(':')[2]}:7951")
+
+
+def test_the_doctor_of_a_cluster_names_a_silent_node(kubectl: FakeKubectl, fleet: FakeFleet) -> None:
+    """A node that does not respond is the one with the fault."""
+    fleet.mirrors[2].fault = "refuses"
+    result = _plugin("doctor")
+    assert (result.exit_code, words(result)[:2]) == (1, ["error: node-silent: node-2", "node-2: Connection refused"])
+
+
+def test_ui_for_an_address(api: str) -> None:
+    """Without kubectl, there is nothing to keep running."""
+    assert run(api, "ui", "--no-browser").stdout == f"The page is at http://{api}/\n"
+
+
+def test_version_without_a_mirror() -> None:
+    """The command's own version is shown in any case."""
+    result = run("127.0.0.1:1", "version", "--json")
+    assert (result.exit_code, json.loads(result.stdout)) == (0, {"client": __version__, "mirrors": {}})
+    assert "connection refused" in result.stderr
+
+
+def test_help_hides_what_only_the_chart_runs() -> None:
+    """The plugin does not list the commands for a node either."""
+    assert "  serve " in run("", "--help").stdout
+    assert [each for each in ("init-secret", "pre-pull", "uninstall") if each in run("", "--help").stdout] == []
+    assert "  serve " not in _plugin("--help").stdout
+
+
+def test_the_commands_import_nothing_that_needs_linux() -> None:
+    """They import neither the server nor the stores, which use inotify, splice and Unix sockets."""
+    modules = ", ".join(
+        f"app.commands.{each}" for each in ["status", "pulls", "images", "explain", "doctor", "ui", "version"]
+    )
+    linux = "inotify_simple", "gunicorn", "grpc", "app.server", "app.transfer", "app.content.store", "app.mirrors"
+    script = f"import sys, {modules}; print([name for name in {linux!r} if name in sys.modules])"
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
