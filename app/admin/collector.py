@@ -36,6 +36,8 @@ MOST_REPORT_BYTES = 2 * 1024 * 1024
 _MOST_KEPT_BYTES = 100_000_000
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
 _DROPPED_S = 60.0
+#: A look does not wait for a node that was silent this recently. An older silence says nothing about the present.
+_SILENT_S = 5.0
 #: All nodes together report this many finished pulls, but each at least one.
 _FINISHED = 500
 #: If nobody has looked for this long, the reports are dropped.
@@ -126,6 +128,8 @@ class Collector(Generic[T]):
             is_due = now - each.asked_at > max(self.fresh_s, turn_s) and now - each.dropped_at > _DROPPED_S
             if each.member.state.takes_part and each.asking is None and is_due:
                 each.asking = Event()
+                if each.state is NodeState.SILENT and now - each.asked_at > max(_SILENT_S, 2 * turn_s):
+                    _set_missing(each, NodeState.PENDING, None)
                 (self._queue.appendleft if each in busy else self._queue.append)(each)
         working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
         for _ in range(min(len(self._queue), _AT_ONCE - working)):

@@ -146,7 +146,10 @@ class Members(Document, frozen=True):
 
 
 class Finding(Document, frozen=True):
-    """A fault that the doctor has found. `check` is its name, and `what` says what exactly was found."""
+    """A fault that the doctor has found. `check` is its name, and `what` says what exactly was found.
+
+    `about` names the other nodes that have the fault. It is empty if the node that has the finding is at fault.
+    """
 
     check: str
     what: str
@@ -154,6 +157,7 @@ class Finding(Document, frozen=True):
     severity: str
     meaning: str
     remedy: str
+    about: list[str] = []
 
 
 class Unchecked(Document, frozen=True):
@@ -184,8 +188,8 @@ class Examinations(Document, frozen=True):
 class NodeState(StrEnum):
     """The state of a node, from the worst to the best.
 
-    `failed`: the gossip has lost it. `silent`: it does not respond. `faulty`: it is not ready, or its doctor has found
-    an error. `warning`: its doctor has found something less serious, or its report is too large. `other_version`: it
+    `failed`: the gossip has lost it. `silent`: it does not respond. `faulty`: it is not ready, or a doctor has found
+    an error of it. `warning`: that is something less serious, or its report is too large. `other_version`: it
     responds, but not with a report that this mirror can read. `pending`: it has not been asked yet, or its response is
     on its way.
     """

@@ -12,6 +12,7 @@ from app.admin.documents import (
     MOST,
     Examination,
     Examinations,
+    Finding,
     Image,
     Images,
     Node,
@@ -27,7 +28,8 @@ from app.admin.documents import (
 from app.admin.reports import HISTORY_S, STEP_S, Holdings, Report
 from app.admin.status import findings_of
 from app.background import in_turns
-from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic
+from app.doctor import diagnosis
+from app.doctor.diagnosis import Diagnosis, Severity, Topic
 from app.oci.key import InvalidName, parse_typed_name
 from app.peers.tags import node_name, zone
 
@@ -39,10 +41,12 @@ def nodes_of(collected: Sequence[Collected[Report]], now: float) -> Nodes:
     reports = [each.report for each in collected if each.report is not None]
     traffic = [report.traffic for report in reports]
     outages = Counter(registry for report in reports for registry in set(report.outages))
+    findings = _findings_by_node(collected)
+    nodes = (_node(each, findings[each]) for each in collected)
     return Nodes(
         node=node_name(collected[0].member),
         now_at=round(now, 3),
-        nodes=sorted(map(_node, collected), key=lambda node: (_RANKS[node.state], node.node, node.host)),
+        nodes=sorted(nodes, key=lambda node: (_RANKS[node.state], node.node, node.host)),
         traffic=Traffic.of(
             sum(each.from_peers for each in traffic),
             sum(each.from_registries for each in traffic),
@@ -56,11 +60,33 @@ def nodes_of(collected: Sequence[Collected[Report]], now: float) -> Nodes:
     )
 
 
-def _node(entry: Collected[Report]) -> Node:
+def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[Report], list[Finding]]:
+    """Give each finding to the nodes that it is about. A node gets a fault once, however many others report it.
+
+    A finding about no listed node stays with its reporter. A notice about others is dropped, since their state says
+    the same, and is more recent.
+    """
+    named = {node_name(entry.member): entry for entry in collected}
+    reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
+    found: defaultdict[Collected[Report], list[Finding]] = defaultdict(list)
+    for reporter, each in in_turns(sorted(reported, key=lambda pair: bool(pair[1].about))):
+        if each.about and each.severity == Severity.NOTICE:
+            continue
+        blamed = [named[name] for name in each.about if name in named]
+        if not blamed:
+            found[reporter].append(each)
+        for entry in blamed:
+            if all(known.check != each.check or known.about for known in found[entry]):
+                what = f"{node_name(reporter.member)} reports: {each.what}"
+                found[entry].append(replace(each, what=what, about=[]))
+    return found
+
+
+def _node(entry: Collected[Report], findings: list[Finding]) -> Node:
     member, report = entry.member, entry.report
     if report is None:
         return Node(node_name(member), member.host, zone(member), entry.state, entry.problem)
-    severities = {each.severity for each in report.findings}
+    severities = {each.severity for each in findings if not each.about}
     state = NodeState.WARNING if Severity.WARNING in severities else NodeState.WELL
     return Node(
         node=node_name(member),
@@ -72,7 +98,7 @@ def _node(entry: Collected[Report]) -> Node:
         started_at=report.started_at,
         traffic=report.traffic,
         pulling=len(report.running),
-        findings=report.findings,
+        findings=findings,
     )
 
 
@@ -93,7 +119,7 @@ def examinations_of(collected: Sequence[Collected[Examination]]) -> Examinations
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
         found = entry.report or Examination([], [Unchecked(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.SILENT):
-            found = Examination(findings_of(Diagnosis((Finding("node-silent", reason),))), [])
+            found = Examination(findings_of(Diagnosis((diagnosis.Finding("node-silent", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
     return Examinations(sorted(map(examination, collected), key=lambda each: each.node or ""))

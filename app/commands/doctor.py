@@ -21,7 +21,7 @@ from app.admin.documents import Examination, Examinations
 from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
-from app.commands.wording import advice, by_check, counted, headline, with_advice
+from app.commands.wording import advice, at_fault, by_check, counted, headline, with_advice
 from app.config.config import OPTIONS
 from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
@@ -148,7 +148,7 @@ def _text_of_all(nodes: Sequence[Examination]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
     for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
         first = found[0][1]
-        yield headline(first, join_names([node for node, _ in found]))
+        yield headline(first, at_fault(found))
         yield from (Paragraph(f"{node}: {each.what}", indent=2) for node, each in found[:_SHOWN])
         yield from advice(first)
     for topic in dict.fromkeys(each.topic for seen in nodes for each in seen.unchecked):

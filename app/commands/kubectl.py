@@ -1,6 +1,5 @@
 """Reaches a mirror of a Kubernetes cluster from outside. It runs `kubectl`, so every cloud's login works."""
 
-import random
 import re
 import shutil
 import subprocess
@@ -8,6 +7,7 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import SystemRandom
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -116,7 +116,7 @@ class Tunnel:
             raise KubectlError(f"no mirror is running: `{where}` shows why")
         if unready := {each.node or each.name for each in pods} - {each.node for each in pods if each.is_ready}:
             click.echo(f"warning: the mirror's pod is not ready on {join_names(list(unready))}", err=True)
-        random.shuffle(running)
+        SystemRandom().shuffle(running)
         return sorted(running, key=lambda each: not each.is_ready)
 
     def _pods(self) -> list[Pod]:
@@ -127,7 +127,7 @@ class Tunnel:
         name = self.namespace or _USUAL_NAMESPACE
         places[f"the namespace {name}"] = [f"--namespace={name}"]
         selectors = [f"--selector={_SELECTOR}", *([f"--field-selector=spec.nodeName={self.node}"] if self.node else [])]
-        problem = f"you may not look for the mirrors: you need `list` on `pods` in their namespace. Is it {name} (-n)?"
+        problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
         for place, flags in places.items():
             if not self._output("auth", "can-i", "list", "pods", *flags).startswith("yes"):
                 continue

@@ -8,7 +8,7 @@ import click
 from app.admin.documents import Gossip, Node, Nodes, NodeState, Status, Traffic
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import by_check, counted, headline, percent, size, span
+from app.commands.wording import at_fault, by_check, counted, headline, percent, size, span
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
@@ -67,14 +67,14 @@ def _cluster(nodes: Nodes) -> Iterator[Block]:
             *_traffic(nodes.traffic, "each mirror"),
         ]
     )
-    yield from _problems(nodes, "`rykte doctor` on these nodes names the remedies.")
+    yield from _problems(nodes, "`rykte doctor --cluster` names the remedies.")
 
 
 def _row(node: Node, now_at: float) -> list[Cell]:
     traffic = node.traffic
     sizes = [*map(size, (traffic.from_peers, traffic.from_registries, traffic.to_peers))] if traffic else [None] * 3
     uptime = None if node.started_at is None else span(now_at - node.started_at)
-    findings = ",".join(dict.fromkeys(each.check for each in node.findings))
+    findings = ",".join(dict.fromkeys(each.check for each in node.findings if not each.about))
     return [node.node, _state(node), node.host, node.zone, node.version, uptime, *sizes, findings]
 
 
@@ -110,8 +110,8 @@ def _problems(nodes: Nodes, remedy: str) -> Iterator[Block]:
         yield Paragraph(f"{state}: {join_names(names)}", _STATES[state][0])
         yield Paragraph(problem, indent=2)
     for found in findings:
-        names, (_, first) = list(dict.fromkeys(node for node, _ in found)), found[0]
-        yield headline(first, join_names(names))
+        first = found[0][1]
+        yield headline(first, at_fault(found))
         yield Paragraph(first.what if len(found) == 1 else first.meaning, indent=2)
     if findings:
         yield Paragraph(remedy)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from app.admin.documents import Finding
 from app.commands.terminal import Block, Paragraph
-from app.doctor.diagnosis import FAULTS
+from app.doctor.diagnosis import FAULTS, join_names
 
 #: The styles of bytes from peers and from a registry.
 PEERS, REGISTRY = "bright_blue", "yellow"
@@ -76,6 +76,11 @@ def by_check(findings: Iterable[tuple[str, Finding]]) -> list[list[tuple[str, Fi
     for node, each in sorted(findings, key=lambda pair: _rank(pair[1])):
         groups.setdefault(each.check, []).append((node, each))
     return list(groups.values())
+
+
+def at_fault(found: Iterable[tuple[str, Finding]]) -> str:
+    """Return the nodes that have a fault, from pairs of a node and its finding."""
+    return join_names(list({name for node, each in found for name in each.about or [node]}))
 
 
 def _rank(finding: Finding) -> tuple[bool, bool, int]:

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any, Self
 
 _MAX_NAMES = 5
+#: A finding is about this many nodes at most, so that reports stay small.
+_MAX_BLAMED = 16
 _MAX_NAME_CHARACTERS = 200
 
 
@@ -55,10 +57,14 @@ FAULTS = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A fault that was found. `check` is its name in `FAULTS`, and `what` says what exactly was found."""
+    """A fault that was found. `check` is its name in `FAULTS`, and `what` says what exactly was found.
+
+    `about` names the other nodes that have the fault. It is empty if the examined node has it.
+    """
 
     check: str
     what: str
+    about: tuple[str, ...] = ()
 
     @property
     def fault(self) -> Fault:
@@ -91,9 +97,17 @@ class Diagnosis:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "findings": [{"check": each.check, "what": each.what, **asdict(each.fault)} for each in self.findings],
+            "findings": [{**asdict(each), **asdict(each.fault)} for each in self.findings],
             "unchecked": [asdict(each) for each in self.unchecked],
         }
+
+
+def blamed(names: Sequence[str], peers: int) -> tuple[str, ...]:
+    """Return `Finding.about` for a problem that this node has with some peers. `peers` counts all that it checked.
+
+    If it has the problem with several peers, and they are the majority, the cause is most likely this node.
+    """
+    return () if len(names) > max(1, peers / 2) else tuple(sorted(names)[:_MAX_BLAMED])
 
 
 def join_names(names: Sequence[str]) -> str:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from app.directory.directory import TTL_S
-from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
+from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, blamed, join_names
 from app.net.address import Address
 from app.peers.tags import latest_starts, node_name, registry_port
 from gossip.membership import Member, MemberState
@@ -88,7 +88,8 @@ class ExaminedNode:
         if status["open"]:
             yield Finding("mirror-open", f"{self.name} serves every client")
         if self.foreign:
-            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were refused lately")
+            about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
+            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were refused lately", about)
         if self.throttled_s >= _THROTTLED_S:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:
@@ -97,9 +98,8 @@ class ExaminedNode:
             yield Finding("registry-blind", f"this mirror can't notice an outage of {join_names(blind)}")
         stale = [each.node for each in self.peers if each.is_stale]
         if stale and status["uptime_s"] >= _SETTLED_S:
-            yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown")
-        if self.failed:
-            yield Finding("peer-failed", f"the mirror of {join_names(self.failed)} has failed")
+            about = blamed(stale, len(self.peers))
+            yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown", about)
 
     def judge_store(self) -> Iterator[Finding]:
         """Yield the faults that the node reports about its store. Don't call this if containerd is silent."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from gevent.pool import Pool
 
 from app.access.access import CLOCK_TOLERANCE_S
-from app.doctor.diagnosis import Finding, join_names
+from app.doctor.diagnosis import Finding, blamed, join_names
 from app.doctor.network import Identity, Network, attempt
 from app.doctor.node import ExaminedNode, PeerMirror
 from app.net.address import host_port
@@ -17,6 +17,7 @@ from app.net.address import host_port
 MAX_PEERS = 16
 #: Larger differences between clocks are a fault. A Date header has whole seconds only. Clocks set by NTP differ less.
 _CLOCK_TOLERANCE_S = 10.0
+_PORT_FAULTS = "peer-registry-unreachable", "peer-gossip-unreachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,11 @@ class PeerCheck:
     peer: PeerMirror
     mirror: Identity | None
     problems: Mapping[str, str]
+
+    @property
+    def is_down(self) -> bool:
+        """Whether none of its ports can be reached. The gossip needs some seconds more to notice that."""
+        return all(fault in self.problems for fault in _PORT_FAULTS)
 
 
 def check(node: ExaminedNode, network: Network, rng: random.Random) -> list[PeerCheck]:
@@ -61,33 +67,40 @@ def _check(peer: PeerMirror, network: Network) -> PeerCheck:
 
 
 def judge(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
-    seen = {each.peer.node: each.mirror for each in checks if each.mirror}
-    problems = {
-        fault: [f"{each.peer.node} ({each.problems[fault]})" for each in checks if fault in each.problems]
-        for fault in ("peer-registry-unreachable", "peer-downloads-lost", "peer-gossip-unreachable")
-    }
-    problems["peer-keys-differ"] = [
-        name
-        for name, each in seen.items()
-        # If the clocks differ by more than the tolerance, a mirror refuses requests even if its keys are right.
-        if each.refused and abs(each.ahead_s or 0.0) < CLOCK_TOLERANCE_S - 1
-    ]
-    for fault, names in problems.items():
-        if names:
-            yield Finding(fault, f"{join_names(names)}, of {len(checks)} checked")
+    """Yield the faults. A peer that is down is no fault of this node, unless all of several peers seem to be down."""
+    down = [each.peer.node for each in checks if each.is_down]
+    if len(down) == len(checks) > 1:
+        down = []
+    if failed := sorted({*down, *node.failed}):
+        yield Finding("peer-failed", f"the mirror of {join_names(failed)} has failed", tuple(failed[:MAX_PEERS]))
+    checks = [each for each in checks if each.peer.node not in down]
+    yield from _connections(checks)
     if deaf := [each.node for each in node.peers if not each.answers_datagrams]:
-        yield Finding("peer-datagrams-lost", f"{join_names(deaf)}, of {len(node.peers)}, by the gossip's own probes")
-    others = [
-        f"{name} ({each.version or 'without a version'})"
-        for name, each in seen.items()
-        if each.version != node.status["version"] and not each.refused
-    ]
-    if others:
-        yield Finding("versions-differ", f"this node is {node.status['version']}; {join_names(others)}")
+        what = f"{join_names(deaf)}, of {len(node.peers)}, by the gossip's own probes"
+        yield Finding("peer-datagrams-lost", what, blamed(deaf, len(node.peers)))
+    seen, own = {each.peer.node: each.mirror for each in checks if each.mirror}, node.status["version"]
+    if others := {name: each.version for name, each in seen.items() if each.version != own and not each.refused}:
+        what = join_names([f"{name} ({version or 'without a version'})" for name, version in others.items()])
+        yield Finding("versions-differ", f"{node.name} is {own}; {what}", blamed(list(others), len(seen)))
     yield from _shared_names(checks, node)
-    yield from _clocks(
-        {node.name: 0.0} | {name: -each.ahead_s for name, each in seen.items() if each.ahead_s is not None}
-    )
+    yield from _clocks(node.name, {name: -each.ahead_s for name, each in seen.items() if each.ahead_s is not None})
+
+
+def _connections(checks: Sequence[PeerCheck]) -> Iterator[Finding]:
+    """Yield the faults that keep this node from its peers."""
+    for fault in ("peer-registry-unreachable", "peer-downloads-lost", "peer-gossip-unreachable"):
+        if reasons := {each.peer.node: each.problems[fault] for each in checks if fault in each.problems}:
+            what = join_names([f"{name} ({reason})" for name, reason in reasons.items()])
+            yield Finding(fault, f"{what}, of {len(checks)} checked", blamed(list(reasons), len(checks)))
+    refusing = [
+        each.peer.node
+        for each in checks
+        # If the clocks differ by more than the tolerance, a mirror refuses requests even if its keys are right.
+        if each.mirror and each.mirror.refused and abs(each.mirror.ahead_s or 0.0) < CLOCK_TOLERANCE_S - 1
+    ]
+    if refusing:
+        what = f"{join_names(refusing)}, of {len(checks)} checked"
+        yield Finding("peer-keys-differ", what, blamed(refusing, len(checks)))
 
 
 def _shared_names(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
@@ -99,11 +112,13 @@ def _shared_names(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[F
     for name, addresses in places.items():
         if len(addresses) > 1:
             shown = join_names([host_port(*address) for address in addresses])
-            yield Finding("name-shared", f"{join_names([name])} is the name of the nodes at {shown}")
+            about = () if name == node.name else (name,)
+            yield Finding("name-shared", f"{join_names([name])} is the name of the nodes at {shown}", about)
 
 
-def _clocks(clocks: Mapping[str, float]) -> Iterator[Finding]:
-    """Yield the nodes whose clock differs from most others. `clocks`: how many seconds each is ahead of this node's."""
+def _clocks(own: str, peers: Mapping[str, float]) -> Iterator[Finding]:
+    """Yield the nodes whose clock differs from most others. `peers`: how many seconds each is ahead of this node's."""
+    clocks = {own: 0.0, **peers}
 
     def agreeing(at: float) -> list[str]:
         return [name for name, clock in clocks.items() if abs(clock - at) <= _CLOCK_TOLERANCE_S]
@@ -117,4 +132,5 @@ def _clocks(clocks: Mapping[str, float]) -> Iterator[Finding]:
     ]
     if wrong:
         doubt = "" if 2 * len(right) > len(clocks) else ", which may be the wrong ones, as they are not the majority"
-        yield Finding("clock-differs", f"{join_names(wrong)}, by the clocks of {join_names(right)}{doubt}")
+        about = tuple(name for name in clocks if name not in right) if own in right else ()
+        yield Finding("clock-differs", f"{join_names(wrong)}, by the clocks of {join_names(right)}{doubt}", about)

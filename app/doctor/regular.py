@@ -16,7 +16,7 @@ from app.access.access import Access
 from app.background import BackgroundTask, in_turns
 from app.config.config import Config
 from app.content.containerd.api import prepare_grpc
-from app.doctor.diagnosis import Diagnosis, Severity, Topic, Unchecked
+from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, Unchecked
 from app.doctor.examination import Places, examine
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network
@@ -31,8 +31,9 @@ log = structlog.get_logger()
 #: Seconds until the first examination. By then the registry port is open, and the first members are known.
 _FIRST_S = 3.0
 _PERIOD_S = 600.0
-#: The shorter period while there are errors, and after the first examination, which can't check much yet.
-_SHORT_PERIOD_S = 60.0
+#: The shorter period after the first examination, which can't check much yet, and while there are errors or problems
+#: with peers. A new one is examined again sooner, since most of them last only for seconds.
+_SHORT_PERIOD_S, _SHORTEST_PERIOD_S = 60.0, 10.0
 #: Maximum number of requests that wait for an examination. More could leave no connection for the kubelet's probes.
 _MAX_WAITING = 4
 #: Faults of these topics can keep a node out of its cluster.
@@ -68,9 +69,11 @@ class NodeDoctor:
         self._clock = clock
         self._foreign = (0, 0)  # the count of foreign packets at each of the last two examinations
         self._began_at = -inf  # when the last examination began, even if it failed
+        self._due_at = -inf
+        self._urgent_since: float | None = None  # since when there are findings that shorten the period
         self._turn = RLock()
         self._waiting = BoundedSemaphore(_MAX_WAITING)
-        self._task = BackgroundTask("doctor", self.run, retry_s=_PERIOD_S)
+        self._task = BackgroundTask("doctor", self._run_if_due, retry_s=_PERIOD_S)
         self.diagnosis = _NOT_YET
 
     def start(self) -> None:
@@ -101,7 +104,11 @@ class NodeDoctor:
             with self._waiting, self._turn:
                 if self._began_at < due:
                     self.run()
+                    self._task.wake()  # the next examination may be due sooner now
         return self.diagnosis
+
+    def _run_if_due(self) -> float:
+        return self._due_at - self._clock() if self._clock() < self._due_at else self.run()
 
     def run(self) -> float:
         """Examine the node once. Returns the seconds until the next time."""
@@ -111,8 +118,17 @@ class NodeDoctor:
             self.diagnosis = self._examine(foreign - self._foreign[0])
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
-        has_errors = any(each.fault.severity is Severity.ERROR for each in self.diagnosis.findings)
-        return _SHORT_PERIOD_S if has_errors or before is _NOT_YET else _PERIOD_S
+        period_s = self._period_s(is_first=before is _NOT_YET)
+        self._due_at = self._clock() + period_s
+        return period_s
+
+    def _period_s(self, *, is_first: bool) -> float:
+        if not any(map(_is_urgent, self.diagnosis.findings)):
+            self._urgent_since = None
+            return _SHORT_PERIOD_S if is_first else _PERIOD_S
+        if self._urgent_since is None:
+            self._urgent_since = self._began_at
+        return min(max((self._began_at - self._urgent_since) / 2, _SHORTEST_PERIOD_S), _SHORT_PERIOD_S)
 
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""
@@ -127,6 +143,12 @@ class NodeDoctor:
             log.info("doctor: resolved", check=check)
         for unchecked in set(now.unchecked) - set(before.unchecked):
             log.info("doctor: not checked", topic=unchecked.topic, reason=unchecked.reason)
+
+
+def _is_urgent(finding: Finding) -> bool:
+    """Return whether a node should notice soon that this finding is over."""
+    is_of_peers = finding.fault.topic is Topic.PEERS or bool(finding.about)
+    return finding.fault.severity is Severity.ERROR or (finding.fault.severity is Severity.WARNING and is_of_peers)
 
 
 def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry: str) -> Diagnosis:

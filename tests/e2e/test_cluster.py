@@ -195,35 +195,6 @@ def test_the_commands_of_the_notes(cluster: Cluster, mirrors: Release) -> None:
     assert "read the key file" in mirrors.kubectl("logs", "daemonset/rykte", "--container=mirror")
 
 
-def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
-    """From outside the cluster, the commands find a mirror and show all nodes, or name the missing permission."""
-    mirrors.present()
-    for words, wanted in {
-        "kubectl rykte status": r"(n[123] +well .*\n){3}",
-        f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
-        "rykte pulls": "running in the cluster",
-        "rykte images --context test": r"rykte/rykte:test ",
-        "kubectl rykte explain redis:7": "docker.io/library/redis:7",
-        "kubectl rykte doctor": "3 nodes examined",
-        "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
-    }.items():
-        said = eventually(partial(cluster.run, *words.split()), 60, f"{words} succeeds")
-        assert re.search(wanted, said), said
-
-    with cluster.start("kubectl", "rykte", "ui", "--no-browser") as ui:
-        try:
-            port = int(re.findall(r"http://127.0.0.1:(\d+)/", ui.stdout.readline())[0])
-            assert b"<title>" in ask(cluster.control, port, "GET", "/").body
-        finally:
-            ui.terminate()
-
-    mirrors.kubectl("create", "role", "viewer", "--verb=get,list", "--resource=pods")
-    mirrors.kubectl("create", "rolebinding", "viewer", "--role=viewer", "--user=system:kube-proxy")
-    kubeconfig = cluster.directory / "control" / "system-kube-proxy.kubeconfig"
-    with pytest.raises(CommandFailed, match=f"you need `create` on `pods/portforward` .* namespace {NAMESPACE}"):
-        cluster.run("kubectl", "rykte", "status", f"--kubeconfig={kubeconfig}", "-n", NAMESPACE)
-
-
 def test_pre_pull(cluster: Cluster, mirrors: Release) -> None:
     """An entry's image reaches all matching nodes with one download, also a new node whose mirror starts late.
 
@@ -273,6 +244,35 @@ def test_a_missing_image_holds_back_no_other(cluster: Cluster, mirrors: Release)
     eventually(lambda: all(node.has_blob(layer.digest) for node in cluster.nodes.values()), 60, "all have the image")
     with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
         mirrors.kubectl("rollout", "status", "daemonset/rykte-pull-missing", "--timeout=1s")
+
+
+def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
+    """From outside the cluster, the commands find a mirror and show all nodes, or name the missing permission."""
+    mirrors.present()
+    for words, wanted in {
+        "kubectl rykte status": r"(n[123] +well .*\n){3}",
+        f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
+        "rykte pulls": "running in the cluster",
+        "rykte images --context test": r"rykte/rykte:test ",
+        f"kubectl rykte explain {REGISTRY}/rykte/rykte:test": r"digest +sha256:",
+        "kubectl rykte doctor": "3 nodes examined",
+        "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
+    }.items():
+        said = eventually(partial(cluster.run, *words.split()), 60, f"{words} succeeds")
+        assert re.search(wanted, said), said
+
+    with cluster.start("kubectl", "rykte", "ui", "--no-browser") as ui:
+        try:
+            port = int(re.findall(r"http://127.0.0.1:(\d+)/", ui.stdout.readline())[0])
+            assert b"<title>" in ask(cluster.control, port, "GET", "/").body
+        finally:
+            ui.terminate()
+
+    mirrors.kubectl("create", "role", "viewer", "--verb=get,list", "--resource=pods")
+    mirrors.kubectl("create", "rolebinding", "viewer", "--role=viewer", "--user=system:kube-proxy")
+    kubeconfig = cluster.directory / "control" / "system-kube-proxy.kubeconfig"
+    with pytest.raises(CommandFailed, match=f"you need `create` on `pods/portforward` .* namespace {NAMESPACE}"):
+        cluster.run("kubectl", "rykte", "status", f"--kubeconfig={kubeconfig}", "-n", NAMESPACE)
 
 
 def test_an_image_volume_is_served_too(cluster: Cluster, mirrors: Release) -> None:

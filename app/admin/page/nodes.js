@@ -1,7 +1,7 @@
 // The view of the nodes, with the doctor's findings.
 
 import { needOfCluster } from "./api.js";
-import { bytes, count, number, roughly, sentence } from "./format.js";
+import { bytes, count, number, roughly, sentence, some } from "./format.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { dash, empty, finding, icon, key, more, nodeLink, prose, rows, search, toggle } from "./widgets.js";
@@ -47,7 +47,8 @@ function table(shown, { node: asked, now_at }, route) {
   const row = (node) => {
     const { text, kind } = STATES[node.state];
     const traffic = (name) => (node.traffic ? bytes(node.traffic[name]) : dash);
-    const problem = [node.problem && sentence(node.problem), ...new Set(node.findings.map((each) => each.check))].filter(Boolean).join(" · ");
+    const own = node.findings.filter((each) => !each.about.length);
+    const problem = [node.problem && sentence(node.problem), ...new Set(own.map((each) => each.check))].filter(Boolean).join(" · ");
     return html`
       <tr>
         <td class="main">
@@ -88,7 +89,7 @@ function findings(shown) {
   for (const node of shown) {
     for (const each of node.findings) {
       if (!byCheck.has(each.check)) byCheck.set(each.check, { ...each, places: [] });
-      byCheck.get(each.check).places.push([node.node, each.what]);
+      byCheck.get(each.check).places.push([node.node, each.about.length ? `about ${some(each.about)}: ${each.what}` : each.what]);
     }
   }
   if (!byCheck.size) return nothing;

@@ -73,7 +73,7 @@ export function pullSections(pulls, most, rest, dead) {
   return html`
     <section aria-labelledby="running">
       <div class="heading">
-        <h2 id="running">${live.length || !all.length ? "Pulling now" : "Latest pull"}</h2>
+        <h2 id="running">${pulls.running_total ? "Pulling now" : all.length ? "Latest pull" : "Pulls"}</h2>
         <span class="muted">${pulls.running_total ? count(pulls.running_total, "pull") : "No pull is running"}</span>
         ${all.length ? legend : nothing}
       </div>

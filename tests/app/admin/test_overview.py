@@ -76,6 +76,21 @@ def test_a_flood_of_entries(fleet_of: FleetOf) -> None:
     assert (nodes["outages"], nodes["nodes"][0]["state"]) == ([], "other_version")
 
 
+def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> None:
+    """The reporters stay well, also if the fault is outside the cluster. Their notices about others are dropped."""
+    fleet = fleet_of(4)
+    shut, failed = Finding("peer-registry-unreachable", "shut", ("node-2",)), Finding("peer-failed", "", ("node-3",))
+    change(fleet, 0, findings=findings_of(Diagnosis((shut, failed))))
+    change(fleet, 1, findings=findings_of(Diagnosis((shut, Finding("gossip-foreign", "packets", ("stranger",))))))
+    nodes = get(fleet, "nodes", scope="cluster")["nodes"]
+    assert [(each["node"], each["state"], [found["what"] for found in each["findings"]]) for each in nodes] == [
+        ("node-2", "faulty", ["node-0 reports: shut"]),
+        ("node-0", "well", []),
+        ("node-1", "well", ["packets"]),
+        ("node-3", "well", []),
+    ]
+
+
 def test_a_name_that_is_not_utf_8(fleet_of: FleetOf) -> None:
     """The gossip allows any bytes in a name. Such a member breaks no response, and no report that names it."""
     fleet, name = fleet_of(3), b"odd\xff".decode(errors="surrogateescape")

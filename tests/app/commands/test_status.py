@@ -119,7 +119,7 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         "what was found",
         "notice: some-notice: node-1",
         "what was found",
-        "`rykte doctor` on these nodes names the remedies.",
+        "`rykte doctor --cluster` names the remedies.",
     ]
     narrow = run(api, "status", "--cluster", columns=80).stdout
     assert "\x1b[1;31mfailed" in narrow

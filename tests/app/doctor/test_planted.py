@@ -405,6 +405,26 @@ def test_fault_is_reported(scene: Scene, plant: Plant, fault: str, said: str, al
     assert findings[fault].fault.remedy
 
 
+@pytest.mark.parametrize("name", [name for name, row in PLANTED.items() if FAULTS[row[1]].topic == "peers"])
+def test_the_finding_is_about_the_odd_node(scene: Scene, name: str) -> None:
+    """A fault that only one peer shows is about that peer, which the text names first. Else it is about this node."""
+    plant, _, said, _ = PLANTED[name]
+    plant(scene)
+    assert [each.about for each in scene.examine().findings] == [() if said.startswith("n1") else (said[:2],)]
+
+
+@pytest.mark.parametrize(
+    ("down", "found"),
+    [((2,), {"peer-failed": ("n2",)}), ((2, 3), {"peer-registry-unreachable": (), "peer-gossip-unreachable": ()})],
+)
+def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[str, tuple[str, ...]]) -> None:
+    """A peer that is down is only a notice, even before the gossip knows. If all seem down, the fault is here."""
+    for number in down:
+        del scene.network.identities[f"10.0.0.{number}", 5000]
+        scene.network.gossip.remove((f"10.0.0.{number}", 7946))
+    assert {each.check: each.about for each in scene.examine().findings} == found
+
+
 def test_every_fault_is_tested() -> None:
     """`PLANTED` has every fault in `FAULTS` except `node-silent`, which the command reports, not `Examination`."""
     assert {fault for _, fault, _, _ in PLANTED.values()} | {"node-silent"} == FAULTS.keys()

@@ -73,11 +73,15 @@ def test_unchecked_topics_are_logged_once(bench: Bench) -> None:
 
 
 def test_errors_are_looked_at_again_sooner(bench: Bench) -> None:
-    """After an error, the next examination follows in a minute instead of ten."""
+    """An error or a problem with peers is examined again after ten seconds at first, and later every minute."""
     assert bench.run() == 60, "the first examination is incomplete"
-    assert bench.run(_UNSET) == 60
-    assert bench.run(_VERSIONS) == 600
-    assert bench.run() == 600
+    for found in (_UNSET, _VERSIONS):
+        periods = []
+        for _ in range(10):
+            periods.append(bench.run(found))
+            bench.clock.now += periods[-1]
+        assert (periods[0], periods[-1], sorted(periods)) == (10, 60, periods)
+        assert bench.run(Finding("cpu-throttled", ""), Finding("peer-failed", "", ("n2",))) == 600
 
 
 def test_faults_explain_why_a_node_is_not_ready(bench: Bench) -> None:

@@ -199,6 +199,8 @@ def test_the_api_shows_the_whole_cluster(tmp_path: Path) -> None:
         get("explain", 400, image="?")
         for path in ("status", "members", "doctor"):
             get(path)
+        examined = get("doctors", scope="cluster", wait="30")["nodes"]
+        assert [(each["node"], each["unchecked"]) for each in examined] == [(f"node-{n}", []) for n in (1, 2, 3)]
         assert asked == set(OPERATIONS)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from math import inf
 from random import Random
+from typing import Any
 
 MB = 1_000_000
 PLATFORMS = "amd64", "arm64"
@@ -90,6 +91,8 @@ class Scenario:
     has_mirrors: bool = True
     #: The run ends this long after the faults have healed and the last pull would have finished without mirrors.
     patience_s: float = 30.0
+    #: At these times, an operator asks each running mirror for the state of all nodes, and then runs its doctor.
+    looks_s: Sequence[float] = ()
     #: Decides all random choices during the run.
     seed: int = 0
 
@@ -140,6 +143,8 @@ class Outcome:
     errors: list[str] = field(default_factory=list)
     #: The log of all mirrors, with the faults and the ends of the pulls.
     log: list[str] = field(default_factory=list)
+    #: By the time of a look and the mirror that was asked: its response for `/api/v1/nodes`.
+    seen: dict[tuple[float, str], Any] = field(default_factory=dict)
 
     @property
     def copies(self) -> float:

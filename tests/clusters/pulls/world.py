@@ -5,10 +5,12 @@ Import this only after `kernel.install` and `network.install`.
 
 import base64
 import logging
+import socket
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -19,6 +21,7 @@ import grpc.experimental.gevent
 import structlog
 from gevent.event import Event
 from gunicorn.config import Config as GunicornConfig
+from werkzeug.test import Client
 
 from app.access.access import containerd_token, http_key
 from app.config.config import Config
@@ -45,6 +48,8 @@ _START_S = 2.0
 _BACK_OFF_S = 10.0
 #: containerd deletes the files of a cancelled pull after about this time.
 _GARBAGE_S = 1.0
+#: A mirror waits for the reports of its peers for less than this.
+_LOOK_S = 5.0
 
 
 class Mirror:
@@ -57,9 +62,10 @@ class Mirror:
 
     def _live(self, config: Config) -> None:
         """Start and stop the node in the order of `Worker._live`."""
-        node = Node(config)
+        node = self._node = Node(config)
         limits: dict[str, Any] = {"max_connections": 1000, "admits": lambda *_: True, "refused": node.refused}
         port = Listener(node.registry_addr, node.registry_app, _HTTP, **limits)
+        gossip = socket.create_server(config.gossip_addr)  # for the doctors of the peers
         node.start()
         port.open()
         self._stopping.wait()
@@ -67,6 +73,14 @@ class Mirror:
         port.drain(node.drain_s)
         port.cut()
         node.stop()
+        gossip.close()
+
+    def look(self, seen: Callable[[Any], None]) -> None:
+        """Pass on the state of all nodes, and then run the doctor. Runs in the mirror's process."""
+        client = Client(self._node.admin_app)
+        get = partial(client.get, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
+        seen(get("/api/v1/nodes?scope=cluster").json)
+        get("/api/v1/doctor")
 
     def stop(self) -> None:
         """Stop the mirror like SIGTERM, and wait for its end."""
@@ -129,6 +143,11 @@ class Computer:
             gevent.sleep(_BACK_OFF_S)
             return False
         return True
+
+    def look(self, at_s: float) -> None:
+        if self._mirror is not None and self._mirror.process.runs:
+            seen = partial(self._world.outcome.seen.__setitem__, (at_s, self.name))
+            self._mirror.process.spawn(self._mirror.look, seen)
 
     def suffer(self, fault: Fault) -> None:
         effects = {
@@ -226,7 +245,8 @@ class World(logging.Handler):
         (folder / "key").write_bytes(_KEY)
         (folder / "key").chmod(0o600)
         (folder / "certs.d" / registry.NAME).mkdir(parents=True)
-        (folder / "certs.d" / registry.NAME / "hosts.toml").write_text(f'server = "http://{registry.NAME}"\n')
+        mirror = f'[host."http://127.0.0.1:7950"]\nheader.Authorization = "{_TOKEN}"\n'
+        (folder / "certs.d" / registry.NAME / "hosts.toml").write_text(f'server = "http://{registry.NAME}"\n{mirror}')
         self._registry = Registry(scenario.images, scenario.uplink)
         self._computers = [Computer(self, number, host) for number, host in enumerate(scenario.hosts)]
         containerds = {each.machine: each.containerd for each in self._computers}
@@ -246,6 +266,12 @@ class World(logging.Handler):
             pulls.append(computer.containerd.process.spawn(computer.pull, result, image))
         for fault in scenario.faults:
             KERNEL.spawn(self._cause, fault)
+        for at_s in scenario.looks_s:
+            gevent.sleep(self._began + at_s - LOOP.time)
+            for computer in self._computers:
+                computer.look(at_s)
+        if scenario.looks_s:
+            gevent.sleep(_LOOK_S)
         with gevent.Timeout(scenario.healed_s + scenario.slowest_s + scenario.patience_s, False):
             _wait_for(pulls)
         for pull, greenlet in zip(scenario.pulls, pulls, strict=True):
