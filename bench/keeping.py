@@ -44,6 +44,7 @@ def restart(lab: Lab, keeping: Node) -> None:
     for node in lab.nodes.values():
         node.rykte.stop()
         node.rykte.options = ("--keep-layers", str(node is keeping).lower(), "--log-level", "info")
+        node.rykte.options += ("--min-free-disk", "0")  # however full the machine's disk is
     lab.start_mirrors()
 
 

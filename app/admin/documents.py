@@ -85,6 +85,7 @@ class Store(Document, frozen=True):
     damaged: int
     keeps_layers: bool
     kept_bytes: int
+    dropped_layers: int
     incomplete_images: int
     checked: Checked | None
 

@@ -63,6 +63,7 @@ class NodeStatus:
                 damaged=self.store.quarantined(),
                 keeps_layers=config.keep_layers,
                 kept_bytes=int(total(self.metrics.kept_bytes)),
+                dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
                 checked=Checked(*self.progress()) if config.verify_rate else None,
             ),

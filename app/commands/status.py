@@ -119,6 +119,7 @@ def _problems(nodes: Nodes, remedy: str) -> Iterator[Block]:
 
 def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
     store, kept, incomplete = status.store, status.store.kept_bytes, status.store.incomplete_images
+    dropped = counted(store.dropped_layers, "layer")
     members = ", ".join(f"{number:,} {state}" for state, number in status.members.items())
     yield Fields(
         [
@@ -138,6 +139,7 @@ def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
             *(("problem", Styled(each, "bold red")) for each in (store.problem, store.files_problem) if each),
             ("damaged", f"{store.damaged}, not served: see the log of the node" if store.damaged else None),
             ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
+            ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
             ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
             ("checked", f"{store.checked.done} of {store.checked.total} blobs" if store.checked else None),
             ("access", "open to every client, see --open" if status.open else "by credential"),

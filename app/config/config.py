@@ -95,7 +95,13 @@ class Config:
     keep_layers: bool = Option("--keep-layers BOOL", default="true", only_with="--store containerd").help(
         "Whether to keep the layers that containerd would delete after it has unpacked them"
         " (`discard_unpacked_layers`), so that this node can serve them. Images then take about a third more disk"
-        " space, until the kubelet removes them. If not, the layers that were kept so far are deleted."
+        " space, while the disk has room. If not, the layers that were kept so far are deleted."
+    )
+    min_free_disk: int = Option(
+        "--min-free-disk PERCENT", values.count(0, 100), default="25", only_with="--store containerd"
+    ).help(
+        "Kept layers are dropped if less of containerd's disk is free, or would be after the running pulls. Stay 10"
+        " above the kubelet's limits: by default, it removes images and evicts pods if less than 15 % is free."
     )
     certs_dir: Path | None = Option(
         "--certs-dir DIR", default_shown=f"containerd's `config_path`, else `{DEFAULT_CERTS_DIR}`"

@@ -17,6 +17,14 @@ class Descriptor:
 
 
 @dataclass(frozen=True, slots=True)
+class Disk:
+    """A file system, in bytes. `free` is without the part that is reserved for root, as the kubelet counts it."""
+
+    size: int
+    free: int
+
+
+@dataclass(frozen=True, slots=True)
 class Image:
     """An image name and its target. `updated_at` is in seconds since the epoch, or 0.0 if unknown.
 

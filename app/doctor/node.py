@@ -108,6 +108,8 @@ class ExaminedNode:
             yield Finding("store-stopped", store["problem"])
         if store["files_problem"] is not None:
             yield Finding("content-unreadable", store["files_problem"])
+        if dropped := store["dropped_layers"]:
+            yield Finding("layers-dropped", f"the mirror has dropped {dropped} of its layers to leave room on the disk")
 
     def judge_layers(self, discards_layers: bool | None) -> Iterator[Finding]:
         """Yield a finding if nobody keeps the layers. Without a report of containerd, its images show that."""

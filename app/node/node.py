@@ -6,6 +6,7 @@ This is the only module that knows all parts. There are no global objects, so a 
 import random
 import secrets
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -50,6 +51,7 @@ from app.peers.messages import MAX_BYTES, BadMessage, MessageHandler
 from app.peers.tags import zone
 from app.pulls.exchange import SPEEDS_PREFIX, SpeedExchange
 from app.pulls.keeper import Keeper
+from app.pulls.room import spareness
 from app.pulls.source import PullSource
 from app.pulls.table import Pulls
 from app.registry.content import ContentHandler
@@ -131,8 +133,6 @@ class Node:
             self.store.start(self._tracker)
         except (GossipError, KeyFileError, StoreUnavailable) as error:
             raise StartError(str(error)) from error
-        if self._keeper is not None:
-            self._keeper.start()
         self._check_address()
         if self._config.open:
             log.warning("this mirror is open: every client that reaches its registry port can read all images")
@@ -148,6 +148,8 @@ class Node:
             log.info(
                 "the content of peers is not known yet, serving only this node's content", timeout_s=_PEERS_TIMEOUT_S
             )
+        if self._keeper is not None:  # only now it can tell which layers are last copies
+            self._keeper.start()
         self._herd.start()
         self._peer_source.start()
         self._verifier.start()
@@ -225,12 +227,29 @@ class Node:
             self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
             return
         api = ContainerdApi(config.containerd_socket, config.containerd_namespace)
-        self.store = ContainerdStore(api, config.containerd_content_path, metrics=self.metrics)
+        self.store = store = ContainerdStore(api, config.containerd_content_path, metrics=self.metrics)
         self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
-        keeper = Keeper(api, self.store, self.pulls, self._admission, time.monotonic, is_on=config.keep_layers)
-        self._keeper = keeper
+        self._keeper = keeper = Keeper(
+            api,
+            store,
+            self.pulls,
+            self._admission,
+            time.monotonic,
+            is_on=config.keep_layers,
+            min_free_percent=config.min_free_disk,
+            spareness=self._spareness,
+        )
+        self.metrics.dropped_layers.set_function(lambda: keeper.summary()["dropped_layers"])
         self.metrics.kept_bytes.set_function(lambda: keeper.summary()["kept_bytes"])
         self.metrics.incomplete_images.set_function(lambda: keeper.summary()["incomplete_images"])
+
+    def _spareness(self, layer: Digest) -> tuple[int, int]:
+        holders = [each.name for each in self.directory.candidates(layer.fingerprint)]
+        return spareness(layer, self.membership.local().name, holders)
+
+    def _relisted(self, digests: Collection[Digest]) -> None:
+        if self._keeper is not None:
+            self._keeper.renamed(digests)
 
     def _arrived(self, digest: Digest) -> None:
         self._history.arrived(digest)
@@ -299,6 +318,7 @@ class Node:
             admission=self._admission,
             metrics=self.metrics,
             arrived=self._arrived,
+            relisted=self._relisted,
             named=self.pulls.named,
             recorded=self._tag_rule.recorded,
         )

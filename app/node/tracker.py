@@ -28,6 +28,7 @@ class Tracker:
     admission: Admission
     metrics: Metrics
     arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
+    relisted: Callable[[Collection[Digest]], None] = lambda _digests: None  # called with each call of `renamed`
     named: Callable[[Key, Digest], None] = lambda _key, _manifest: None  # called for each name of an image
     recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each admitted tag
 
@@ -47,6 +48,7 @@ class Tracker:
         self._update(digest)
 
     def renamed(self, digests: Collection[Digest]) -> None:
+        self.relisted(digests)
         for digest in digests:
             self._update(digest)
 

@@ -5,5 +5,6 @@
 - `deadline.py`: the rule that hands a pull back to the registry (docs/decisions/0016-deadline.md)
 - `speeds.py` and `exchange.py`: how fast a registry is, and how the nodes tell each other
 - `keeper.py`: keeps the layers of a pull that containerd would discard
+- `room.py`: how much room the disk has for them, and which go first
 - `source.py`: stands between containerd and the peers, records the requests, and ends those of a late pull
 """

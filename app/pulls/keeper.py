@@ -1,7 +1,7 @@
 """Keeps the layers that containerd would delete after it has unpacked them (`discard_unpacked_layers`).
 
 containerd's garbage collector keeps a blob while a label of a manifest links to it. A containerd that discards links
-only the config. The keeper adds links to the layers, which then live exactly as long as the image.
+only the config. The keeper adds links to the layers, which then live as long as the image, if the disk has room.
 
 The links must exist before the pull ends. containerd has stored a manifest before it requests its config or layers, and
 the pull can't end while it waits for a response. So the keeper links the layers before the mirror responds. It also
@@ -11,64 +11,78 @@ Links can vanish while the manifest's file stays. After a failed pull, the colle
 files later. An attempt that begins in between makes new records from the files, and may request only layers. So the
 keeper checks the links in each attempt.
 
+Kept layers must never cost a pull or a pod. So the keeper measures the disk before it lets a pull begin, and again and
+again while it keeps anything. If the reserve is in danger, it *drops* layers: it removes their links, and runs the
+collector. `room.py` has the rules.
+
 See docs/decisions/0014-keeping-layers.md.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from math import inf
 from weakref import WeakSet
 
 import structlog
+from gevent.lock import BoundedSemaphore
 from gevent.pool import Group
 
 from app.background import BackgroundTask, in_turns
 from app.content.containerd.api import ContainerdApi
-from app.content.store import ContentStore
-from app.content.values import NotFound, StoreError
+from app.content.containerd.store import ContainerdStore
+from app.content.values import Descriptor, NotFound, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.oci.admission import Admission
 from app.oci.key import Digest
 from app.oci.media_types import MANIFEST_TYPES
+from app.pulls import room
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.source import Kind, Query
 
 log = structlog.get_logger()
 
-#: Maximum time that a pull waits for the links. They take some milliseconds.
+#: Maximum time that a pull waits for its links and for room. That takes some milliseconds.
 HOLD_S = 1.0
 #: Maximum number of links of one manifest. Setting 1,000 takes 50 ms, and real images have at most 127 layers.
 MOST_LAYERS = 1_000
 #: containerd links a manifest some milliseconds after it has stored it. Stop waiting for that after this time.
 _UNLINKED_S = 60.0
-#: A manifest that is not finished is looked at again after a pause as long as its age, within these limits.
+#: Limits of the pause between two looks. An unfinished manifest is looked at again after a pause as long as its age.
 _LEAST_PAUSE_S, _MOST_PAUSE_S = 0.01, 30.0
+#: Pause after containerd has failed to drop layers. The kubelet looks at the disk every 10 s.
+_RETRY_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Discarded:
-    """The layers of a manifest that containerd has not linked. `is_kept`: the keeper has linked them."""
+    """The layers of a manifest that containerd has not linked, and those of them that the keeper keeps or dropped."""
 
     config: Digest
-    layers: Sequence[Digest]
-    is_kept: bool
+    layers: Collection[Digest]
+    kept: frozenset[Digest]
+    dropped: frozenset[Digest]
 
 
 class Keeper:
     """Links the layers of all images that this node may serve, and removes its links from all other images.
 
     Without `is_on`, it removes all its links. If containerd links the layers itself, the keeper writes nothing.
+    `spareness` is `room.spareness` for the present holders of a layer.
     """
 
     def __init__(
         self,
         api: ContainerdApi,
-        store: ContentStore,
+        store: ContainerdStore,
         pulls: Pulls,
         admission: Admission,
         clock: Callable[[], float],
         *,
         is_on: bool,
+        min_free_percent: int,
+        spareness: Callable[[Digest], tuple[int, int]],
     ) -> None:
         self._api = api
         self._store = store
@@ -76,10 +90,14 @@ class Keeper:
         self._admission = admission
         self._clock = clock
         self._is_on = is_on
+        self._min_free_percent = min_free_percent
+        self._spareness = spareness
         self._handled: WeakSet[Pull] = WeakSet()  # pulls whose further requests need not wait
-        # These two have at most one entry for each blob of the store.
+        # These three have at most one entry for each blob on the disk.
         self._arrived: dict[Digest, float] = {}  # blobs to look at -> when the store got them
         self._discarded: dict[Digest, _Discarded] = {}
+        self._found: dict[Digest, int] = {}  # layers whose files were there before their links -> their sizes
+        self._dropping = BoundedSemaphore()  # or two pulls would both make room for the same shortage
         self._has_unlinked = False  # whether links were removed since the last garbage collection
         self._problem = ""
         self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MOST_PAUSE_S)
@@ -112,29 +130,37 @@ class Keeper:
         self._arrived[digest] = self._clock()
         self._task.wake()
 
+    def renamed(self, digests: Collection[Digest]) -> None:
+        """Call this for the parts of each new image. Never blocks.
+
+        If another namespace has a manifest's file, the store can't see that its record was deleted and made again.
+        """
+        for digest in digests:
+            if digest in self._discarded:
+                self.arrived(digest)
+
     def summary(self) -> Mapping[str, int]:
-        """Return how many bytes the links keep, and how many images lack layers that containerd has discarded."""
+        """Return the bytes that the links keep, the layers that were dropped, and the images that lack layers."""
         contents, inventory = self._store.contents, self._store.inventory
         manifests = {digest: each for digest, each in self._discarded.items() if digest in contents}
-        kept = {layer for each in manifests.values() if each.is_kept for layer in each.layers if layer in contents}
         # The manifest of a running pull belongs to no image yet.
         pulled = [each for digest, each in manifests.items() if inventory.media_type(digest) is not None]
+        kept = self._kept()
         return {
-            "kept_bytes": sum(contents[layer].size for layer in kept),
+            "kept_bytes": sum(kept.values()),
+            "dropped_layers": len({layer for each in pulled for layer in each.dropped if layer not in kept}),
             "incomplete_images": sum(any(layer not in contents for layer in each.layers) for each in pulled),
         }
 
     def catch_up(self) -> float:
-        """Look at the blobs that have arrived. Return the seconds until the next call."""
+        """Look at the blobs that have arrived, and at the disk. Return the seconds until the next call."""
         contents = self._store.contents
-        for digest in self._discarded.keys() - contents.keys():
+        for digest in [digest for digest in self._discarded if digest not in contents]:
             del self._discarded[digest]
         self._arrived = {digest: since for digest, since in self._arrived.items() if digest in contents}
         # The newest come first: after a start, their pulls may still be running.
         for digest in in_turns(sorted(self._arrived, key=lambda each: contents[each].committed_at or 0, reverse=True)):
             since = self._arrived[digest]
-            if self._is_on and any(self._is_about_to_link(pull, digest) for pull in self._pulls.running):
-                continue  # the next request of its pull will link it
             try:
                 is_done = not self._is_manifest(digest) or self._link(digest) or self._clock() > since + _UNLINKED_S
             except StoreError as error:
@@ -142,19 +168,20 @@ class Keeper:
                 continue
             if is_done and self._arrived[digest] == since:
                 del self._arrived[digest]
-        self._collect()
+        safe_s = self._make_room()
+        self._adopt()
         age_s = self._clock() - max(self._arrived.values(), default=-_MOST_PAUSE_S)
-        return min(max(age_s, _LEAST_PAUSE_S), _MOST_PAUSE_S)
+        return min(max(min(age_s, safe_s), _LEAST_PAUSE_S), _MOST_PAUSE_S)
+
+    # -- links --
 
     def _is_manifest(self, digest: Digest) -> bool:
         named = self._store.inventory.media_type(digest)
         return self._store.has_manifest(digest) if named is None else named in MANIFEST_TYPES
 
-    def _is_about_to_link(self, pull: Pull, manifest: Digest) -> bool:
-        return pull.manifest == manifest and pull not in self._handled and self._clock() < pull.active_at + HOLD_S
-
     def _link_images(self, pulls: Sequence[Pull], blob: Digest) -> None:
-        """Link the layers of the pulls that have this blob. Runs in its own greenlet."""
+        """Make room for the pulls that have this blob, and link their layers. Runs in its own greenlet."""
+        self._make_room()
         for pull in pulls:
             manifests = self._manifests(pull, blob)
             try:
@@ -173,7 +200,7 @@ class Keeper:
         known = self._discarded.items() if pull.is_containerd else ()
         return [manifest for manifest, each in known if blob == each.config or blob in each.layers]
 
-    def _parts(self, digest: Digest) -> Sequence[Digest] | None:
+    def _parts(self, digest: Digest) -> Sequence[Descriptor] | None:
         """Return the config and the layers of a manifest: none for an index, and None if the manifest is missing."""
         # Read the file, since containerd may request the config before the store lists the manifest.
         if (content := self._store.reader.read(digest, MAX_MANIFEST_BYTES + 1)) is None:
@@ -182,46 +209,108 @@ class Keeper:
             manifest = parse_manifest(content, str(digest))
         except MalformedManifest:
             return ()
-        return () if manifest.is_index else [child.digest for child in manifest.children]
+        return () if manifest.is_index else manifest.children
 
     def _link(self, digest: Digest) -> bool:
         """Add or remove the links of a manifest. Return False if it is too early for that. Raises `StoreError`."""
         try:
-            if (parts := self._parts(digest)) is None or (parts and not self._decide(digest, parts[0], parts[1:])):
+            if (parts := self._parts(digest)) is None or (parts and not self._decide(digest, parts)):
                 return False
         except NotFound:  # the file is there some milliseconds before containerd's record
             return False
         return True
 
-    def _decide(self, digest: Digest, config: Digest, layers: Sequence[Digest]) -> bool:
-        links, admission = self._api.links(digest), self._admission
+    def _decide(self, digest: Digest, parts: Sequence[Descriptor]) -> bool:
+        links, admission, config = self._api.links(digest), self._admission, parts[0].digest
         repositories = links.sources | self._store.inventory.repositories(digest)
         # containerd sets all its links in one call. Before that, every containerd looks like one that discards.
         if config not in links.by_containerd or (admission.restricted and not repositories):
             return False
         is_served = not admission.restricted or any(admission.admits(*each) for each in repositories)
-        unlinked = [layer for layer in dict.fromkeys(layers) if is_served and layer not in links.by_containerd]
-        wanted = unlinked[:MOST_LAYERS] if self._is_on else []
-        if set(wanted) != links.by_mirror:
-            self._api.link(digest, wanted, replaces=len(links.by_mirror))
-            self._has_unlinked = self._has_unlinked or not wanted
+        unlinked = [layer for layer in parts[1:] if is_served and layer.digest not in links.by_containerd]
+        sizes = {layer.digest: layer.size for layer in unlinked[:MOST_LAYERS]}
+        wanted = frozenset(sizes if self._is_on else ())
+        labelled = links.by_mirror | links.dropped
+        if wanted != labelled:
+            self._api.link(digest, keep=wanted - labelled, forget=labelled - wanted)
+            self._has_unlinked = self._has_unlinked or bool(links.by_mirror - wanted)
+            holds = self._store.reader.holds
+            self._found.update({layer: sizes[layer] for layer in wanted - labelled if holds(layer, sizes[layer])})
             self._problem = ""
+            self._task.wake()
             log.debug("links to layers changed", manifest=str(digest), layers=len(wanted))
         self._discarded.pop(digest, None)
-        if unlinked:
-            self._discarded[digest] = _Discarded(config, unlinked[:MOST_LAYERS], is_kept=bool(wanted))
+        if sizes:
+            self._discarded[digest] = _Discarded(config, sizes.keys(), wanted - links.dropped, wanted & links.dropped)
         return True
+
+    def _adopt(self) -> None:
+        """Restore the records of layers that the collector has deleted before they were linked.
+
+        If another namespace has all files of an image, a pull downloads nothing, and the keeper learns of it too late.
+        """
+        try:
+            for layer, size in list(self._found.items()):
+                self._store.adopt(layer, size)
+                del self._found[layer]
+        except StoreError as error:
+            self._report(error)
+
+    # -- room --
+
+    def _kept(self) -> dict[Digest, int]:
+        """Return the sizes of the linked layers that are on the disk."""
+        contents = self._store.contents
+        layers = (layer for digest, each in self._discarded.items() if digest in contents for layer in each.kept)
+        return {layer: contents[layer].size for layer in layers if layer in contents}
+
+    def _make_room(self) -> float:
+        """Drop layers if the disk is too full. Return the seconds until it must be measured again."""
+        with self._dropping:
+            disk = self._store.disk() if any(each.kept for each in self._discarded.values()) else None
+            try:
+                # Without a measurement, no layer is known to be harmless.
+                shortage = inf if disk is None else room.shortage(disk, self._min_free_percent, self._download_bytes())
+                if shortage > 0 and (kept := self._kept()):
+                    self._drop(self._choose(kept, shortage))
+                self._collect()
+            except StoreError as error:
+                self._report(error)
+                return _RETRY_S
+        return inf if disk is None else room.safe_s(disk, self._min_free_percent)
+
+    def _download_bytes(self) -> int:
+        """Return how much containerd will still download. It skips the layers that it has unpacked for other images."""
+        parts = dict(part for pull in self._pulls.running if pull.is_containerd for part in pull.open_parts())
+        return sum(part.missing for digest, part in parts.items() if self._store.inventory.media_type(digest) is None)
+
+    def _choose(self, kept: Mapping[Digest, int], shortage: float) -> frozenset[Digest]:
+        """Return the layers to drop. Those of running pulls come last, since containerd needs them until the end."""
+        pulled = {digest for pull in self._pulls.running for digest in pull.parts}
+        order = {layer: (layer not in pulled, self._spareness(layer), kept[layer]) for layer in in_turns(kept)}
+        chosen = []
+        for layer in sorted(order, key=order.__getitem__, reverse=True):
+            if shortage > 0:
+                chosen.append(layer)
+                shortage -= kept[layer]
+        return frozenset(chosen)
+
+    def _drop(self, layers: frozenset[Digest]) -> None:
+        """Remove all links to these layers. Raises `StoreError`."""
+        for digest, each in list(self._discarded.items()):
+            if dropped := each.kept & layers:
+                with suppress(NotFound):  # the image was removed
+                    self._api.link(digest, drop=dropped)
+                self._discarded[digest] = replace(each, kept=each.kept - dropped, dropped=each.dropped | dropped)
+                self._has_unlinked = True
+        log.info("dropped kept layers to leave room on the disk (--min-free-disk)", layers=len(layers))
 
     def _collect(self) -> None:
         """Free the layers whose links were removed. containerd would do so only after its next deletion."""
         if self._has_unlinked:
-            try:
-                self._api.collect_garbage()
-            except StoreError as error:
-                self._report(error)
-            else:
-                self._has_unlinked = False
-                log.info("deleted layers that are no longer kept (--keep-layers, --mirrored-registry, filters)")
+            self._api.collect_garbage()
+            self._has_unlinked = False
+            log.info("deleted layers that are no longer kept")
 
     def _report(self, error: StoreError) -> None:
         if str(error) != self._problem:

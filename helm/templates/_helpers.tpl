@@ -226,6 +226,7 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_NAMESPACE" $v.containerd.namespace) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONTENT_PATH" $v.containerd.contentPath) }}
 {{- include "rykte.variable" (list "RYKTE_KEEP_LAYERS" $v.containerd.keepLayers) }}
+{{- include "rykte.variable" (list "RYKTE_MIN_FREE_DISK" $v.containerd.minFreeDisk) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONFIG" (include "rykte.configFile" .)) }}
 {{- include "rykte.variable" (list "RYKTE_CERTS_DIR" $v.containerd.hosts.certsDir) }}
 {{- include "rykte.variable" (list "RYKTE_VERIFY_RATE" $v.verify.rate) }}

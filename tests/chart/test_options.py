@@ -42,6 +42,7 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
     "--private-registry": ("privateRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
+    "--min-free-disk": ("containerd.minFreeDisk", 0, "0"),
     "--keep-layers": ("containerd.keepLayers", False, "false"),
     "--herd": ("herd.enabled", False, "false"),
     "--max-slowdown": ("maxSlowdown", 1.5, "1.5"),
@@ -186,7 +187,7 @@ def test_numbers_in_the_schema_are_accepted():
     numbers = {flag: schema_at(path) for flag, (path, value, text) in VALUES.items() if text == str(value)}
     limited = {flag: found for flag, found in numbers.items() if "maximum" in found}
     rates = {"--verify-rate", "--upload-rate"}
-    assert {"--resolve-retries", "--upload-slots"} | rates == limited.keys()
+    assert {"--resolve-retries", "--upload-slots", "--min-free-disk"} | rates == limited.keys()
     for flag, found in limited.items():
         for number in (found["minimum"], found["maximum"]):
             OPTIONS[flag].parse(str(number))

@@ -203,6 +203,7 @@ class Release:
 
 def _arguments(values: dict[str, Any]) -> list[str]:
     """Return Helm's arguments for the release with its image and these values."""
-    values = {"image__repository": f"{REGISTRY}/{REPOSITORY}", "image__tag": TAG, **values}
+    # The nodes share the machine's disk, however full it is. So the kubelets' limits are low too.
+    values = {"image__repository": f"{REGISTRY}/{REPOSITORY}", "image__tag": TAG, "containerd__minFreeDisk": 1} | values
     settings = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
     return [NAME, str(CHART), f"--namespace={NAMESPACE}", *settings]

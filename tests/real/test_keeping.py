@@ -1,6 +1,7 @@
-"""Nodes whose containerd discards layers, as on EKS: the mirror keeps the layers, exactly as long as their images."""
+"""Nodes whose containerd discards layers, as on EKS: the mirror keeps them with their images, while there is room."""
 
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -9,6 +10,7 @@ import pytest
 from app.content.containerd.api import ContainerdApi
 from app.doctor.containerd import parse_version
 from app.oci.key import Digest
+from tests.real.lab.command import run
 from tests.real.lab.containerd import Release
 from tests.real.lab.http import ask
 from tests.real.lab.image import MEBIBYTE, Image
@@ -26,10 +28,11 @@ _CONTAINERD_METRICS_PORT = 1338
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Two nodes that discard layers, and the node `plain`, which does not."""
+    """Two nodes that discard layers and have small disks, and the node `plain`, which does not."""
     with Lab(release, ("n1", "n2", "plain")) as lab:
-        lab.nodes["n1"].containerd.discard_layers()
-        lab.nodes["n2"].containerd.discard_layers()
+        for name in ("n1", "n2"):
+            lab.nodes[name].containerd.discard_layers()
+            run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=100m", "disk", str(lab.nodes[name].containerd.root))
         with lab.nodes["plain"].containerd.config.open("a") as config:
             config.write(f'\n[metrics]\n  address = ":{_CONTAINERD_METRICS_PORT}"\n')
         yield lab
@@ -108,6 +111,47 @@ def test_shared_layers(lab: Lab):
     node.remove("second:v1")
 
 
+def test_image_of_another_namespace(lab: Lab):
+    """A pull that finds all files downloads nothing. Its layers stay when the other namespace removes the image."""
+    node = lab.nodes["n1"]
+    image = _push(lab, "foreign")
+    options = ("--hosts-dir", str(node.containerd.certs), "--snapshotter", node.containerd.snapshotter)
+    node.containerd.ctr("image", "pull", *options, f"{NAME}/foreign:v1", namespace="other")
+    node.rykte.stop()  # so that the collector is surely faster than the mirror
+    _pull(node, "foreign")
+    lab.start_mirrors()
+    _wait_for_status(node, kept_bytes=sum(layer.size for layer in image.layers), incomplete_images=0)
+    node.containerd.ctr("image", "remove", "--sync", f"{NAME}/foreign:v1", namespace="other")
+    assert node.has_whole(image)
+    node.remove("foreign:v1")
+
+
+def test_small_disk(lab: Lab):
+    """Kept layers make way for a pull that needs their room, and for other files. The doctor says so."""
+    node = lab.nodes["n1"]
+    disk = node.containerd.root
+    # Without the mirror, the second pull fills the disk up to 85 MiB.
+    first, second = (_push(lab, name, Image.of(name, size * MEBIBYTE)) for name, size in (("a", 25), ("b", 30)))
+    _pull(node, "a")
+    assert node.has_whole(first)
+    _pull(node, "b")
+    assert _files(node, first) == [True, True, False]
+    eventually(lambda: _files(node, second) == [True, True, False], 10, "the new layer is dropped too")
+    node.remove("b:v1")
+
+    third = _push(lab, "c", Image.of("c", 10 * MEBIBYTE))
+    _pull(node, "c")
+    assert node.has_whole(third)
+    (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 20 * MEBIBYTE))
+    eventually(lambda: _files(node, third) == [True, True, False], 10, "the layer makes way for the file")
+    (disk / "filler").unlink()
+    _wait_for_status(node, kept_bytes=0, dropped_layers=2)
+    _wait_for_faults(node, "layers-dropped")
+    for name in ("a", "c"):
+        node.remove(f"{name}:v1")
+    _wait_for_status(node, dropped_layers=0)
+
+
 def test_cancelled_pull(lab: Lab):
     """After a cancelled pull, no blob is left."""
     node = lab.nodes["n1"]
@@ -154,7 +198,7 @@ def test_no_links_to_change(lab: Lab):
     image = _push(lab, "masked")
     _pull(node, "masked")
     with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
-        api.link(Digest.parse(image.digest), [], replaces=0)
+        api.link(Digest.parse(image.digest))
     node.collect_garbage()
     assert node.has_whole(image)
     node.remove("masked:v1")

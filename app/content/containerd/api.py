@@ -6,14 +6,14 @@ client works with containerd 1.6 to 2.x.
 
 Any client of containerd can set names, media types and labels. An invalid value affects only its image or blob.
 
-Only `link`, `collect_garbage` and `pull` change something in containerd. Two calls do harm, so no method can make them:
-`Content/Update` without a field mask removes all labels, and with them an image's config and snapshots. `Images/Update`
-without a target crashes containerd.
+Only `link`, `adopt`, `collect_garbage` and `pull` change something in containerd. Two calls do harm, so no method can
+make them: `Content/Update` without a field mask removes all labels, and with them an image's config and snapshots.
+`Images/Update` without a target crashes containerd.
 """
 
 import errno
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -57,9 +57,12 @@ _SOCKET_PROBLEMS = {
 }
 _SERVICES = "/containerd.services."
 _SOURCE_LABEL = "containerd.io/distribution.source."
-# The garbage collector follows every label that begins with the first text. The mirror's labels end with a number.
+# The garbage collector follows every label that begins with the first text. The mirror's labels end with a layer's
+# hex digits. The last kind is no link: it lets a mirror know after a restart which layers it has dropped.
 _LINK_LABEL = "containerd.io/gc.ref.content."
 _MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
+_DROPPED_LABEL = "rykte.dropped."
+_COMMIT = 2  # of containerd's WriteAction
 _LEASE = "rykte-collect-garbage"
 _SNAPSHOTTER = "io.containerd.snapshotter.v1"
 #: The snapshotters that only unpack the layers that containerd has downloaded.
@@ -73,11 +76,15 @@ class NotServed(StoreUnavailable):
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The blobs that a manifest's labels keep from the garbage collector. `sources`: see `ContentInfo`."""
+    """The blobs that a manifest's labels keep from the garbage collector. `sources`: see `ContentInfo`.
+
+    `dropped` has the layers whose links the mirror has removed to make room.
+    """
 
     by_containerd: frozenset[Digest]
     by_mirror: frozenset[Digest]
     sources: frozenset[tuple[str, str]]
+    dropped: frozenset[Digest] = frozenset()
 
 
 def prepare_grpc() -> None:
@@ -174,16 +181,40 @@ class ContainerdApi:
         """Return what the labels of a manifest link to. Raises `NotFound`."""
         return to_links(self._info(manifest))
 
-    def link(self, manifest: Digest, layers: Sequence[Digest], *, replaces: int) -> None:
-        """Replace the mirror's `replaces` links of a manifest by links to these layers. Raises `NotFound`."""
-        names = [f"{_MIRROR_LINK_LABEL}{number}" for number in range(max(len(layers), replaces))]
-        if not names:
-            return  # an empty mask would mean all labels
+    def link(
+        self,
+        manifest: Digest,
+        *,
+        keep: Collection[Digest] = (),
+        drop: Collection[Digest] = (),
+        forget: Collection[Digest] = (),
+    ) -> None:
+        """Link a manifest to layers, mark layers as dropped, or remove both kinds of labels. Raises `NotFound`."""
+        kinds = {_MIRROR_LINK_LABEL: keep, _DROPPED_LABEL: drop}
         # containerd removes the labels that only the mask names.
-        labels = [pb.Label(key=name.encode(), value=str(to).encode()) for name, to in zip(names, layers, strict=False)]
-        mask = FieldMask(paths=[f"labels.{name}" for name in names])
+        mask = FieldMask(paths=[f"labels.{kind}{layer.hex}" for kind in kinds for layer in (*keep, *drop, *forget)])
+        if not mask.paths:
+            return  # an empty mask would mean all labels
+        labels = [
+            pb.Label(key=f"{kind}{layer.hex}".encode(), value=str(layer).encode())
+            for kind, layers in kinds.items()
+            for layer in layers
+        ]
         request = pb.UpdateContentRequest(info=pb.Info(digest=str(manifest), labels=labels), update_mask=mask)
         self._call("content.v1.Content/Update", request, Empty)
+
+    def adopt(self, digest: Digest, size: int) -> None:
+        """Give this namespace a record of a blob whose file exists, as a pull does. It writes no byte of content.
+
+        Does nothing if containerd refuses that, as with `content_sharing_policy = "isolated"`.
+        """
+        ref = f"rykte-adopt-{digest.hex}"
+        request = pb.WriteContentRequest(action=_COMMIT, ref=ref, total=size, expected=str(digest), offset=size)
+        try:
+            list(self._stream("content.v1.Content/Write", request, Empty))  # the request is a stream of one message
+        except StoreError:
+            with suppress(NotFound):
+                self._call("content.v1.Content/Abort", StringValue(value=ref), Empty)
 
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
@@ -403,9 +434,13 @@ def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequenc
 
 def to_links(info: pb.Info) -> Links:
     """Convert a manifest's record. Links of other clients count as those of containerd."""
-    by_containerd, by_mirror = set[Digest](), set[Digest]()
+    by_containerd, by_mirror, dropped = set[Digest](), set[Digest](), set[Digest]()
     for label in info.labels:
         name = to_text(label.key)
-        if name.startswith(_LINK_LABEL) and (digest := Digest.parse_or_none(to_text(label.value))) is not None:
+        if (digest := Digest.parse_or_none(to_text(label.value))) is None:
+            continue
+        if name.startswith(_LINK_LABEL):
             (by_mirror if name.startswith(_MIRROR_LINK_LABEL) else by_containerd).add(digest)
-    return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources)
+        elif name.startswith(_DROPPED_LABEL):
+            dropped.add(digest)
+    return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources, frozenset(dropped))

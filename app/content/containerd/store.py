@@ -11,6 +11,7 @@ Three greenlets keep the inventory up to date. Each runs a loop:
 Events and file changes can be lost. The listing is complete, and keeps newer changes (see `Inventory.end_listing`).
 """
 
+import shutil
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -29,7 +30,7 @@ from app.content.blob import BlobFiles, is_hollow
 from app.content.containerd.api import ContainerdApi, RemoteContents, prepare_grpc
 from app.content.containerd.downloads import Downloads
 from app.content.store import ContentStore
-from app.content.values import ContentInfo, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
+from app.content.values import ContentInfo, Disk, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
 from app.content.watch import DirectoryWatch
 from app.oci.key import ALGORITHMS, Digest
 from app.telemetry.metrics import Metrics
@@ -123,6 +124,22 @@ class ContainerdStore(ContentStore):
 
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
+
+    def adopt(self, digest: Digest, size: int) -> None:
+        """Add a blob whose file exists to our namespace, if it has no record there. Raises `StoreUnavailable`."""
+        try:
+            self._api.content(digest)
+        except NotFound:
+            self._api.adopt(digest, size)
+            self._look_up(digest)  # no file changes, so no event follows
+
+    def disk(self) -> Disk | None:
+        """Measure the file system of the content root. Return None if this process can't see it."""
+        if self._files is not None:
+            with suppress(OSError):
+                usage = shutil.disk_usage(self._files.root)
+                return Disk(usage.total, usage.free)
+        return None
 
     # -- connection -----------------------------------------------------------
 

@@ -44,6 +44,7 @@ def test_status() -> None:
             "damaged": 0,
             "keeps_layers": True,
             "kept_bytes": 0,
+            "dropped_layers": 0,
             "incomplete_images": 0,
             "checked": {"done": 3, "total": 7},
         },

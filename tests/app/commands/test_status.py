@@ -12,7 +12,7 @@ from app.admin.documents import Checked, Finding, Gossip, Node, Nodes, NodeState
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
-_STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, Checked(12, 165))
+_STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Checked(12, 165))
 _STATUS = Status(
     *("n1", "0.1.0", False, True, None, 3725.4, _STORE, Traffic.of(900 * MB, 100 * MB, 30 * MB, 5 * MB), {}, 2, 0),
     *({"quay.io": "blind"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2, "blue"), {"registry": "0.0.0.0:5000"}),
@@ -69,6 +69,10 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
         ({"gossip": None}, "encryption the agent's"),
         ({"gossip": Gossip(False, 0, "")}, "encryption off"),
         ({"store": replace(_STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),
+        (
+            {"store": replace(_STORE, dropped_layers=2)},
+            "dropped 2 layers, to leave room on the disk: see `rykte doctor`",
+        ),
         ({"store": replace(_STORE, damaged=2)}, "damaged 2, not served: see the log of the node"),
         ({"store": replace(_STORE, problem="no containerd")}, "problem no containerd"),
         (

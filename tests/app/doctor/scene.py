@@ -130,6 +130,7 @@ class Scene:
                 "files_problem": None,
                 "damaged": 0,
                 "keeps_layers": True,
+                "dropped_layers": 0,
                 "incomplete_images": 0,
             },
             "registries": {"docker.io": "up", "quay.io": "down"},

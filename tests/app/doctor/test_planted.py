@@ -313,6 +313,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "exported list": (_exports("/a:/b", discards=False, then=_without_file), "config-path-list", "/a:/b", (_SYMPTOM,)),
     "list that works": (_exports("/a:/b", discards=True), "config-path-elsewhere", "/a:/b", (_SYMPTOM,)),
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
+    "dropped": (_store(dropped_layers=3), "layers-dropped", "dropped 3", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
     "SOCI": (_soci, "snapshotter-remote", "the snapshotter soci", ()),
     "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),

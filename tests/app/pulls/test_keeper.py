@@ -1,7 +1,7 @@
 """When the keeper links layers, and which. tests/real/test_keeping.py shows what containerd does with the links."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from random import Random
 
@@ -10,7 +10,7 @@ import pytest
 from gevent.event import Event
 
 from app.content.containerd.api import Links
-from app.content.values import NotFound, StoreUnavailable
+from app.content.values import Disk, NotFound, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.pulls.keeper import MOST_LAYERS, Keeper
@@ -24,12 +24,37 @@ from tests.images import TestImage, build_image, build_index
 SOURCE = ("registry.test", "team/app")
 IMAGE = build_image([b"one", b"three"])
 LAYERS = frozenset(layer.digest for layer in IMAGE.layers)
+PERCENT = 10_000
+DISK = 100 * PERCENT
+
+
+class StoreOnDisk(FakeStore):
+    """Has the further methods of `ContainerdStore`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.other_bytes: int | None = 0  # what else is on the disk; None if the disk can't be measured
+        self.adopted: set[Digest] = set()
+
+    def adopt(self, digest: Digest, _size: int) -> None:
+        self.adopted.add(digest)
+
+    def disk(self) -> Disk | None:
+        if self.other_bytes is None:
+            return None
+        return Disk(DISK, DISK - self.other_bytes - sum(each.size for each in self.contents.values()))
+
+    def leave_free(self, percent: int) -> None:
+        """Let something else fill the disk."""
+        self.other_bytes = 0
+        self.other_bytes = self.disk().free - percent * PERCENT
 
 
 class FakeApi:
     """Responds like `ContainerdApi`. `before_call` can fail or block."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: FakeStore) -> None:
+        self._store = store
         self.records: dict[Digest, Links] = {}
         self.calls: list[str] = []
         self.before_call: Callable[[], object] = lambda: None
@@ -40,13 +65,25 @@ class FakeApi:
             raise NotFound(str(manifest))
         return self.records[manifest]
 
-    def link(self, manifest: Digest, layers: Sequence[Digest], *, replaces: int) -> None:
+    def link(
+        self,
+        manifest: Digest,
+        *,
+        keep: Collection[Digest] = (),
+        drop: Collection[Digest] = (),
+        forget: Collection[Digest] = (),
+    ) -> None:
         self._call("link")
-        assert replaces == len(self.records[manifest].by_mirror)
-        self.records[manifest] = replace(self.records[manifest], by_mirror=frozenset(layers))
+        old, named = self.records[manifest], {*keep, *drop, *forget}
+        kept, dropped = (old.by_mirror - named).union(keep), (old.dropped - named).union(drop)
+        self.records[manifest] = replace(old, by_mirror=kept, dropped=dropped)
 
     def collect_garbage(self) -> None:
         self._call("collect_garbage")
+        kept = {layer for each in self.records.values() for layer in each.by_mirror}
+        for layer in {layer for each in self.records.values() for layer in each.dropped} - kept:
+            if layer in self._store.contents:
+                self._store.drop_blob(layer)
 
     def _call(self, name: str) -> None:
         self.calls.append(name)
@@ -57,13 +94,19 @@ class Scene:
     """A keeper, and a containerd whose steps the test makes."""
 
     def __init__(self) -> None:
-        self.api, self.store, self.clock = FakeApi(), FakeStore(), FakeClock()
-        self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1))
-        self.keeper = Keeper(self.api, self.store, self.pulls, Admission(), self.clock, is_on=True)
+        self.store, self.clock = StoreOnDisk(), FakeClock()
+        self.api = FakeApi(self.store)
+        self.holders: dict[Digest, int] = {}
+        self.restart(Admission())
 
     def restart(self, admission: Admission, *, is_on: bool = True) -> None:
         self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1))
-        self.keeper = Keeper(self.api, self.store, self.pulls, admission, self.clock, is_on=is_on)
+        self.keeper = Keeper(
+            *(self.api, self.store, self.pulls, admission, self.clock),
+            is_on=is_on,
+            min_free_percent=25,
+            spareness=lambda layer: (self.holders.get(layer, 0), 0),
+        )
         for digest in self.store.contents:
             self.keeper.arrived(digest)
         self.keeper.catch_up()
@@ -85,6 +128,22 @@ class Scene:
         self.store_manifest(image)
         self.record(image.config.digest, image=image)
         self.request(Kind.BLOB, image.config.digest)
+
+    def pull(self, *layers: bytes, copies: int = 0) -> TestImage:
+        """Make a whole pull of an image whose layers have this many other holders."""
+        image = build_image(list(layers))
+        self.holders.update(dict.fromkeys((layer.digest for layer in image.layers), copies))
+        self.begin_pull(image)
+        self.store.put_image(f"registry.test/team/app:{image.digest.hex}", image)
+        for digest in image.blobs:
+            self.pulls.arrived(digest)
+        self.clock.now += 10
+        self.pulls.look()
+        self.keeper.catch_up()
+        return image
+
+    def has(self, *images: TestImage) -> list[bool]:
+        return [layer.digest in self.store.contents for image in images for layer in image.layers]
 
     def repeat_pull(self, first: Digest) -> None:
         """Make the steps of an attempt that finds the manifest's file, but no record, up to its first download."""
@@ -149,7 +208,7 @@ def test_pull_that_the_mirror_did_not_see(scene: Scene) -> None:
     assert scene.keeper.catch_up() < 0.1
     assert not scene.kept()
     scene.record(IMAGE.config.digest)
-    assert scene.keeper.catch_up() > 10
+    scene.keeper.catch_up()
     assert scene.kept() == LAYERS
 
 
@@ -249,9 +308,112 @@ def test_summary(scene: Scene) -> None:
     for image in (IMAGE, other):
         scene.begin_pull(image)
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    assert scene.keeper.summary() == {"kept_bytes": 8, "incomplete_images": 0}
+    assert scene.keeper.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 0}
     for tag in ("2", "latest"):
         scene.store.put_name(f"registry.test/team/app:{tag}", other.target)
-    assert scene.keeper.summary() == {"kept_bytes": 8, "incomplete_images": 1}
+    assert scene.keeper.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 1}
     scene.store.drop_blob(IMAGE.digest)
-    assert scene.keeper.summary() == {"kept_bytes": 3, "incomplete_images": 1}
+    assert scene.keeper.summary() == {"kept_bytes": 3, "dropped_layers": 0, "incomplete_images": 1}
+
+
+def _layer(letter: bytes, percent: int = 10) -> bytes:
+    return letter * percent * PERCENT
+
+
+def test_disk_fills_later(scene: Scene) -> None:
+    """Only as many layers go as the reserve needs: first those that many nodes have, and last copies last."""
+    images = [scene.pull(_layer(letter), copies=copies) for letter, copies in ((b"a", 1), (b"b", 5), (b"c", 0))]
+    for free, left in ((25, [1, 1, 1]), (24, [1, 0, 1]), (16, [0, 0, 1]), (0, [0, 0, 0])):
+        scene.store.leave_free(free)
+        scene.keeper.catch_up()
+        assert scene.has(*images) == left
+
+
+def test_room_before_the_first_response(scene: Scene) -> None:
+    """Pulls that run at once get room for their layers and the unpacked files, before they download one."""
+    old = scene.pull(_layer(b"a"))
+    scene.store.leave_free(60)
+    scene.begin_pull(build_image([_layer(b"b")]))
+    assert scene.has(old) == [True]
+    scene.begin_pull(build_image([_layer(b"c")]))
+    assert scene.has(old) == [False]
+
+
+def test_unpacked_layers_need_no_room(scene: Scene) -> None:
+    """A new image on a large base does not count the base, although the store lacks its blob."""
+    base, other = scene.pull(_layer(b"a", 20), copies=1), scene.pull(_layer(b"b"))
+    scene.store.leave_free(24)
+    scene.keeper.catch_up()
+    scene.begin_pull(build_image([_layer(b"a", 20), b"new"]))
+    assert scene.has(base, other) == [False, True]
+
+
+def test_layers_of_running_pulls_go_last(scene: Scene) -> None:
+    """containerd frees them only at the end of the pull. Their links go before that if the disk stays too full."""
+    old, new = scene.pull(_layer(b"a")), build_image([_layer(b"b")])
+    scene.holders[new.layers[0].digest] = 5
+    scene.begin_pull(new)
+    scene.pulls.arrived(scene.store.put_blob(_layer(b"b")))
+    for kept in (1, 0):
+        scene.store.leave_free(20)
+        scene.keeper.catch_up()
+        assert (len(scene.kept(old)), len(scene.kept(new))) == (0, kept)
+
+
+def test_dropped_layers_are_remembered(scene: Scene) -> None:
+    """A shared layer loses all its links. It counts as dropped, also after a restart, until its images are removed."""
+    images = [scene.pull(_layer(b"a"), top) for top in (b"1", b"2")]
+    scene.store.leave_free(20)
+    scene.keeper.catch_up()
+    scene.restart(Admission())
+    assert scene.keeper.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
+    for image in images:
+        scene.store.drop_blob(image.digest)
+    assert scene.keeper.summary()["dropped_layers"] == 0
+
+
+def test_disk_is_watched_only_for_kept_layers(scene: Scene) -> None:
+    """A small disk is measured often, but only while there is something to drop."""
+    scene.pull(_layer(b"a"))
+    assert scene.keeper.catch_up() < 0.1
+    scene.store.leave_free(0)
+    scene.keeper.catch_up()
+    assert scene.keeper.catch_up() > 10
+
+
+def test_disk_that_cannot_be_measured(scene: Scene) -> None:
+    """No layer is kept on a disk that the mirror can't see."""
+    scene.store.other_bytes = None
+    assert scene.has(scene.pull(b"one")) == [False]
+
+
+@pytest.mark.parametrize("call", ["link", "collect_garbage"])
+def test_containerd_refuses_to_drop(scene: Scene, call: str) -> None:
+    """The keeper tries again soon."""
+    image = scene.pull(_layer(b"a"))
+    scene.store.leave_free(0)
+    scene.api.before_call = lambda: scene.api.calls[-1] == call and _fail()
+    assert scene.keeper.catch_up() <= 1
+    scene.api.before_call = lambda: None
+    scene.keeper.catch_up()
+    assert scene.has(image) == [False]
+
+
+def test_image_with_the_same_config(scene: Scene) -> None:
+    """Its pull requests no blob. So its manifest is linked at once, before the other image may be removed."""
+    scene.request(Kind.MANIFEST, IMAGE.digest)
+    scene.store_manifest()
+    scene.record(IMAGE.config.digest)
+    scene.keeper.catch_up()
+    assert scene.kept() == LAYERS
+
+
+def test_files_of_another_namespace(scene: Scene) -> None:
+    """Layers whose records are gone get new ones, also if the image comes again while the manifest's file stays."""
+    scene.store.put_image("registry.test/team/app:1", IMAGE)
+    for tell in (scene.keeper.arrived, lambda digest: scene.keeper.renamed([digest])):
+        scene.store.adopted.clear()
+        scene.record(IMAGE.config.digest)
+        tell(IMAGE.digest)
+        scene.keeper.catch_up()
+        assert (scene.kept(), scene.store.adopted) == (LAYERS, LAYERS)

@@ -130,7 +130,7 @@ class Containerd:
         self._hosts = hosts
         self._home = Home(release, home)
         self.socket, self.content, self.config = self._home.socket, self._home.content, self._home.config
-        self.certs = home / "certs.d"
+        self.root, self.certs = home / "root", home / "certs.d"
         self.certs.mkdir()
         version = release.config_version()
         self.snapshotter = snapshotter_for(home)

@@ -87,9 +87,9 @@ def test_links() -> None:
 
 def test_no_update_without_a_mask(api: ContainerdApi) -> None:
     """If there is no label to change, no call is made. Here, every call fails."""
-    api.link(DIGEST, [], replaces=0)
+    api.link(DIGEST)
     with pytest.raises(StoreUnavailable):
-        api.link(DIGEST, [], replaces=1)
+        api.link(DIGEST, forget=[DIGEST])
 
 
 def test_calls_that_write() -> None:
@@ -97,7 +97,14 @@ def test_calls_that_write() -> None:
     calls = re.findall(r'v1\.(\w+/\w+)"', inspect.getsource(ContainerdApi))
     reading = re.compile("/(Version|List|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status)$")
     writing = [each for each in calls if not reading.search(each)]
-    assert writing == ["Content/Update", "Leases/Create", "Leases/Delete", "ImageService/PullImage"]
+    assert writing == [
+        "Content/Update",
+        "Content/Write",
+        "Content/Abort",
+        "Leases/Create",
+        "Leases/Delete",
+        "ImageService/PullImage",
+    ]
 
 
 def test_image_ids() -> None:

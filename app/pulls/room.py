@@ -1,0 +1,44 @@
+"""How much room the disk has for kept layers, and which of them go first. Pure."""
+
+import hashlib
+from collections.abc import Collection
+from itertools import islice
+
+from app.content.values import Disk
+from app.oci.key import Digest
+
+#: Least disk space that a download needs, per byte: itself, and its unpacked files. No manifest tells their size. A
+#: higher estimate would drop layers for nothing, which can't be undone. The next measurement corrects a lower one.
+_SPACE_PER_BYTE = 2
+#: Assume that no disk fills faster than this. With `_MARGIN_PERCENT`, it sets the time between two measurements.
+_FILLS_BYTES_PER_S = 2e9
+#: How much of the reserve may be used before the next measurement. 25 % less this is the kubelet's limit of 15 %.
+_MARGIN_PERCENT = 10
+#: Copies beyond this many are equally spare. That limits the work in a large cluster.
+_ENOUGH_COPIES = 8
+
+
+def shortage(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
+    """Return how many bytes must be freed, so that the reserve is left after these downloads. Negative: left over."""
+    return disk.size * min_free_percent // 100 + download_bytes * _SPACE_PER_BYTE - disk.free
+
+
+def safe_s(disk: Disk, min_free_percent: int) -> float:
+    """Return the seconds in which the disk can't get much fuller than the reserve allows, whoever writes to it."""
+    return (max(0, -shortage(disk, min_free_percent)) + disk.size * _MARGIN_PERCENT / 100) / _FILLS_BYTES_PER_S
+
+
+def spareness(layer: Digest, own_name: str, holders: Collection[str]) -> tuple[int, int]:
+    """Return a sort key for this node's copy of a layer. The greatest is dropped first. `holders` are the other nodes.
+
+    Nodes with the same images fill their disks at the same time. If each only counted the holders, all would drop the
+    same layer. So the holders of a layer have an order (rendezvous hashing), and each counts those before it. For the
+    first one, its copy is the last copy.
+    """
+
+    def place(name: str) -> bytes:
+        return hashlib.blake2b(f"{layer} {name}".encode()).digest()
+
+    own = place(own_name)
+    before = (name for name in holders if place(name) < own)
+    return len(list(islice(before, _ENOUGH_COPIES))), len(holders)

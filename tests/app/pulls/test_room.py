@@ -1,0 +1,37 @@
+"""The rules for the room that kept layers may take."""
+
+import pytest
+
+from app.content.values import Disk
+from app.oci.key import Digest
+from app.pulls.room import safe_s, shortage, spareness
+
+GB = 10**9
+
+
+@pytest.mark.parametrize(("free", "download", "short"), [(25, 0, 0), (20, 0, 5), (40, 10, 5), (90, 10, -45)])
+def test_shortage(free: int, download: int, short: int) -> None:
+    """A download counts twice, since it is unpacked too."""
+    assert shortage(Disk(100 * GB, free * GB), 25, download * GB) == short * GB
+
+
+@pytest.mark.parametrize("free", [25, 30, 100])
+def test_measured_before_the_limit_of_the_kubelet(free: int) -> None:
+    """A disk that gets 2 GB/s is measured again while 15 % are free, but not much earlier."""
+    assert free * GB - 2 * GB * safe_s(Disk(100 * GB, free * GB), 25) == pytest.approx(15 * GB)
+
+
+def test_nodes_that_drop_at_once() -> None:
+    """If equal nodes all drop half of their layers at the same moment, each layer keeps a copy."""
+    names = {f"n{number}" for number in range(20)}
+    layers = [Digest.of(b"%d" % number) for number in range(100)]
+    left = set()
+    for name in names:
+        left.update(sorted(layers, key=lambda layer: spareness(layer, name, names - {name}))[:50])
+    assert left == set(layers)
+
+
+def test_last_copy_goes_last() -> None:
+    """A layer with one other holder is more spare than one with none, whichever of the two holders comes first."""
+    layer = Digest.of(b"layer")
+    assert min(spareness(layer, "a", ["b"]), spareness(layer, "b", ["a"])) > spareness(layer, "a", [])
