@@ -13,8 +13,9 @@ from app.admin.bounds import MOST_RESPONSE_BYTES
 _DESCRIPTION = (
     "What a node of Rykte knows about itself and its cluster. It is served on the metrics port, only to clients on the"
     " node, and changes nothing. Sizes are in bytes, and durations in seconds. Fields that end in `_at` are Unix times."
-    f" Later versions may add fields. If the lists of a response would have more than {MOST_RESPONSE_BYTES // 10**6} MB,"
-    f" their largest entries are left out, and the header `{documents.LEFT_OUT}` counts these."
+    " Later versions may add fields. If the lists of a response would have more than"
+    f" {MOST_RESPONSE_BYTES // 10**6} MB, their largest entries are left out, and the header"
+    f" `{documents.LEFT_OUT}` counts these."
 )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from msgspec import field
 
 from app.admin.bounds import MOST_CHARACTERS, MOST_RESPONSE_BYTES, TooLarge, fit_response, read_document
 from app.admin.documents import Document, to_json
@@ -14,9 +15,9 @@ from tests.app.commands.node_api import run, serving
 
 class Shapes(Document, frozen=True):
     text: str | None = None
-    texts: list[str] = []
-    pairs: dict[str, tuple[str, ...]] = {}
-    inner: "list[Shapes]" = []
+    texts: list[str] = field(default_factory=list)
+    pairs: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    inner: "list[Shapes]" = field(default_factory=list)
 
 
 def shapes(text: str) -> Shapes:
