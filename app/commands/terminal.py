@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Literal, NamedTuple, TypeAlias
 
 if sys.modules.get("rich", sys) is None:  # see app/__init__.py
@@ -95,7 +96,9 @@ class Terminal:
 
     def show(self, blocks: Iterable[Block]) -> None:
         if self.is_interactive:
-            self._console.print(_renderable(lay_out(blocks, self._console.width)), crop=False)
+            lines = lay_out(blocks, self._console.width)
+            while some := list(islice(lines, 1000)):  # rich keeps all that it gets in memory
+                self._console.print(_renderable(some), crop=False)
         else:
             sys.stdout.writelines("".join(each.text for each in line) + "\n" for line in lay_out(blocks, None))
             sys.stdout.flush()
@@ -158,16 +161,21 @@ def _length(line: Line) -> int:
 
 def _table(table: Table, width: int | None) -> Iterator[Line]:
     columns = table.columns
-    rows = [[[Styled(each.title, "bold")] for each in columns], *([_line(cell) for cell in row] for row in table.rows)]
-    widths = {index: max(_length(row[index]) for row in rows) for index in range(len(columns))}
+    widths, filled = {index: len(each.title) for index, each in enumerate(columns)}, set()
+    for cells in table.rows:  # the lines are made twice, since those of 100,000 rows would take 150 MB
+        for index, content in zip(widths, map(_line, cells), strict=False):
+            widths[index] = max(widths[index], _length(content))
+            if content != [_DASH]:
+                filled.add(index)
     left_out = []
     if width is None:
         widths = {index: min(each, _WIDEST) for index, each in widths.items() if columns[index].kind != "bar"}
     else:
-        used = {index: each for index, each in widths.items() if any(row[index] != [_DASH] for row in rows[1:])}
+        used = {index: each for index, each in widths.items() if index in filled}
         widths = _fit(columns, used, width)
         left_out = [columns[index].title for index in used if index not in widths and columns[index].title]
-    for row in rows:
+    titles = [[Styled(each.title, "bold")] for each in columns]
+    for row in chain([titles], ([_line(cell) for cell in cells] for cells in table.rows)):
         line: Line = []
         for index, room in widths.items():
             cell = row[index] if width is None else _cut(row[index], room)

@@ -6,6 +6,7 @@ versions 2 to 5.
 """
 
 from collections.abc import Mapping
+from itertools import islice
 from typing import get_args
 
 from gossip.errors import UsageError, WireError
@@ -14,6 +15,8 @@ from gossip.wire.messages import MAX_META_BYTES, SerfMessage
 
 #: memberlist's `MetaMaxSize`.
 MAX_TAGS_BYTES = 512
+#: Each tag takes 200 bytes in memory, however short it is. A mirror has seven.
+MAX_TAGS = 32
 _TAGS_MAGIC = b"\xff"
 _NAME_FILTER = b"\x00"
 
@@ -62,8 +65,8 @@ def decode_tags(meta: bytes) -> dict[str, str]:
 
 
 def tag_map(fields: Fields) -> dict[str, str]:
-    """Return the tags in a decoded map. Raises `WireError`."""
-    return {_tag_text(name): _tag_text(value) for name, value in fields.items()}
+    """Return the first `MAX_TAGS` tags in a decoded map. Raises `WireError`."""
+    return {_tag_text(name): _tag_text(value) for name, value in islice(fields.items(), MAX_TAGS)}
 
 
 def _tag_text(value: object) -> str:

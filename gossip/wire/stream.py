@@ -46,8 +46,14 @@ class StreamLimits:
 
     nodes: int = 1 << 14
     """Limit for the rows of a push/pull. Each takes about 10 microseconds."""
-    message_bytes: int = 16 << 20
+    message_bytes: int = 8 << 20
     """Limit for the whole message after decompression. 1,000 members take 0.15 MB."""
+    news_bytes: int = 1 << 20
+    """Limit for the rows of a push/pull that bring news, since a new member can take 40 times its row in memory.
+    Further rows are skipped, and come with the next push/pull.
+    """
+    state_bytes: int = 1_500_000
+    """Limit for Serf's state in a push/pull, which can take 25 times as much in memory. It has each member's name."""
     compressed_bytes: int = 1 << 20
     """Limit for a compressed message before decompression, which takes 0.6 microseconds for each byte. A member table
     shrinks to a tenth. But Serf agents also send their latest 512 events, which take up to 0.6 MB and don't shrink.
@@ -76,6 +82,7 @@ class StreamDecoder:
         self._beginning: bytes | None = None if reply else b""  # None after the label has been read
         self._steps: Steps[Message] | None = None  # None until the type of the message is known
         self._fed_bytes = 0
+        self._unread = memoryview(b"")  # what the unpacker has not got yet
         #: Whether the decoder is still decompressing. If so, call `feed` again, even without data. Each call takes
         #: about 10 ms.
         self.busy = False
@@ -88,16 +95,17 @@ class StreamDecoder:
             if not content:
                 return None
             self._beginning, data = None, content
+        unread = memoryview(data)
         if self._steps is None:
             if not data:
                 return None
             self._steps = self._begin(data[0])
-            data = data[1:]
-        self._fed_bytes += len(data)
+            unread = unread[1:]
+        self._fed_bytes += len(unread)
         if self._fed_bytes > self._max_bytes:
             raise WireError(f"the message is larger than {self._max_bytes} bytes")
         try:
-            self._unpacker.feed(data)
+            self._unread = unread
             next(self._steps)
         except StopIteration as finished:
             message: Message | None = finished.value
@@ -147,12 +155,14 @@ class StreamDecoder:
     def _push_pull(self) -> Steps[Message]:
         header = yield from self._fields()
         count = _announced(header, b"Nodes", self._limits.nodes)
-        user_bytes = _announced(header, b"UserStateLen", self._limits.message_bytes)
-        nodes = []
+        user_bytes = _announced(header, b"UserStateLen", min(self._limits.state_bytes, self._limits.message_bytes))
+        nodes, room = [], self._limits.news_bytes
         for _ in range(count):
+            start = self._unpacker.tell()
             row = yield from self._fields()
-            if not self._is_known(row):
+            if room > 0 and not self._is_known(row):
                 nodes.append(ENTRY.read(row))
+                room -= self._unpacker.tell() - start
         user_state = yield from self._bytes(user_bytes)
         return PushPull(fields.get(header, b"Join", fields.boolean), tuple(nodes), user_state)
 
@@ -185,13 +195,21 @@ class StreamDecoder:
 
     def _fields(self, max_bytes: int = _MAX_OBJECT_BYTES) -> Steps[Fields]:
         """Read one map."""
+        start = self._unpacker.tell()
         while True:
             try:
                 return fields.mapping(self._unpacker.unpack())
             except msgpack.OutOfData:
-                if self._fed_bytes - self._unpacker.tell() > max_bytes:
+                if self._fed_bytes - len(self._unread) - start > max_bytes:
                     raise WireError(f"one object of the message is larger than {max_bytes} bytes") from None
-                yield
+                yield from self._more()
+
+    def _more(self) -> Steps[None]:
+        """Give the unpacker a slice of the data, or wait for data. With all of it, one object could have any size."""
+        if not self._unread:
+            yield
+        self._unpacker.feed(self._unread[:_MAX_OBJECT_BYTES])
+        self._unread = self._unread[_MAX_OBJECT_BYTES:]
 
     def _bytes(self, count: int) -> Steps[bytes]:
         collected = bytearray()
@@ -199,7 +217,7 @@ class StreamDecoder:
             collected += self._unpacker.read_bytes(count - len(collected))
             if len(collected) == count:
                 return bytes(collected)
-            yield
+            yield from self._more()
 
 
 def _announced(header: Fields, key: bytes, limit: int) -> int:

@@ -6,10 +6,12 @@ is tried as soon as it has a value in the samples. `test_bombs.py` has inputs th
 
 import json
 import tracemalloc
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from random import Random
 from typing import Any
 
 import pytest
@@ -20,8 +22,17 @@ from app.admin.collector import MOST_REPORT_BYTES
 from app.admin.documents import Document, Finding, to_json
 from app.admin.reports import Report
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
+from app.directory import DirectoryError, antientropy
+from app.directory.bloom import MAX_LOG2, Bloom
+from app.directory.versions import FilterSnapshot, Version, origin_of
 from app.json_size import MOST_VALUES, count_values
 from app.peers.messages import MAX_BYTES, PeerMessage
+from gossip.swim.protocol import LocalNode, Swim
+from gossip.swim.settings import LAN
+from gossip.wire.codec import ENTRY
+from gossip.wire.fields import pack
+from gossip.wire.messages import NodeEntry, WireState
+from gossip.wire.stream import StreamLimits, encode_push_pull
 from tests.app.admin.fakes import fake_cluster
 from tests.fuzz.targets import PEER_MESSAGES, REPORTS, peer_message
 
@@ -134,3 +145,59 @@ def test_manifests() -> None:
     for padding in paddings:
         content = encode({"manifests": [], "unread": padding, "text": "\N{BOMB}"})[:-2]
         assert growth(partial(parse, content.ljust(MAX_MANIFEST_BYTES - 2, b"x") + b'"}')) < ALLOWED_BYTES
+
+
+def rows(meta: bytes) -> list[bytes]:
+    """Return as many new members with these tags as a push/pull may have."""
+    limits = StreamLimits()
+    numbers = range(min(limits.nodes, (limits.message_bytes - limits.state_bytes) // (len(meta) + 100)))
+    entries = (
+        NodeEntry(f"{each:x}", bytes((10, 1, *divmod(each, 256))), 1, meta, 1, WireState.ALIVE) for each in numbers
+    )
+    return list(map(ENTRY.encode, entries))
+
+
+def tags(number: int) -> bytes:
+    """Return tags that are not UTF-8, and so take most memory."""
+    return b"\xff" + pack({b"\xff%c" % (each % 128) + b"a" * (each // 128): b"\xff\xff" for each in range(number)})
+
+
+def small_maps(size: int) -> bytes:
+    """Return a map of about this many bytes, in which each byte takes most memory."""
+    inner = pack({each.to_bytes(2, "big"): b"ab" for each in range(1000)})
+    return b"\x81\xa1x" + (b"\xdc" + (size // len(inner)).to_bytes(2, "big") + inner * (size // len(inner)))
+
+
+PUSH_PULLS: dict[str, Callable[[], bytes]] = {
+    "many members": lambda: encode_push_pull(False, rows(b""), b""),
+    "members with some tags": lambda: encode_push_pull(False, rows(tags(32)), b""),
+    "members with many tags": lambda: encode_push_pull(False, rows(tags(160)), b""),
+    "one large row": lambda: encode_push_pull(False, [small_maps(StreamLimits().message_bytes - 100)], b""),
+    "large state": lambda: encode_push_pull(False, [], b"\2" + small_maps(StreamLimits().state_bytes - 100)),
+    "members, state and padding": lambda: encode_push_pull(
+        False, rows(tags(32)), b"\2" + small_maps(StreamLimits().state_bytes - 100)
+    ),
+    "larger state": lambda: encode_push_pull(False, [], b"\2" + small_maps(StreamLimits().message_bytes - 100)),
+}
+
+
+@pytest.mark.parametrize("name", PUSH_PULLS)
+def test_push_pulls(name: str) -> None:
+    """A push/pull needs little memory, also if it reaches the decoder in one piece, as it does after decryption."""
+    swim, data = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1)), PUSH_PULLS[name]()
+    swim.start(0.0)
+    swim.streams.accepted(-1, ("10.0.0.2", 7946), 0.0)
+    assert growth(partial(swim.streams.received, -1, data, 0.0)) < ALLOWED_BYTES
+    assert (len(swim.members()) > 500) == ("members" in name)
+
+
+def test_filters() -> None:
+    """A response has filters for a quarter of the allowed memory at most, although they may compress to nothing."""
+    vector, empty = {origin_of(f"n{number}"): Version(1, 1) for number in range(1000)}, Bloom(MAX_LOG2)
+    wanted = antientropy.encode_wanted({}, everything=True)
+    pieces = antientropy.answer_filters(wanted, vector, lambda origin: FilterSnapshot(origin, Version(1, 1), 1, empty))
+    answer = b"".join(pieces)
+    size = sum(len(each.filter.bits) for each in antientropy.decode_filters(answer))
+    assert ALLOWED_BYTES / 8 < size < ALLOWED_BYTES / 4  # the index needs up to three more copies
+    with pytest.raises(DirectoryError, match="longer than"):
+        list(antientropy.decode_filters(answer[:1] + zlib.compress(2 * zlib.decompress(answer[1:]))))
