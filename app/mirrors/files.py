@@ -13,7 +13,6 @@ What another program or the operator does to a file counts as done to the origin
 new original, and if the file is deleted, there is none.
 """
 
-import fcntl
 import hashlib
 import json
 import os
@@ -25,6 +24,7 @@ from functools import partial
 from pathlib import Path
 
 from app.mirrors.atomic import Files, FileSnapshot
+from app.mirrors.lock import locked
 from app.mirrors.plan import (
     DEFAULT,
     HEAD,
@@ -44,6 +44,8 @@ HOSTS_FILE = "hosts.toml"
 #: In `BACKUP_DIRECTORY`. A watch keeps this file open, and `remove` writes into it before it deletes it. So the watch
 #: can tell `remove` from a program that deletes all directories that it does not know.
 WATCH_FILE = ".watch"
+#: In the directory of the hosts.toml files, while a command works there.
+LOCK_FILE = ".rykte-lock"
 _STATE_VERSION = 1
 _DIRECTORY_MODE = 0o755
 _FILE_MODE = 0o644
@@ -442,14 +444,8 @@ class HostsFiles:
         """Lock the directory against other `rykte mirror` commands. A lock ends with its process."""
         try:
             self._files.make_directory(self._certs_dir, _DIRECTORY_MODE)
-            descriptor = os.open(self._certs_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            with locked(self._certs_dir / LOCK_FILE):
                 yield
-            finally:
-                # unlock now: with gevent's patch, `close` takes effect only in the next turn of the loop
-                fcntl.flock(descriptor, fcntl.LOCK_UN)
-                os.close(descriptor)
         except OSError as error:
             raise MirrorError(_reason(error)) from error
 

@@ -10,11 +10,14 @@ that the node advertises is always served, whatever `--bind` says.
 import errno
 import inspect
 import logging
+import os
+import signal
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
@@ -36,6 +39,8 @@ from app.transfer.sockets import has_left
 
 #: gunicorn's worker notices a signal within a second, and so does the adapter.
 _LOOK_S = 1.0
+#: An old worker is killed this long after `--graceful-timeout`, and has as long again to end.
+_OVERDUE_S = 10.0
 
 log = logging.getLogger(__name__)  # not structlog, see `master.py`
 
@@ -49,13 +54,14 @@ class Adapter:
     def __init__(self, load: Callable[[], Service]) -> None:
         self._load = load
         self._app: WsgiApp | None = None
-        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+        callers = [frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe())]
         # A worker's stack also has the master's frames from before the fork, so the innermost one counts.
         process = next((each for each in callers if isinstance(each, (AnyWorker, Arbiter))), None)
         if process is not None:
             if (problem := _unsuitable(process)) is not None:
                 _refuse(problem)
-            process.run = partial(self._run, process, process.run)
+            master = next(each for each in callers if isinstance(each, Arbiter))
+            process.run = partial(self._run, process, master, process.run)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> Any:
         if self._app is None:
@@ -66,10 +72,11 @@ class Adapter:
         body: Any = self._app(environ, start_response)
         return _SentBody(body, client) if hasattr(body, "send_to") else body
 
-    def _run(self, worker: GeventWorker, serve: Callable[[], None]) -> None:
+    def _run(self, worker: GeventWorker, master: Arbiter, serve: Callable[[], None]) -> None:
         """Start the node, let the worker `serve` until it is told to stop, and stop the node."""
         raise_file_limit()
-        with _only_worker(worker), ExitStack() as ending:
+        _wait_for_older(worker, master)
+        with ExitStack() as ending:
             try:
                 service = self._load()
                 ending.callback(service.stop)
@@ -125,31 +132,35 @@ def _refuse(problem: str) -> NoReturn:
     sys.exit(Arbiter.WORKER_BOOT_ERROR)
 
 
-@contextmanager
-def _only_worker(worker: GeventWorker) -> Iterator[None]:
-    """Wait until no other worker of this master runs a node. After SIGHUP, the old one still has the ports."""
-    with socket.socket(socket.AF_UNIX) as lock:
-        name = f"\0rykte of gunicorn {worker.ppid}"  # an abstract address: the kernel frees it when its process ends
-        has_logged = False
-        while not _try_bind(lock, name):
-            if not worker.alive:
-                sys.exit(0)
-            if not has_logged:
-                worker.log.info("Waiting until the other worker has ended: only one can run the node")
-                has_logged = True
-            worker.notify()
-            gevent.sleep(_LOOK_S / 10)
-        yield
+def _wait_for_older(worker: GeventWorker, master: Arbiter) -> None:
+    """Wait until the master's older workers have ended. After SIGHUP, the old one still has the ports.
+
+    `master` is this process's copy from the time of the fork. There is no lock, so no other user can take one.
+    """
+    deadline = time.monotonic() + worker.cfg.graceful_timeout + _OVERDUE_S
+    if older := [pid for pid in master.WORKERS if _is_sibling(pid)]:
+        worker.log.info("Waiting until the other worker has ended: only one can run the node")
+    while older := [pid for pid in older if _is_sibling(pid)]:
+        late_s = time.monotonic() - deadline
+        # After SIGTTIN the other worker is meant to stay. The master replaces this spare one, which then waits again.
+        if not worker.alive or (late_s > 0 and master.num_workers > 1):
+            sys.exit(0)
+        if late_s > _OVERDUE_S:
+            _refuse(f"the old worker (pid {older[0]}) does not end, even when it is killed: check the disk")
+        if late_s > 0:
+            log.warning("killing the old worker (pid %d), since it has outlived --graceful-timeout", older[0])
+            with suppress(ProcessLookupError):
+                os.kill(older[0], signal.SIGKILL)
+        worker.notify()
+        gevent.sleep(_LOOK_S if late_s > 0 else _LOOK_S / 10)
 
 
-def _try_bind(lock: socket.socket, name: str) -> bool:
+def _is_sibling(pid: int) -> bool:
+    """Return whether this worker still exists. A stranger may get its pid afterwards, but not its process group."""
     try:
-        lock.bind(name)
-    except OSError as error:
-        if error.errno != errno.EADDRINUSE:
-            raise
+        return os.getpgid(pid) == os.getpgrp()
+    except ProcessLookupError:
         return False
-    return True
 
 
 def _start(service: Service, worker: GeventWorker, ending: ExitStack) -> Listener | None:

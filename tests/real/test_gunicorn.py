@@ -122,6 +122,14 @@ def test_reload_and_stop(lab: Lab) -> None:
     assert "Traceback" not in first.rykte.process.log.read_text()
 
 
+def test_no_stranger_can_block_a_reload(lab: Lab) -> None:
+    """The worker has no abstract socket and no lock on a file, which any local user could take during a reload."""
+    master = lab.nodes["n1"].rykte.process.pid
+    (worker,) = Path(f"/proc/{master}/task/{master}/children").read_text().split()
+    assert [line for line in Path(f"/proc/{worker}/net/unix").read_text().splitlines() if " @" in line] == []
+    assert [line for line in Path("/proc/locks").read_text().splitlines() if worker in line.split()[3:6]] == []
+
+
 @pytest.mark.parametrize(
     ("flags", "variables", "reason"),
     [
