@@ -28,6 +28,10 @@ from app.net.address import client_address
 _OPEN_METRICS = "application/openmetrics-text"
 _PAGE = Path(__file__).with_name("page")
 _FOR_ALL = ("/metrics", "/livez", "/readyz")
+#: Istio's sidecar connects from this address.
+_ISTIO = ip_address("127.0.0.6")
+#: The sidecars of Istio and Linkerd add these to the requests of other members of their mesh.
+_PROXY_HEADERS = ("X-Forwarded-Client-Cert", "L5d-Client-Id")
 _HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self';"
@@ -121,12 +125,15 @@ def _metrics_view(registry: CollectorRegistry, clock: Callable[[], float]) -> Ca
 def _refuse_strangers() -> Response | None:
     """Refuse requests for the JSON API and the page from other machines, and those that another site has caused.
 
-    A client on this machine has a loopback address, or the address that it connects to.
+    A client on this machine has a loopback address, or the address that it connects to. So has the sidecar of a service
+    mesh, which forwards the requests of all pods. It is refused if it can be recognised.
     """
     if request.path in _FOR_ALL:
         return None
     client = request.environ["REMOTE_ADDR"]
-    if not client_address(client).is_loopback and client != request.environ["SERVER_NAME"]:
+    address = client_address(client)
+    is_local = address.is_loopback or client == request.environ["SERVER_NAME"]
+    if not is_local or address == _ISTIO or any(name in request.headers for name in _PROXY_HEADERS):
         return _failure(403, _LOCAL_ONLY)
     # Another site can't read the response, but it could make the node ask all its peers again and again.
     if request.path.startswith("/api/") and request.headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):

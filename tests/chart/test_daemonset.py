@@ -270,11 +270,12 @@ def test_the_agent_gets_only_the_gossip_key(render):
 
 
 def test_default_container(render):
-    """`kubectl logs` and `kubectl exec` choose the mirror. `podAnnotations` can add annotations, and name another."""
+    """`kubectl exec` chooses the mirror, and no mesh adds a sidecar. `podAnnotations` can add and change these."""
     default = "kubectl.kubernetes.io/default-container"
 
     def annotations(given: dict[str, str]) -> dict[str, str]:
         return only(render({"podAnnotations": given}), "DaemonSet")["spec"]["template"]["metadata"]["annotations"]
 
-    assert annotations({"a": "b"}) == {"a": "b", default: pod(render)[2]["name"]}
-    assert annotations({default: "other"}) == {default: "other"}
+    no_mesh = {"sidecar.istio.io/inject": "false", "linkerd.io/inject": "disabled"}
+    assert annotations({"a": "b"}) == {"a": "b", default: pod(render)[2]["name"], **no_mesh}
+    assert annotations({default: "other"}) == {default: "other", **no_mesh}

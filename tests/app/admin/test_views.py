@@ -133,6 +133,8 @@ def test_other_paths(path: str) -> None:
         ("::ffff:127.0.0.1", "::ffff:127.0.0.1", 200),
         ("10.0.0.1", "10.0.0.1", 200),
         ("10.0.0.2", "10.0.0.1", 403),
+        ("127.0.0.6", "10.0.0.1", 403),
+        ("::ffff:127.0.0.6", "::ffff:10.0.0.1", 403),
         ("fd00::2", "fd00::1", 403),
         ("::ffff:10.0.0.2", "::ffff:10.0.0.1", 403),
     ],
@@ -146,6 +148,13 @@ def test_api_is_only_for_this_machine(remote: str, server: str, status: int) -> 
         assert status == 200 or "kubectl rykte" in json.loads(answer.data)["error"]
     for path in ("/metrics", "/livez", "/readyz"):
         assert client().get(path, environ_overrides=environ).status_code == 200
+
+
+@pytest.mark.parametrize("header", ["x-forwarded-client-cert", "l5d-client-id"])
+def test_api_refuses_a_sidecar(header: str) -> None:
+    """A mesh's sidecar connects from loopback, but for another pod. That gets the metrics, and not the API."""
+    statuses = [client().get(path, headers={header: "a"}).status_code for path in ("/api/v1/status", "/metrics")]
+    assert statuses == [403, 200]
 
 
 @pytest.mark.parametrize(
