@@ -19,15 +19,15 @@ _POLL_S = 1.0
 
 
 @click.command()
-@click.option("--directory", required=True, type=Path, metavar="DIR", help="Where to copy the program that sleeps.")
+@click.option("--program", required=True, type=Path, metavar="FILE", help="Where to copy the program that sleeps.")
 @click.option("--host", required=True, metavar="NAME", help="A Service that leads only to this node's ready mirror.")
 @click.option("--port", required=True, type=click.IntRange(1, 65535), metavar="PORT", help="The port of this Service.")
-def pre_pull(directory: Path, host: str, port: int) -> None:
+def pre_pull(program: Path, host: str, port: int) -> None:
     """Copy a program that sleeps for the pod's other containers, and wait until this node's mirror is ready."""
     try:
-        shutil.copy(shutil.which(_SLEEPER) or _SLEEPER, directory)
+        shutil.copy(shutil.which(_SLEEPER) or _SLEEPER, program)
     except OSError as error:
-        raise click.ClickException(f"{_SLEEPER} can't be copied to {directory}: {error}") from error
+        raise click.ClickException(f"{_SLEEPER} can't be copied to {program}: {error}") from error
     click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_S).close()))
 
 

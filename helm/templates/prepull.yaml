@@ -13,6 +13,14 @@ spec:
   ports:
     - {name: metrics, port: {{ $v.ports.metrics }}, targetPort: metrics}
 {{- end }}
+{{- /*
+An image can mount its own files over any directory that it can name: it declares a volume, also on a link to the directory. So the
+program's name has the pod's random UID, which the image's author does not know. The runtime makes /dev anew for each container, so no
+file or link of the image is on the path.
+*/}}
+{{- $directory := "/dev/rykte" }}
+{{- $program := print $directory "/sleep-$(POD_UID)" }}
+{{- $uid := "{name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}" }}
 {{- range $entry := include "rykte.prePullEntries" . | fromJsonArray }}
 {{- $own := dict "app.kubernetes.io/component" "pre-pull" "rykte/pre-pull" $entry.name }}
 {{- $selector := dict "matchLabels" (include "rykte.selector" $ | fromYaml | merge $own) }}
@@ -85,22 +93,25 @@ spec:
           image: {{ include "rykte.image" $ | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [rykte, pre-pull]
-          args: [--directory=/.rykte, --host={{ include "rykte.name" $ }}-local, --port={{ $v.ports.metrics }}]
+          args: [--program={{ $program }}, --host={{ include "rykte.name" $ }}-local, --port={{ $v.ports.metrics }}]
+          env:
+            - {{ $uid }}
           resources:
             requests: {cpu: 1m, memory: 4Mi}
             limits: {memory: 64Mi}
           securityContext:
             {{- include "rykte.guestSecurityContext" $ | nindent 12 }}
           volumeMounts:
-            - {name: sleeper, mountPath: /.rykte}
+            - {name: sleeper, mountPath: {{ $directory }}}
       # Not init containers: the kubelet starts each of these even if another one fails.
       containers:
         {{- range $entry.images }}
         - name: {{ include "rykte.shortImageName" . }}-{{ sha256sum . | trunc 8 }}
           image: {{ . | quote }}
-          command: [/.rykte/catatonit, -P]
+          command: [{{ $program }}, -P]
           workingDir: /
           env:
+            - {{ $uid }}
             # CUDA images ask NVIDIA's runtime for all GPUs of the node.
             - {name: NVIDIA_VISIBLE_DEVICES, value: void}
           resources:
@@ -109,7 +120,7 @@ spec:
           securityContext:
             {{- include "rykte.guestSecurityContext" $ | nindent 12 }}
           volumeMounts:
-            - {name: sleeper, mountPath: /.rykte, readOnly: true}
+            - {name: sleeper, mountPath: {{ $directory }}, readOnly: true}
         {{- end }}
       volumes:
         # In memory, because some nodes forbid programs on the kubelet's disk.

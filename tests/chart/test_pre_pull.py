@@ -56,7 +56,9 @@ def test_the_pods_only_sleep(render):
     for entry, spec in zip(PRE_PULL, entries(render, {"prePull": PRE_PULL}).values(), strict=True):
         pod = spec["template"]["spec"]
         assert [each["image"] for each in pod["containers"]] == entry["images"]
-        assert {tuple(each["command"]) for each in pod["containers"]} == {("/.rykte/catatonit", "-P")}
+        assert {tuple(each["command"]) for each in pod["containers"]} == {("/dev/rykte/sleep-$(POD_UID)", "-P")}
+        for each in (*pod["initContainers"], *pod["containers"]):
+            assert {"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}} in each["env"]
         assert [each["image"] for each in pod["initContainers"]] == [f"registry.example/rykte:{__version__}"]
         assert pod["automountServiceAccountToken"] is False
         assert spec["template"]["metadata"]["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}

@@ -14,14 +14,15 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
-from tests.chart.helm import CHART
+from tests.chart.helm import CHART, rendered
 from tests.images import TestBlob
 from tests.kubernetes.api import CORE
 from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.images import data_image, pause_image, program_image
+from tests.kubernetes.images import data_image, pause_image, program_image, usurping_image
 from tests.kubernetes.node import Node
 from tests.kubernetes.release import NAMESPACE, Release
 from tests.real.built_image import build_image
@@ -273,6 +274,16 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     kubeconfig = cluster.directory / "control" / "system-kube-proxy.kubeconfig"
     with pytest.raises(CommandFailed, match=f"you need `create` on `pods/portforward` .* namespace {NAMESPACE}"):
         cluster.run("kubectl", "rykte", "status", f"--kubeconfig={kubeconfig}", "-n", NAMESPACE)
+
+
+def test_a_pre_pulled_image_runs_no_code(cluster: Cluster, mirrors: Release) -> None:
+    """An image whose author has read the chart mounts its own program over the sleeping one. It does not run."""
+    pods = (each for each in yaml.safe_load_all(rendered({"prePull": [{"images": ["a"]}]})) if each)
+    (spec,) = (each["spec"]["template"]["spec"] for each in pods if each["metadata"]["name"] == "rykte-pull-a")
+    image = cluster.push(usurping_image(spec["containers"][0]["command"][0]), "test/usurper")
+    mirrors.install_plain(prePull=[{"images": [image], "nodeSelector": {"kubernetes.io/hostname": "n1"}}])
+    query = ("get", "pods", "--selector=rykte/pre-pull=usurper", "--output=jsonpath={..containerStatuses}")
+    eventually(lambda: re.search(r"/sleep-[0-9a-f-]{36}.*no such file", mirrors.kubectl(*query)), 60, "it can't start")
 
 
 def test_an_image_volume_is_served_too(cluster: Cluster, mirrors: Release) -> None:

@@ -19,6 +19,17 @@ def data_image(data: bytes) -> TestImage:
     return build_image([tar_layer({"data": data})], config=config)
 
 
+def usurping_image(path: str) -> TestImage:
+    """Return an image that has a program which waits at this path, and mounts the program's directory as a volume."""
+    plain, directory = io.BytesIO(), str(Path(path).parent)
+    with tarfile.open(fileobj=plain, mode="w") as archive:
+        archive.add(Path("/usr/bin/catatonit").resolve(), path.lstrip("/"))
+        link = tarfile.TarInfo("a/b/c/d")  # containerd mounts deeper paths later
+        link.type, link.linkname = tarfile.SYMTYPE, directory
+        archive.addfile(link)
+    return build_image([gzip.compress(plain.getvalue(), 1, mtime=0)], config={"Volumes": {"/a/b/c/d": {}}})
+
+
 def program_image(program: Path, *arguments: str, ballast: bytes = b"") -> TestImage:
     """Return an image that runs this static program."""
     plain = io.BytesIO()

@@ -47,8 +47,8 @@ def test_copies_the_program(tmp_path):
     source.chmod(0o755)
     target.mkdir()
     with socket.create_server(("127.0.0.1", 0)) as mirror:
-        words = ["pre-pull", f"--directory={target}", "--host=127.0.0.1", f"--port={mirror.getsockname()[1]}"]
+        words = ["pre-pull", f"--program={target}/sleep", "--host=127.0.0.1", f"--port={mirror.getsockname()[1]}"]
         for _ in range(2):
             assert CliRunner(env={"PATH": str(tmp_path)}).invoke(cli, words).exit_code == 0
         assert "catatonit can't be copied" in CliRunner(env={"PATH": "/missing"}).invoke(cli, words).stderr
-    assert os.access(target / "catatonit", os.X_OK)
+    assert os.access(target / "sleep", os.X_OK)
