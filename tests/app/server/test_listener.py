@@ -124,7 +124,7 @@ def test_few_connections_without_a_valid_request() -> None:
 
 @pytest.mark.parametrize("strangers", [0, 64])
 def test_tls_gets_a_plain_response(strangers: int) -> None:
-    """A TLS handshake gets an HTTP response without a reset, also beyond the limit, and is not reported as a refusal."""
+    """A TLS handshake gets an HTTP response without a reset, also beyond the limit, and counts as no refusal."""
     refused: list[tuple[str, str]] = []
     with listening(admitting, 1000, lambda *each: refused.append(each)) as listener, ExitStack() as opened:
         for _ in range(strangers):
