@@ -102,7 +102,7 @@ reference: $(VENV)/.chart ## generate the reference pages and helm/README.md fro
 e2e: setup ## test the chart on a Kubernetes cluster, and other versions of containerd, Serf and memberlist
 	@tests/setup/parts.sh catatonit containernetworking-plugins
 	$(SECTION) "programs" tests/setup/programs.sh \
-	  conformance containerd-1.7 containerd-2 coredns etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
+	  conformance containerd-1.7 containerd-2 coredns docker etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
 	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) serf-current)
 
 $(E2E):

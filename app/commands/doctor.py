@@ -55,6 +55,7 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @_place("--containerd-socket")
 @_place("--containerd-config")
 @_place("--certs-dir")
+@_place("--docker-socket")
 def doctor(api: Api, as_json: bool, cluster: bool, nodes: str | None, key_file: Path | None, **places: Any) -> None:
     """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
 

@@ -85,12 +85,16 @@ class Config:
     )
     containerd_namespace: str = Option(
         "--containerd-namespace NAME", values.containerd_namespace, default="k8s.io"
-    ).help("The containerd namespace whose images are served. The kubelet uses `k8s.io`.")
+    ).help("The containerd namespace whose images are served. The kubelet uses `k8s.io`, and Docker `moby`.")
     containerd_content_path: Path | None = Option(
         "--containerd-content-path DIR", default_shown="what containerd says", only_with="--store containerd"
     ).help("containerd's content directory, if this process sees it at another path than containerd.")
     containerd_config: Path = Option("--containerd-config PATH", default="/etc/containerd/config.toml").help(
         "containerd's configuration file, from which the doctor learns why containerd does not ask the mirror."
+    )
+    docker_socket: Path = Option("--docker-socket PATH", default="/run/docker.sock").help(
+        "Docker's socket. With `--containerd-namespace moby`, the doctor reads Docker's settings there, and lets it"
+        " make the test pull."
     )
     keep_layers: bool = Option("--keep-layers BOOL", default="true", only_with="--store containerd").help(
         "Whether to keep the layers that containerd would delete after it has unpacked them"

@@ -34,6 +34,7 @@ class Topic(StrEnum):
     CONTAINERD = "containerd"
     CONTENT = "content root"
     SETTINGS = "containerd's configuration"
+    DOCKER = "Docker"
     HOSTS = "hosts.toml"
     PROBE = "active probe"
     PEERS = "peers"

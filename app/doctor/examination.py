@@ -16,6 +16,7 @@ from app.content.values import StoreError
 from app.doctor import peers
 from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, parse_version
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Topic, Unchecked
+from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network, attempt
 from app.doctor.node import ExaminedNode
@@ -37,6 +38,7 @@ class Places:
     containerd_namespace: str
     containerd_config: Path
     certs_dir: Path | None
+    docker_socket: Path
 
 
 @dataclass(slots=True)
@@ -51,6 +53,7 @@ class Examination:
 
     places: Places
     containerd: Containerd
+    docker: DockerApi
     network: Network
     rng: random.Random
     node: ExaminedNode | None
@@ -88,7 +91,25 @@ class Examination:
             yield from self._examine_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
-                yield from self._pull_test_image(self.node)
+        is_docker = self.places.containerd_namespace == DOCKER_NAMESPACE
+        yield from self._examine_docker() if is_docker else self._examine_cri()
+
+    def _examine_docker(self) -> Iterator[Result]:
+        """Examine Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
+        certs_dir = self.places.certs_dir or DOCKER_CERTS_DIR
+        try:
+            settings = self.docker.settings()
+        except StoreError as error:
+            yield Unchecked(Topic.DOCKER, str(error))
+        else:
+            yield from settings.judge(self.places.containerd_socket, certs_dir)
+            if self.node is not None:
+                yield from self._pull_test_image(self.node, self.docker.pull)
+        yield from self._examine_hosts(certs_dir, ())
+
+    def _examine_cri(self) -> Iterator[Result]:
+        if self.node is not None and self._version > (0, 0):
+            yield from self._pull_test_image(self.node, self.containerd.pull)
         certs_dir, config_path, discards_layers = self.places.certs_dir or DEFAULT_CERTS_DIR, None, None
         try:
             settings = self._settings()
@@ -115,7 +136,7 @@ class Examination:
             return Finding("socket-refused", f"{error} ({_owner(self.places.containerd_socket)})")
         return Finding("containerd-silent", str(error))
 
-    def _pull_test_image(self, node: ExaminedNode) -> Iterator[Result]:
+    def _pull_test_image(self, node: ExaminedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
         """Let containerd pull an image that does not exist, and check whether it asked this node's mirror.
 
         No other test works with every version and configuration of containerd. The pull is by digest, so that a mirror
@@ -125,9 +146,10 @@ class Examination:
         for left in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
             digest = f"sha256:{self.rng.getrandbits(256):064x}"
             try:
-                self.containerd.pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _PULL_S)
+                pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _PULL_S)
             except NotServed as error:
-                yield Unchecked(Topic.PROBE, f"{error}: its CRI plugin is not loaded")
+                hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
+                yield Unchecked(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")
                 return
             except StoreError as error:
                 reason = _cause(error, digest)
@@ -173,9 +195,9 @@ def examine(
     noted: Callable[[], Collection[str]] = tuple,
 ) -> Diagnosis:
     """Run an `Examination` of this machine. `access` signs the requests to other mirrors."""
-    in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
+    in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)
     with closing(Containerd(places.containerd_socket, places.containerd_namespace)) as containerd:
-        return Examination(places, containerd, Network(access), rng, node, noted, in_pod).run()
+        return Examination(places, containerd, docker, Network(access), rng, node, noted, in_pod).run()
 
 
 def _cause(error: StoreError, digest: str) -> str:

@@ -39,7 +39,7 @@ _MAX_WAITING = 4
 #: Faults of these topics can keep a node out of its cluster.
 _TOPICS_OF_READINESS = (Topic.NODE, Topic.PEERS)
 #: Errors of these topics can keep containerd from its mirror, except those that concern only some registries.
-_TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.HOSTS, Topic.PROBE)
+_TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.PROBE)
 _OF_REGISTRIES = ("registry-not-mirrored", "registry-cut-off", "private-tags-exposed")
 _NOT_YET = Diagnosis(unchecked=(Unchecked(Topic.NODE, "the node has not examined itself yet"),))
 
@@ -167,7 +167,8 @@ def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry:
 def node_doctor(
     config: Config, api: NodeApi, probes: Probes, access: Access, membership: Engine, metrics: Metrics, rng: Random
 ) -> NodeDoctor:
-    places = Places(config.containerd_socket, config.containerd_namespace, config.containerd_config, config.certs_dir)
+    containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
+    places = Places(*containerd, config.certs_dir, config.docker_socket)
     throttling = Throttling()
 
     def examine_node(foreign: int) -> Diagnosis:

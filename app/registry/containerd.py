@@ -18,6 +18,8 @@ from app.source import Query
 log = structlog.get_logger()
 
 _VERSION = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})(?:\.([0-9]{1,4}))?", re.ASCII)
+#: Docker with the containerd image store, and its BuildKit, download with containerd's code. They share no slots.
+_DOCKER = re.compile(r"buildkit/|docker/.* containerd-client/")
 #: From this version on, containerd has three download slots, which all its pulls share, and can download in chunks.
 _SHARES_SLOTS = (2, 1, 0)
 #: From this version on, containerd uses a single stream if a host ignores its range.
@@ -31,11 +33,15 @@ class ContainerdClient:
         #: None until a download has begun. Only its first request shows the setting: it has the range `bytes=0-`.
         self._uses_chunks: bool | None = None
 
-    def adapt(self, query: Query, user_agent: str, *, has_range: bool) -> Query:
-        """Return the query for a client's GET request. Queries of other clients stay as they are."""
+    def adapt(self, query: Query, user_agent: str, *, has_range: bool, has_ns: bool) -> Query:
+        """Return the query for a client's GET request. Queries of other clients stay as they are.
+
+        Without the parameter `ns`, the image's name has the mirror's address. Docker then has no other host to go to.
+        """
         match = _VERSION.match(user_agent)
         version = () if match is None else tuple(int(part or 0) for part in match.groups())
-        client = replace(query.client, is_containerd=match is not None, shares_slots=version >= _SHARES_SLOTS)
+        is_containerd = bool(match or (has_ns and _DOCKER.match(user_agent)))
+        client = replace(query.client, is_containerd=is_containerd, shares_slots=version >= _SHARES_SLOTS)
         query = replace(query, client=client)
         if not client.shares_slots or query.start is None:
             return query

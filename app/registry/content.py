@@ -85,7 +85,8 @@ class ContentHandler:
     def _parse(self, environ: Environ) -> Query:
         """Raises `OciError`."""
         path = environ["PATH_INFO"].removeprefix("/v2/").encode("latin-1").decode(errors="replace")
-        kind, key = parse_path(path, _ns(environ.get("QUERY_STRING", "")), default_registry=self.default_registry)
+        ns = _ns(environ.get("QUERY_STRING", ""))
+        kind, key = parse_path(path, ns, default_registry=self.default_registry)
         if (mirror := environ.get(_FORWARDED_BY)) is not None:
             platform = environ.get(_PLATFORM, "")
             platform = platform if PLATFORM_SYNTAX.fullmatch(platform) else ""
@@ -97,7 +98,7 @@ class ContentHandler:
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
         client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False))
         query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)
-        return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ)
+        return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=bool(ns))
 
     def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
         self.requested(query)

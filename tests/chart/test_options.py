@@ -58,6 +58,7 @@ WITHOUT_VALUE = {
     "--node-name": "the chart sets it to the name of the pod's node",
     "--advertise-addr": "the chart sets it to the pod's address",
     "--store": "pods serve the node's containerd",
+    "--docker-socket": "Kubernetes does not pull through Docker",
     "--layout-name": "it is only for --store layout",
     "--bootstrap-lease-name": "the Lease has the name of the release, as in the Role",
     "--bootstrap-lease-namespace": "the Lease is in the namespace of the release",

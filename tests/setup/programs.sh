@@ -22,6 +22,7 @@ declare -A sources=(
     [coredns]="conda_forge coredns-1.8.4-ha8f183a_0.tar.bz2 c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e"
     [cosign]="conda_forge cosign-3.0.4-ha1ccbab_0.conda 047e710de2ebe65c847d811f9f9d8cc39fec1ecca160ef2d38522bd5e825793b"
     [crane]="conda_forge crane-0.21.6-hfc2019e_0.conda 9ea6c7b64f5599813539a0c28f8a1359efe8fc05ac32fdc30793e0d5927d6ae9"
+    [docker]="debian forky docker.io,docker-cli,docker-buildx"
     [etcd]="debian trixie etcd-server"
     [gh]="conda_forge gh-2.102.0-hfc2019e_0.conda 7c7d9b68063b4a3588190fd82efba2c81a13d361250f4e09e57888ae2ea2cb6f"
     [go]="debian forky golang-go golang-.*"
@@ -44,10 +45,10 @@ fail() {
     exit 1
 }
 
-# Unpacks a package of a later Debian suite. PATTERN is a regular expression that selects some of its dependencies, too.
-# usage: debian SUITE PACKAGE [PATTERN]
+# Unpacks packages of a later Debian suite. PATTERN is a regular expression that selects some of their dependencies, too.
+# usage: debian SUITE PACKAGE[,PACKAGE...] [PATTERN]
 debian() {
-    local address packages own=(
+    local address names packages own=(
         -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=/dev/null -o "Dir::State::Lists=$work/lists"
         -o "Dir::Cache=$work" -o APT::Sandbox::User=root
         # Fail if a list is missing, after retries of one minute.
@@ -59,7 +60,9 @@ debian() {
     printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s main\n' "$address" "$1" >"$work/sources.list"
     mkdir -p "$work/lists/partial"
     apt-get -qq "${own[@]}" update
-    mapfile -t packages < <(apt-cache "${own[@]}" depends --recurse --important "$2" | grep -xE "${3:-$2}" | sort -u)
+    IFS=, read -ra names <<<"$2"
+    mapfile -t packages < <(apt-cache "${own[@]}" depends --recurse --important "${names[@]}" |
+        grep -xE "${3:-${2//,/|}}" | sort -u)
     [ "${#packages[@]}" -gt 0 ] || fail "Debian $1 has no $2"
     (cd "$work" && apt-get -qq "${own[@]}" download "${packages[@]}")
     for package in "$work"/*.deb; do

@@ -6,8 +6,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import Diagnosis
+from app.doctor.docker import DockerSettings
 from app.doctor.examination import Examination, Places
 from app.doctor.network import Identity
 from app.doctor.node import ExaminedNode, failed_nodes, peer_mirrors
@@ -15,6 +18,7 @@ from app.net.address import Address
 from gossip.membership import Member, MemberState
 
 MIRROR = "http://127.0.0.1:5000"
+_SNAPSHOTTER = "io.containerd.snapshotter.v1"
 CONFIG_3 = """\
 version = 3
 [plugins."io.containerd.cri.v1.images".registry]
@@ -70,6 +74,17 @@ class FakeContainerd:
 
 
 @dataclass
+class FakeDocker(FakeContainerd):
+    """A fake Docker daemon. `info` is the output of `docker info`."""
+
+    info: dict[str, Any] = field(default_factory=lambda: {"DriverStatus": [["driver-type", _SNAPSHOTTER]]})
+
+    def settings(self) -> DockerSettings:
+        self._fail()
+        return msgspec.convert(self.info, DockerSettings)
+
+
+@dataclass
 class FakeNetwork:
     """A fake network. `identities` has the program that responds at each address.
 
@@ -114,6 +129,7 @@ class Scene:
         self.config.write_text(CONFIG_3.format(certs=self.certs))
         self.noted: list[str] = []
         self.containerd = FakeContainerd(self.noted)
+        self.docker, self.namespace = FakeDocker(self.noted), "k8s.io"
         here, near = Identity("n1", "0.1.0", 0.4), [Identity(name, "0.1.0", 0.4) for name in ("n2", "n3")]
         peers = {("10.0.0.2", 5000): near[0], ("10.0.0.3", 5000): near[1]}
         self.network = FakeNetwork({("127.0.0.1", 5000): here, **peers}, {("10.0.0.2", 7946), ("10.0.0.3", 7946)})
@@ -152,7 +168,8 @@ class Scene:
         members = [_from_row(row) for row in self.members["members"]]
         failed = failed_nodes(members, members[0])
         return Examination(
-            places=Places(self.socket, "k8s.io", self.config, self.certs),
+            places=Places(self.socket, self.namespace, self.config, self.certs, Path("docker.sock")),
+            docker=self.docker,
             containerd=self.containerd,
             network=self.network,
             rng=random.Random(7),

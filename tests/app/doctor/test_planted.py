@@ -267,6 +267,27 @@ def _not_mounted(scene: Scene) -> None:
     scene.network.identities["10.0.0.1", 5000] = scene.network.identities["127.0.0.1", 5000]
 
 
+def _docker(**info: object) -> Plant:
+    """Make the node a Docker host, whose containerd has no CRI."""
+
+    def plant(scene: Scene) -> None:
+        scene.namespace, scene.containerd.asks = "moby", False
+        scene.config.write_text('disabled_plugins = ["cri"]\n')
+        scene.write_hosts("_default", f'{HEAD}[host."{MIRROR}"]\n')
+        scene.docker.info.update(info)
+
+    return plant
+
+
+def _docker_does_not_ask(scene: Scene) -> None:
+    _docker()(scene)
+    scene.docker.asks = False
+
+
+_INSECURE = {"IndexConfigs": {"docker.io": {"Secure": True}, "reg.test:5000": {"Secure": False}}}
+_CACHED = {"Mirrors": ["https://cache.test/"]}
+
+
 def _soci(scene: Scene) -> None:
     scene.containerd.snapshotter = "soci"
 
@@ -315,6 +336,11 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
     "dropped": (_store(dropped_layers=3), "layers-dropped", "dropped 3", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
+    "classic store": (_docker(Driver="overlay2", DriverStatus=None), "docker-store-classic", "overlay2", ()),
+    "own containerd": (_docker(Containerd={"Address": "/run/own.sock"}), "docker-containerd-differs", "own.sock", ()),
+    "insecure": (_docker(RegistryConfig=_INSECURE), "docker-settings-ignored", "reg.test:5000 in insecure-", ()),
+    "Docker's cache": (_docker(RegistryConfig=_CACHED), "docker-settings-ignored", "cache.test/ in registry-", ()),
+    "Docker does not ask": (_docker_does_not_ask, _SYMPTOM, "not found", ()),
     "SOCI": (_soci, "snapshotter-remote", "the snapshotter soci", ()),
     "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),
     "impatient 1.x": (_impatient_1x, "progress-timeout-short", "is 30s in containerd's running", ()),
@@ -641,6 +667,22 @@ def test_unreadable_hosts_toml(scene: Scene) -> None:
     diagnosis = scene.examine()
     assert [each.check for each in diagnosis.findings] == ["mirror-not-asked"]
     assert [each.topic for each in diagnosis.unchecked] == ["hosts.toml"]
+
+
+def test_healthy_docker_host(scene: Scene) -> None:
+    """Docker makes the test pull. Entries of daemon.json are no fault if a hosts.toml repeats them."""
+    _docker(RegistryConfig=_INSECURE | _CACHED, Containerd={"Address": str(scene.socket)})(scene)
+    scene.write_hosts("reg.test:5000", f'{HEAD}server = "http://reg.test:5000"\n[host."{MIRROR}"]\n')
+    scene.write_hosts("docker.io", f'{HEAD}[host."{MIRROR}"]\n[host."https://cache.test"]\n')
+    assert scene.examine() == Diagnosis()
+    assert (len(scene.docker.pulled), scene.containerd.pulled) == (1, [])
+
+
+def test_docker_is_stopped(scene: Scene) -> None:
+    """A Docker that does not respond can't be examined. That is not a fault of the mirror."""
+    _docker()(scene)
+    scene.docker.error = StoreUnavailable("nobody listens")
+    assert scene.examine() == Diagnosis(unchecked=(Unchecked(Topic.DOCKER, "nobody listens"),))
 
 
 def test_containerd_without_cri(scene: Scene) -> None:

@@ -372,6 +372,23 @@ def test_body_of_a_miss(registry: Registry, agent: str, has_body: bool) -> None:
     assert (b"BLOB_UNKNOWN" in answer.data) is has_body is bool(answer.data)
 
 
+@pytest.mark.parametrize(
+    ("agent", "is_containerd"),
+    [
+        ("docker/28.5.2 go/go1.25 os/linux containerd-client/2.1.9+unknown storage-driver/overlayfs", True),
+        ("buildkit/v0.25", True),
+        ("docker/20.10.24 go/go1.19 os/linux UpstreamClient(Docker-Client/20.10.24)", False),
+    ],
+)
+def test_docker_as_a_client(registry: Registry, agent: str, is_containerd: bool) -> None:
+    """Docker counts as containerd only if it has the containerd image store, and uses this host as a mirror."""
+    path = blob_path(b"new").partition("?")[0]
+    for query in ("?ns=docker.io", ""):
+        registry.client().get(path + query, headers={"User-Agent": agent})
+    mirrored, direct = (each.client for each in registry.peers.asked)
+    assert (mirrored.is_containerd, mirrored.shares_slots, direct.is_containerd) == (is_containerd, False, False)
+
+
 def test_chunks_in_the_query(registry: Registry) -> None:
     """A containerd that offers chunks shares downloads only if it also accepts a single stream."""
     client, first = registry.client(), {"Range": "bytes=0-"}

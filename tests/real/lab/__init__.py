@@ -5,6 +5,7 @@
   network.py       namespaces, and links that can be limited and cut
   process.py       a program in a namespace, and everything that it has started
   containerd.py, upstream.py, rykte.py    the three programs
+  docker.py        Docker Engine on a node's containerd
   cri.py           pulls and removes images like the kubelet; a separate program
   image.py, push.py    create images of any size, and push them to the registry
   interception.py  breaks responses to other nodes (interceptor.py) and files on the disk (broken_file.py)

@@ -12,6 +12,7 @@ from app.registry.probes import PROBE_REGISTRY
 from tests.real.lab import leftovers
 from tests.real.lab.agent import Agent
 from tests.real.lab.containerd import Containerd, Release
+from tests.real.lab.docker import Docker
 from tests.real.lab.interception import Interception
 from tests.real.lab.network import Switch
 from tests.real.lab.node import Node, PullFailed
@@ -106,6 +107,10 @@ class Lab:
     def interception(self, node: Node) -> Interception:
         """Return an `Interception` for this node. The caller starts it."""
         return Interception(node, self.directory / node.name, self._hosts)
+
+    def docker(self, node: Node) -> Docker:
+        """Return a Docker daemon for this node, whose containerd must not run yet. The caller starts and stops it."""
+        return Docker(node.containerd, node.namespace, self._hosts)
 
     def start_upstream(self) -> None:
         """Start the registry and wait until it responds. Does nothing if it runs."""

@@ -1,0 +1,122 @@
+"""Two hosts with Docker Engine and the containerd image store, set up as in docs/how-to/docker.md."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from tests.real.lab.docker import Docker
+from tests.real.lab.herd import sent_bytes
+from tests.real.lab.image import MEBIBYTE, Image
+from tests.real.lab.lab import Lab
+from tests.real.lab.node import Node
+from tests.real.lab.upstream import NAME
+from tests.real.lab.waiting import eventually, measured
+from tests.real.test_tags import wait_until_known
+
+pytestmark = [pytest.mark.containerd("containerd-2"), pytest.mark.usefixtures("patient_searches")]
+
+Hosts = dict[Node, Docker]
+Use = Callable[[Docker, str], str]
+
+
+def pull(docker: Docker, name: str) -> str:
+    return docker.run("pull", f"{NAME}/{name}:v1")
+
+
+def build(docker: Docker, name: str) -> str:
+    return docker.run("build", "--tag", f"built-on-{name}", "-", text=f"FROM {NAME}/{name}:v1\nCOPY <<END /a\nb\nEND\n")
+
+
+@pytest.fixture(scope="module")
+def hosts(shared_lab: Lab) -> Iterator[Hosts]:
+    """Two hosts whose mirrors leave tags to the registry."""
+    hosts = {node: shared_lab.docker(node) for node in (shared_lab.nodes["n1"], shared_lab.nodes["n2"])}
+    try:
+        for node, docker in hosts.items():
+            docker.start(**{"insecure-registries": [NAME]})
+            node.rykte.options = ("--containerd-namespace", "moby", "--docker-socket", str(docker.socket))
+            node.rykte.options += ("--fixed-tags", "^$")
+        shared_lab.start_upstream()
+        shared_lab.start_mirrors("n1", "n2")
+        for docker in hosts.values():
+            eventually(docker.answers, 30, "Docker responds")
+        yield hosts
+    finally:
+        for docker in hosts.values():
+            docker.process.stop()
+
+
+def held(lab: Lab, hosts: Hosts, use: Use, name: str, mebibytes: int = 5) -> Image:
+    """Return a new image that the first host has used."""
+    (holder, docker), (other, _) = hosts.items()
+    image = Image.of(name, mebibytes * MEBIBYTE, 1000)
+    lab.upstream.push(image, name, "v1")
+    use(docker, name)
+    wait_until_known(other, holder, *image.digests)
+    return image
+
+
+def found(node: Node) -> set[str]:
+    return {each["check"] for each in node.rykte.examine()["findings"]}
+
+
+@pytest.mark.parametrize("use", [pull, build])
+def test_layers_come_from_the_peer(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
+    """The second host gets no layer from the registry, and its mirror counts the bytes from the peer."""
+    node = shared_lab.nodes["n2"]
+
+    def is_saved(number: int) -> bool:
+        image = held(shared_lab, hosts, use, name := f"{use.__name__}-{number}")
+        before = sent_bytes(shared_lab, image), node.rykte.sample("rykte_peer_bytes_total")
+        use(hosts[node], name)
+        assert node.has_whole(image)
+        is_counted = node.rykte.sample("rykte_peer_bytes_total") - before[1] > 5 * MEBIBYTE
+        return is_counted and sent_bytes(shared_lab, image) == before[0]
+
+    measured(is_saved, "the layers come from the peer")
+
+
+def test_push(shared_lab: Lab, hosts: Hosts) -> None:
+    """A push goes to the registry, although the mirror comes first in hosts.toml."""
+    image, docker = held(shared_lab, hosts, pull, "pushed"), hosts[shared_lab.nodes["n1"]]
+    docker.run("tag", f"{NAME}/pushed:v1", f"{NAME}/copy:v1")
+    assert image.manifest.digest in docker.run("push", f"{NAME}/copy:v1")
+
+
+@pytest.mark.parametrize("use", [pull, build])
+def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
+    """The deadline applies to Docker: it gets the rest from the registry if the holder is much too slow."""
+    holder, node = hosts
+    usual = node.rykte.options
+
+    def is_handed_back(number: int) -> bool:
+        """A holder that stalls is given up before the pull is late."""
+        node.rykte.stop()
+        shared_lab.start_mirrors("n2")
+        image = held(shared_lab, hosts, use, name := f"late-{use.__name__}-{number}", 30)
+        holder.namespace.slow_down(8)
+        use(hosts[node], name)
+        holder.namespace.full_speed()
+        assert node.has_whole(image)
+        counted = partial(node.rykte.sample, "rykte_pulls_total", ending="done")
+        eventually(counted, 30, "the pull is counted")
+        return counted(handed_back="yes") > 0
+
+    node.rykte.options = (*usual, "--max-slowdown", "2")
+    try:
+        measured(is_handed_back, "the pull is handed back")
+    finally:
+        node.rykte.options = usual
+        holder.namespace.full_speed()
+
+
+def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
+    """The doctor lets Docker make the test pull, and finds an ignored setting and the classic image store."""
+    node = shared_lab.nodes["n1"]
+    node.rykte.add_to_containerd("_default")
+    eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
+    hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
+    eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
+    hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})
+    eventually(lambda: found(node) == {"docker-store-classic", "mirror-not-asked"}, 30, "the store is found")
