@@ -178,6 +178,12 @@ def test_discarded_layers(bench: Bench) -> None:
     assert "containerd skips those that it has unpacked" in bench.explain().summary
 
 
+def test_remote_snapshotter(bench: Bench) -> None:
+    """The summary promises no layers from peers if a snapshotter may get them itself."""
+    bench.scene.store.remote_snapshotter = "soci"
+    assert bench.explain().summary.endswith("the snapshotter soci may get the layers from the registry instead.")
+
+
 def test_digest_alone(bench: Bench) -> None:
     """For a digest, peers are asked under the name of a registry that they mirror, because they refuse all others."""
     bench.configure(mirrored_registry="quay.io")
