@@ -120,7 +120,7 @@ class Api:
 
     def nodes(self, asked: Scope) -> Nodes:
         """The health and the traffic of the nodes."""
-        return overview.nodes_of(_collect(self._reports, asked), self.wall_clock())
+        return overview.nodes_of(_collect(self._reports, asked), self.wall_clock(), is_cluster=asked.scope == "cluster")
 
     def pulls(self, asked: PullList) -> Pulls:
         """The running pulls, and the latest finished ones."""
@@ -134,7 +134,7 @@ class Api:
         raise Refusal(
             404,
             f"no node reports a pull {asked.id!r}. Other nodes report only their latest pulls, so ask the node that has"
-            " pulled. Its log also has the pulls from before the start of its mirror",
+            " pulled. Its log also has older pulls",
         )
 
     def images(self, asked: ImageList) -> Images:

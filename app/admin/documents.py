@@ -7,6 +7,7 @@ types too, so a new field needs a default value. Every text may come from anothe
 
 import json
 import re
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated, Literal, Self, TypeAlias
 
@@ -45,7 +46,7 @@ class Failure(Document, frozen=True):
 
 
 class Traffic(Document, frozen=True):
-    """Bytes since the start of the mirror. For a cluster, the sums of the mirrors that respond.
+    """Numbers of bytes. In `Status` they count since the start of the mirror, and in `Nodes` since its `since_at`.
 
     `from_peers` and `from_registries` are what containerd has got. `saved_share` is the part of that, from 0 to 1,
     which did not come from a registry; null before the first byte. `across_zones` is a part of `from_peers`.
@@ -62,6 +63,15 @@ class Traffic(Document, frozen=True):
         share = from_peers / (from_peers + from_registries) if from_peers or from_registries else None
         counts = [min(each, MOST) for each in (from_peers, from_registries, to_peers, across_zones)]
         return cls(counts[0], counts[1], counts[2], counts[3], share)
+
+    @property
+    def counts(self) -> tuple[int, int, int, int]:
+        """The arguments of `of`."""
+        return self.from_peers, self.from_registries, self.to_peers, self.across_zones
+
+    @classmethod
+    def sum(cls, parts: Iterable["Traffic"]) -> Self:
+        return cls.of(*map(sum, zip(cls().counts, *(each.counts for each in parts), strict=True)))
 
 
 # -- one node --
@@ -205,7 +215,7 @@ class NodeState(StrEnum):
 
 
 class Node(Document, frozen=True):
-    """One node. `problem` explains a state that its findings don't. Without a report, the other fields are empty."""
+    """One node. `problem` explains a state that its findings don't. Without a report, most fields are empty."""
 
     node: str
     host: str
@@ -237,6 +247,10 @@ class Sample(Document, frozen=True):
 class Nodes(Document, frozen=True):
     """The nodes, the worst first, and their sums. `node` is the one that was asked.
 
+    All bytes count since `since_at`, which is at most a day ago. They include those of mirrors that have ended since.
+    `incomplete_nodes` counts the nodes of which bytes are missing: they send no report, or their mirror has ended
+    during a pull.
+
     `history` covers the last `history_s` seconds. It is sorted by time, and leaves out the steps without bytes.
     """
 
@@ -248,6 +262,8 @@ class Nodes(Document, frozen=True):
     history: list[Sample]
     history_s: int
     step_s: int
+    since_at: float
+    incomplete_nodes: int
 
 
 # -- pulls --
@@ -287,6 +303,9 @@ class Pull(Document, frozen=True):
     - `digest` is that of the image's manifest, or null if the mirror has not seen it.
     - `size` is what containerd has to download, as far as that is known, and `received` how much of it has arrived.
     - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
+    - `seconds` is the time of the download, from `began_at`. Before it, the registry has resolved the tag in
+      `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
+    - `took_s` is their sum. It is null if the mirror has not seen the beginning of the pull.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     """
 
@@ -306,6 +325,9 @@ class Pull(Document, frozen=True):
     handed_back: bool
     slowest_peer: str | None
     parts: list[Part]
+    resolving_s: Amount = 0
+    unpacking_s: Amount | None = None
+    took_s: Amount | None = None
 
 
 class Pulls(Document, frozen=True):

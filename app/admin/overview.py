@@ -25,6 +25,7 @@ from app.admin.documents import (
     Traffic,
     Unchecked,
 )
+from app.admin.logbooks import Totals, counted_since
 from app.admin.reports import HISTORY_S, STEP_S, Holdings, Report
 from app.admin.status import findings_of
 from app.background import in_turns
@@ -37,27 +38,43 @@ _RANKS = {state: rank for rank, state in enumerate(NodeState)}
 _NAMED_NODES = 8
 
 
-def nodes_of(collected: Sequence[Collected[Report]], now: float) -> Nodes:
+def nodes_of(collected: Sequence[Collected[Report]], now: float, *, is_cluster: bool) -> Nodes:
+    """`is_cluster`: the sums include the nodes that are gone."""
     reports = [each.report for each in collected if each.report is not None]
-    traffic = [report.traffic for report in reports]
+    ended = _ended_runs(collected, is_cluster)
+    earlier: defaultdict[str, list[Traffic]] = defaultdict(list)
+    for run in ended.values():
+        earlier[run.node].append(run.traffic)
+    incomplete = {run.node for run in ended.values() if run.was_pulling}
+    for entry in collected:
+        if entry.report is None and (entry.member.state.takes_part or entry.member.name not in ended):
+            incomplete.add(node_name(entry.member))
+    runs: list[Report | Totals] = [*reports, *ended.values()]
     outages = Counter(registry for report in reports for registry in set(report.outages))
     findings = _findings_by_node(collected)
-    nodes = (_node(each, findings[each]) for each in collected)
+    nodes = (_node(each, findings[each], earlier[node_name(each.member)]) for each in collected)
     return Nodes(
         node=node_name(collected[0].member),
         now_at=round(now, 3),
         nodes=sorted(nodes, key=lambda node: (_RANKS[node.state], node.node, node.host)),
-        traffic=Traffic.of(
-            sum(each.from_peers for each in traffic),
-            sum(each.from_registries for each in traffic),
-            sum(each.to_peers for each in traffic),
-            sum(each.across_zones for each in traffic),
-        ),
+        traffic=Traffic.sum(each.traffic for each in runs),
         outages=[Outage(*each) for each in sorted(outages.items())],
         history=_history(reports, now),
         history_s=HISTORY_S,
         step_s=STEP_S,
+        since_at=max(counted_since(now), min(each.started_at for each in runs)),
+        incomplete_nodes=len(incomplete),
     )
+
+
+def _ended_runs(collected: Sequence[Collected[Report]], is_cluster: bool) -> dict[str, Totals]:
+    """Return the latest sums of each run that does not report them itself, by its name in the gossip."""
+    own, reporting = node_name(collected[0].member), {each.member.name for each in collected if each.report}
+    found: dict[str, Totals] = {}
+    for run in in_turns((run for each in collected if each.report for run in each.report.earlier), 1000):
+        if run.member not in reporting and (is_cluster or run.node == own):
+            found[run.member] = max(found.get(run.member, run), run, key=lambda each: each.saved_at)
+    return found
 
 
 def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[Report], list[Finding]]:
@@ -82,10 +99,11 @@ def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[
     return found
 
 
-def _node(entry: Collected[Report], findings: list[Finding]) -> Node:
+def _node(entry: Collected[Report], findings: list[Finding], earlier: list[Traffic]) -> Node:
     member, report = entry.member, entry.report
     if report is None:
-        return Node(node_name(member), member.host, zone(member), entry.state, entry.problem)
+        traffic = Traffic.sum(earlier) if earlier else None
+        return Node(node_name(member), member.host, zone(member), entry.state, entry.problem, traffic=traffic)
     severities = {each.severity for each in findings if not each.about}
     state = NodeState.WARNING if Severity.WARNING in severities else NodeState.WELL
     return Node(
@@ -96,7 +114,7 @@ def _node(entry: Collected[Report], findings: list[Finding]) -> Node:
         problem=report.not_ready and f"not ready: {report.not_ready}",
         version=report.version,
         started_at=report.started_at,
-        traffic=report.traffic,
+        traffic=Traffic.sum([report.traffic, *earlier]),
         pulling=len(report.running),
         findings=findings,
     )

@@ -34,6 +34,8 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.Pull:
     is_timed = any(part.requested_at is not None for part in pull.parts.values())
     speed = pull.received / max(moving_s, _SHORTEST_S) if is_timed else 0
     has_speed = speed and pull.ending is None and any(part.kind == "layer" and part.bytes_per_s for part in parts)
+    unpacking_s = None if pull.ready_at is None else max(0.0, pull.ready_at - pull.began_at - seconds)
+    took_s = pull.resolve_s + seconds + (unpacking_s or 0) if is_timed and pull.manifest is not None else None
     return documents.Pull(
         id=pull.id,
         node=node,
@@ -51,6 +53,9 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.Pull:
         handed_back=pull.was_late,
         slowest_peer=pull.slowest_peer,
         parts=parts,
+        resolving_s=round(pull.resolve_s, 3),
+        unpacking_s=unpacking_s and round(unpacking_s, 3),
+        took_s=took_s and round(took_s, 3),
     )
 
 

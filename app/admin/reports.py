@@ -9,7 +9,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
+from operator import sub
 from typing import Annotated
 from weakref import WeakKeyDictionary
 
@@ -17,6 +18,7 @@ import msgspec
 
 from app import __version__
 from app.admin.documents import MOST, Amount, Count, Document, Finding, Pull, Sample, Traffic
+from app.admin.logbooks import HOUR_S, Details, Hour, Logbooks, Totals, counted_since
 from app.admin.progress import describe
 from app.admin.status import NodeStatus, findings_of
 from app.background import BackgroundTask, in_turns
@@ -29,12 +31,18 @@ from app.pulls.table import Pulls
 
 #: The history has the bytes of each step, for this long.
 STEP_S, HISTORY_S = 5, 1800
+#: Number of finished pulls that outlive the mirror.
+_SAVED_PULLS = 20
 #: No mirror reports that many entries. Far more would stall the node that merges them, and the page.
 _FEW = msgspec.Meta(max_length=1000)
 
 
 class Report(Document, frozen=True):
-    """The state of a node. `not_ready` is the reason, if any. `outages` are the registries that it finds down."""
+    """The state of a node. `not_ready` is the reason, if any. `outages` are the registries that it finds down.
+
+    `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
+    `history` and `finished` include this node's earlier runs.
+    """
 
     version: str
     started_at: Amount
@@ -45,6 +53,7 @@ class Report(Document, frozen=True):
     findings: Annotated[list[Finding], _FEW] = msgspec.field(default_factory=list)
     running: Annotated[list[Pull], _FEW] = msgspec.field(default_factory=list)
     finished: Annotated[list[Pull], _FEW] = msgspec.field(default_factory=list)
+    earlier: Annotated[list[Totals], _FEW] = msgspec.field(default_factory=list)
 
 
 class HeldImage(Document, frozen=True):
@@ -66,10 +75,11 @@ class Holdings(Document, frozen=True):
 
 @dataclass(eq=False)
 class Reports:
-    """Makes the reports of this node on demand. Only the history is recorded while nobody looks."""
+    """Makes the reports of this node on demand. Only the history and the logbook are written while nobody looks."""
 
     node: NodeStatus
     pulls: Pulls
+    logbooks: Logbooks
     clock: Callable[[], float] = time.monotonic  # that of `pulls`
     wall_clock: Callable[[], float] = time.time
     _history: deque[Sample] = field(default_factory=lambda: deque(maxlen=HISTORY_S // STEP_S), init=False)
@@ -77,17 +87,46 @@ class Reports:
     def __post_init__(self) -> None:
         self._started_at = round(self.wall_clock(), 1)
         self._store, self._admission = self.node.store, self.node.config.admission()
-        self._counted = Traffic()
-        self._finished: WeakKeyDictionary[record.Pull, Pull] = WeakKeyDictionary()
+        self._is_running = False
+        self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
+        self._hours: dict[int, Traffic] = {}
+        self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, Pull]] = WeakKeyDictionary()
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=STEP_S)
+        self._saving = BackgroundTask("logbook", self.save, retry_s=STEP_S)
 
     def start(self) -> None:
         self._task.start()
+        self._saving.start()
+        self._is_running = True
 
     def stop(self) -> None:
+        """Stop the background work, and pass on the logbooks. May be called twice."""
         self._task.stop()
+        self._saving.stop()
+        was_running, self._is_running = self._is_running, False
+        if was_running and self.logbooks.cluster.alive:
+            self.save(is_stopping=True)
+
+    def save(self, *, is_stopping: bool = False) -> float:
+        """Write the logbook, and send it if it has changed. Return the seconds until the next call."""
+        details = Details(self._whole_history(), self._finished_pulls(_SAVED_PULLS, for_peer=True))
+        hours = [Hour(*each) for each in self._count().items()]
+        self.logbooks.write(
+            self._started_at, hours, details, is_pulling=any(each.missing for each in self.pulls.running)
+        )
+        self.logbooks.send(is_stopping=is_stopping)
+        return STEP_S - self.wall_clock() % STEP_S  # together with `sample`, which saves a wake-up
+
+    def _count(self) -> dict[int, Traffic]:
+        """Return the bytes of each hour that counts, up to now."""
+        now, before, self._in_hours = self.wall_clock(), self._in_hours, self.node.traffic()
+        if self._in_hours != before:
+            at, more = int(now) // HOUR_S * HOUR_S, Traffic.of(*map(sub, self._in_hours.counts, before.counts))
+            self._hours[at] = Traffic.sum([self._hours.get(at, Traffic()), more])
+        self._hours = {at: each for at, each in self._hours.items() if at >= counted_since(now)}
+        return self._hours
 
     def sample(self) -> float:
         """Add the bytes since the last call to the history. Return the seconds until the end of the current step."""
@@ -101,28 +140,43 @@ class Reports:
 
     def report(self, most_finished: int, for_peer: bool) -> Report:
         """Return the node's state, with all running pulls and the latest finished ones."""
-        now, wall_now = self.clock(), self.wall_clock()
-
-        def document(pull: record.Pull) -> Pull:
-            found = self._finished.get(pull) or describe(pull, self.node.config.node_name, now, wall_now - now)
-            if pull.ending is not None:
-                self._finished[pull] = found
-            return found
-
         # A request for an image that does not exist leaves a record too.
         running = (pull for pull in self.pulls.running if pull.received or pull.missing or pull.held)
-        finished = (pull for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
         return Report(
             version=__version__,
             started_at=self._started_at,
             not_ready=self.node.not_ready(),
-            traffic=self.node.traffic(),
-            history=[sample for sample in self._history if sample.at > wall_now - HISTORY_S],
+            traffic=Traffic.sum(self._count().values()),
+            history=self._whole_history(),
             outages=self.node.outages(),
             findings=findings_of(self.node.diagnosis()),
-            running=[document(pull) for pull in running if self._is_told(pull.key, for_peer)],
-            finished=[document(pull) for pull in islice(finished, most_finished)],
+            running=[self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)],
+            finished=self._finished_pulls(most_finished, for_peer),
+            earlier=self.logbooks.earlier(),
         )
+
+    def _whole_history(self) -> list[Sample]:
+        samples = {*self._history, *(each for run in self.logbooks.earlier_details() for each in run.history)}
+        since = self.wall_clock() - HISTORY_S
+        latest = sorted((each for each in samples if each.at > since), key=msgspec.structs.astuple)
+        return latest[-HISTORY_S // STEP_S :]
+
+    def _finished_pulls(self, most: int, for_peer: bool) -> list[Pull]:
+        own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
+        earlier: dict[str, Pull] = {}
+        for run in self.logbooks.earlier_details():
+            for pull in run.finished[:_SAVED_PULLS]:
+                earlier.setdefault(pull.id, pull)
+        return list(islice(chain(own, earlier.values()), most))
+
+    def _describe(self, pull: record.Pull) -> Pull:
+        """Return the document of a pull. That of a finished one changes only when its image is unpacked."""
+        ready_at, found = self._finished.get(pull, (None, None))
+        if found is None or ready_at != pull.ready_at:
+            found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
+        if pull.ending is not None:
+            self._finished[pull] = pull.ready_at, found
+        return found
 
     def holdings(self, _most_finished: int, for_peer: bool) -> Holdings:
         """Return the node's images. Reads the manifests of those that are new since the last call."""

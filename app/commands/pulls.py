@@ -49,6 +49,7 @@ _FINISHED = (
     Column("RESULT"),
     Column("SIZE", "number"),
     Column("TOOK", "number"),
+    Column("UNPACKING", "number", optional=3),
     Column("SAVED", "number", optional=1),
     Column("AGO", "number", optional=2),
 )
@@ -197,7 +198,8 @@ def _finished(pull: Pull, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
     saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
     result, ago = Styled(pull.state, _STATE_STYLES.get(pull.state, "")), span(now_at - pull.began_at - pull.seconds)
-    return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), duration(pull.seconds), saved, ago]
+    times = [None if each is None else duration(each) for each in (pull.took_s, pull.unpacking_s)]
+    return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
 
 
 def _bar(pull: Pull) -> Line:
@@ -217,7 +219,11 @@ def _sources(peers: Sequence[str], *, registry: bool, shown: int) -> Line:
 
 
 def _story(pull: Pull) -> Iterator[Block]:
-    state = f"{pull.state} after {duration(pull.seconds)}"
+    state = f"{pull.state}, but the mirror has not seen its beginning"
+    if pull.took_s is not None:
+        steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
+        shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
+        state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
     if pull.state == "running":
         left = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
         state = f"running for {duration(pull.seconds)}{left}"

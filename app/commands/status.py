@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from app.admin.documents import Gossip, Node, Nodes, NodeState, Status, Traffic
+from app.admin.documents import Gossip, Node, Nodes, NodeState, Status
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
 from app.commands.wording import at_fault, by_check, counted, headline, percent, size, span
@@ -42,7 +42,8 @@ _COLUMNS = (
 def status(api: Api, as_json: bool, cluster: bool) -> None:
     """Show whether the node is well, and how many of containerd's bytes came from peers instead of a registry.
 
-    With --cluster, show one line for each node, the worst first. Bytes count since the start of each mirror.
+    With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
+    before a restart of the mirrors.
     """
     cluster = cluster or api.is_any_node
     nodes = api.collect("/api/v1/nodes", Nodes, cluster=cluster)
@@ -64,7 +65,7 @@ def _cluster(nodes: Nodes) -> Iterator[Block]:
         [
             ("nodes", states),
             ("pulls", f"{running:,} running: see `rykte pulls --cluster`" if running else None),
-            *_traffic(nodes.traffic, "each mirror"),
+            *_traffic(nodes),
         ]
     )
     yield from _problems(nodes, "`rykte doctor --cluster` names the remedies.")
@@ -82,16 +83,19 @@ def _state(node: Node) -> Styled:
     return Styled(node.state.value, _STATES[node.state][0])
 
 
-def _traffic(traffic: Traffic, mirror: str) -> list[tuple[str, str | Styled]]:
+def _traffic(nodes: Nodes) -> list[tuple[str, str | Styled]]:
+    traffic, period = nodes.traffic, f"in the last {span(nodes.now_at - nodes.since_at)}"
     across = f", {size(traffic.across_zones)} of it from other zones" if traffic.across_zones else ""
-    saved: str | Styled = f"nothing yet: containerd has pulled nothing since the start of {mirror}"
+    saved: str | Styled = f"nothing yet: containerd has pulled nothing {period}"
     if traffic.saved_share is not None:
-        saved = Styled(f"{percent(traffic.saved_share)} of the pulled bytes, since the start of {mirror}", "bold")
+        saved = Styled(f"{percent(traffic.saved_share)} of the bytes that were pulled {period}", "bold")
+    missing = f"incomplete: some bytes of {counted(nodes.incomplete_nodes, 'node')} were not counted"
     return [
         ("from peers", size(traffic.from_peers) + across),
         ("from registry", size(traffic.from_registries)),
         ("to peers", size(traffic.to_peers)),
         ("saved", saved),
+        ("", Styled(missing, "yellow") if nodes.incomplete_nodes else ""),
     ]
 
 
@@ -129,7 +133,7 @@ def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
             ("doctor", "has not examined the node yet" if status.findings is None else None),
             ("version", status.version),
             ("uptime", span(status.uptime_s)),
-            *_traffic(status.traffic, "this mirror"),
+            *_traffic(nodes),
             ("last from peer", f"{span(nodes.now_at - status.from_peers_at)} ago" if status.from_peers_at else None),
             ("members", f"{members or 'none'}: see `rykte status --cluster`"),
             *((label, ", ".join(status.sharing.get(key, ()))) for key, label in _SHARING.items()),

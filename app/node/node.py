@@ -18,6 +18,7 @@ import structlog
 from app import __version__
 from app.access.access import Access, Gate
 from app.access.key_file import KeyFile, KeyFileError
+from app.admin import logbooks
 from app.admin.api import Api
 from app.admin.collector import PREFIX as REPORTS_PREFIX
 from app.admin.explain import Explainer
@@ -117,7 +118,8 @@ class Node:
         self._doctor = node_doctor(
             config, self._status, self._probes, self._access, self.membership, self.metrics, self._rng
         )
-        self._reports = Reports(self._status, self.pulls, time.monotonic, time.time)
+        self._logbooks = logbooks.Logbooks(self.membership, self.peers.post, time.time)
+        self._reports = Reports(self._status, self.pulls, self._logbooks, time.monotonic, time.time)
         self._api = self._make_api()
         self.registry_app = self._make_registry_app()
         self.admits, self.refused = self.registry_app.admits, self.registry_app.refused
@@ -421,6 +423,7 @@ class Node:
             RECHECK_PREFIX: (self._recheck, MAX_BYTES),
             SPEEDS_PREFIX: (self._speeds.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
+            logbooks.PREFIX: (self._logbooks.answer, logbooks.MOST_BYTES),
             **herd.services,
             witnesses.PREFIX: (
                 lambda _what, body, _sender: witnesses.respond_to_peer(self._registries, body),

@@ -125,6 +125,8 @@ class Pull:
     ending: Ending | None = None
     #: The time of the last byte or request. It is known only when the pull has ended, some seconds later.
     ended_at: float | None = None
+    #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.
+    ready_at: float | None = None
 
     @property
     def registry(self) -> str:

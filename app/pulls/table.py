@@ -38,6 +38,8 @@ _BEGIN_S = 1.0
 _TAG_S = 60.0
 #: The kubelet repeats a failed pull after five minutes at most.
 _REPEATED_S = 600.0
+#: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
+_UNPACKING_S = 1800.0
 #: If more pulls are running, the oldest counts as failed.
 _MOST_RUNNING, _MOST_FINISHED = 256, 64
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
@@ -131,6 +133,9 @@ class Pulls:
     def named(self, key: Key, top: Digest) -> None:
         """Call this for each name that an image gets. If it was pulled without the mirror, this records the pull."""
         now = self._clock()
+        found = self.find(top, key.registry)
+        if found is not None and found.ready_at is None and found.ending is not Ending.FAILED:
+            found.ready_at = now if now - found.active_at < _UNPACKING_S else None
         for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _REPEATED_S]:
             del self._unseen[digest]
         if not self._unseen:

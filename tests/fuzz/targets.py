@@ -356,7 +356,7 @@ def report(data: bytes) -> None:
     if isinstance(told, reports.Holdings):
         responses = [overview.images_of(collected, "", False, 10)]
     else:
-        responses = [overview.nodes_of(collected, 1000.0), overview.pulls_of(collected, 1000.0, 10)]
+        responses = [overview.nodes_of(collected, 1000.0, is_cluster=True), overview.pulls_of(collected, 1000.0, 10)]
     for response in responses:
         assert msgspec.json.decode(to_json(response), type=type(response)) == response
 

@@ -43,7 +43,7 @@ export const nodes = {
   },
 };
 
-function table(shown, { node: asked, now_at }, route) {
+function table(shown, { node: asked, now_at, since_at }, route) {
   const row = (node) => {
     const { text, kind } = STATES[node.state];
     const traffic = (name) => (node.traffic ? bytes(node.traffic[name]) : dash);
@@ -79,7 +79,7 @@ function table(shown, { node: asked, now_at }, route) {
       </table>
       ${more(route, shown.length)}
     </div>
-    <p class="note">The bytes count since the start of each mirror.</p>
+    <p class="note">The bytes are those of the last ${roughly(now_at - since_at)}.</p>
   `;
 }
 

@@ -18,7 +18,7 @@ export const overview = {
   needs: () => ({ nodes: needNodes(), pulls: needPulls() }),
   render: ({ nodes, pulls }) => html`
     <h1 class="hidden">Overview</h1>
-    <div class="card summary">${saved(nodes.traffic)}${chart(nodes)}${health(nodes)}</div>
+    <div class="card summary">${saved(nodes)}${chart(nodes)}${health(nodes)}</div>
     ${pullSections(pulls, MOST_ROLLOUTS, showAll, deadNames(nodes))}
   `,
 };
@@ -26,16 +26,17 @@ export const overview = {
 const showAll = (total) => (total > MOST_ROLLOUTS ? html`<p class="more"><a href="#/pulls">Show all</a></p>` : nothing);
 const deadNames = ({ nodes }) => new Set(nodes.filter((node) => ["failed", "silent"].includes(node.state)).map((node) => node.node));
 
-function saved({ saved_share, from_peers, from_registries }) {
+function saved({ traffic: { saved_share, from_peers, from_registries }, now_at, since_at, incomplete_nodes }) {
   return html`
     <section aria-labelledby="saved">
       <h2 id="saved">Registry traffic saved</h2>
-      <p class="big">${saved_share === null ? "–" : percent(saved_share)} <small>since the start of each mirror</small></p>
+      <p class="big">${saved_share === null ? "–" : percent(saved_share)} <small>in the last ${roughly(now_at - since_at)}</small></p>
       ${split(from_peers, from_registries)}
       <dl class="totals">
         <div><dt>${key("peers", "Peers")}</dt><dd>${bytes(from_peers)}</dd></div>
         <div><dt>${key("registry", "Registries")}</dt><dd>${bytes(from_registries)}</dd></div>
       </dl>
+      ${incomplete_nodes ? html`<p class="note">Incomplete: some bytes of ${count(incomplete_nodes, "node")} were not counted.</p>` : nothing}
     </section>
   `;
 }

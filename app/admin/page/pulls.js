@@ -40,7 +40,7 @@ export const rollout = {
     const found = group(pulls).find((each) => each.ids.includes(route.id));
     return html`
       <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
-      ${found ? card(found, Infinity) : empty("This rollout is no longer known", "Each mirror keeps only its latest pulls, until it restarts.")}
+      ${found ? card(found, Infinity) : empty("This rollout is no longer known", "Each mirror keeps only its latest pulls.")}
     `;
   },
 };
@@ -55,6 +55,7 @@ const legend = html`<p class="legend">${key("peers", "From peers")}${key("regist
 const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
 const pullUrl = (pull) => `#/pulls/${encodeURIComponent(pull.id)}`;
 const urlOf = (rollout) => (rollout.ids.length > 1 ? `#/rollouts/${encodeURIComponent(rollout.id)}` : pullUrl(rollout));
+const took = (rollout) => (rollout.pulls.some((pull) => pull.took_s !== null) ? duration(rollout.ended_at - rollout.began_at) : dash);
 const savedShare = ({ from_peers, from_registry }) => from_peers / (from_peers + from_registry) || 0;
 const bar = (pull) => segments(layersOf(pull), `${bytes(pull.received)} of ${bytes(pull.size)}`);
 
@@ -100,7 +101,7 @@ function finishedTable(rollouts, now, end) {
       <td class="from-medium cut">${each.pulls.length > 1 ? count(each.pulls.length, "node") : shortNode(each.pulls[0].node)}</td>
       <td><span class="share">${split(each.from_peers, each.from_registry)}${percent(savedShare(each))}</span></td>
       <td class="figure from-medium">${bytes(each.from_peers + each.from_registry)}</td>
-      <td class="figure from-medium">${duration(each.ended_at - each.began_at)}</td>
+      <td class="figure from-medium">${took(each)}</td>
       <td class="figure muted from-wide">${roughly(now - each.ended_at)} ago</td>
     </tr>
   `;
@@ -130,7 +131,7 @@ function card(rollout, most, dead = new Set()) {
   const nameOf = (pull) => shortNode(pull.node, pulls.length > COLUMN ? TINY : undefined);
   const time = running.length
     ? fact("Time left", left.length ? roughly(Math.max(...left)) : dash)
-    : fact("Took", duration(rollout.ended_at - rollout.began_at));
+    : fact("Took", took(rollout));
   return html`
     <article class="card rollout">
       <header>
@@ -171,7 +172,7 @@ function row(pull, name, isShort) {
     done: html`<span class="good">${icon("check")}<span class="hidden">done</span></span>`,
     failed: html`<span class="error">${icon("error")}<span class="hidden">failed</span></span>`,
   };
-  const time = pull.state !== "running" ? duration(pull.seconds) : pull.remaining_s === null ? "" : `${roughly(pull.remaining_s)} left`;
+  const time = pull.state !== "running" ? (pull.took_s === null ? "" : duration(pull.took_s)) : pull.remaining_s === null ? "" : `${roughly(pull.remaining_s)} left`;
   const details = html`
     <span class="details muted">
       <span>${from}${failovers ? html`<span class="failover">${icon("failover")}${count(failovers, "failover")}</span>` : nothing}</span>
@@ -257,7 +258,8 @@ function story(pull) {
         </div>
         <dl class="facts">
           ${fact(key("peers", "Peers"), bytes(pull.from_peers))} ${fact(key("registry", "Registry"), bytes(pull.from_registry))}
-          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", duration(pull.seconds))} ${left}
+          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : duration(pull.took_s))}
+          ${pull.unpacking_s ? fact("Of that, unpacking", duration(pull.unpacking_s)) : nothing} ${left}
         </dl>
       </header>
       <div class="body">${bar(pull)}<ul>${events(pull).map((text) => html`<li>${prose(text)}</li>`)}</ul></div>

@@ -177,6 +177,7 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
         handed_back=False,
         slowest_peer=parent,
         parts=parts,
+        took_s=seconds,
     )
 
 

@@ -1,10 +1,13 @@
 """What a node reports about itself."""
 
 from app.admin.documents import Sample
+from app.admin.logbooks import Logbooks
 from app.admin.reports import HISTORY_S, Reports
+from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
+from app.source import Kind
 from tests.app.admin.scene import NAME, Scene
-from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene
+from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene, query
 from tests.images import build_image, build_index
 
 
@@ -14,7 +17,8 @@ class Bench:
         self.store, self.clock = self.pulling.store, self.pulling.clock
         self.scene = Scene(self.store, **options)
         self.clock.now = 10_000.0
-        self.reports = Reports(self.scene.status, self.pulling.pulls, self.clock, self.clock)
+        logbooks = Logbooks(self.scene.node, lambda *_: b"", self.clock)
+        self.reports = Reports(self.scene.status, self.pulling.pulls, logbooks, self.clock, self.clock)
 
     def pull(self) -> None:
         self.pulling.begin()
@@ -36,6 +40,31 @@ def test_an_idle_node_repeats_its_report() -> None:
     bench.reports.sample()
     assert bench.reports.report(5, True) == report
     assert bench.reports.report(0, True).finished == []
+
+
+def test_the_time_includes_the_tag_and_the_unpacking() -> None:
+    """The unpacking ends when the image gets its first name, even if the pull counts as finished by then."""
+    bench, key = Bench(), Key(REGISTRY, "app", Tag("1"))
+    bench.pulling.requested(query(Kind.MANIFEST, key.reference, None))
+    bench.clock.now += 1
+    bench.pull()
+    bench.pulling.wait(13)
+    assert bench.reports.report(5, True).finished[0].unpacking_s is None
+    for _name in range(2):
+        bench.pulling.pulls.named(key, IMAGE.digest)
+        bench.pulling.wait(5)
+    (pull,) = bench.reports.report(5, True).finished
+    assert (pull.resolving_s, pull.seconds, pull.unpacking_s, pull.took_s) == (1, 0, 13, 14)
+
+
+def test_bytes_count_for_a_day() -> None:
+    """All nodes drop an hour's bytes at the same time."""
+    bench, counted = Bench(), []
+    for hours, more in ((0, 1), (1, 20), (22, 0), (1, 0), (1, 0)):
+        bench.clock.now += hours * 3600
+        bench.scene.metrics.peer_bytes.inc(more)
+        counted.append(bench.reports.report(0, True).traffic.from_peers)
+    assert counted == [1, 21, 21, 20, 0]
 
 
 def test_history() -> None:

@@ -25,7 +25,7 @@ _RUNNING = Pull(
     *("1a2b3c4d", "n1", "docker.io/library/redis:7", "sha256:dd", "running", 990, 10, 120 * MB, 60 * MB),
     *(45 * MB, 15 * MB, 6e6, 9.2, True, "n3", _PARTS),
 )
-_DONE = replace(_RUNNING, id="5e6f7a8b", state="done", began_at=900, remaining_s=None)
+_DONE = replace(_RUNNING, id="5e6f7a8b", state="done", began_at=900, remaining_s=None, took_s=10)
 
 
 def _pulls(running: list[Pull], finished: list[Pull]) -> Pulls:
@@ -45,8 +45,8 @@ def test_list(node: NodeApi) -> None:
         "",
         "Finished, the latest first. `rykte pulls ID` shows the layers of a pull.",
         "",
-        "ID IMAGE RESULT SIZE TOOK SAVED AGO",
-        "5e6f7a8b redis:7 done 120.0 MB 10.0s 75% 1m 30s",
+        "ID IMAGE RESULT SIZE TOOK UNPACKING SAVED AGO",
+        "5e6f7a8b redis:7 done 120.0 MB 10.0s - 75% 1m 30s",
     ]
 
 

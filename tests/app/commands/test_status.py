@@ -22,8 +22,9 @@ _STATUS = Status(
 
 def _answer(node: NodeApi, **told: Any) -> None:
     node.answers(replace(_STATUS, **told))
+    traffic = told.get("traffic", _STATUS.traffic)
     own = Node("n1", "10.0.0.1", "", NodeState.WELL)
-    node.documents["/api/v1/nodes"] = repeat(Nodes("n1", 1000, [own], Traffic(), [], [], 0, 0))
+    node.documents["/api/v1/nodes"] = repeat(Nodes("n1", 1000, [own], traffic, [], [], 0, 0, 400, 0))
 
 
 def _finding(severity: str) -> Finding:
@@ -43,7 +44,7 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
         "from peers 900.0 MB, 5.0 MB of it from other zones",
         "from registry 100.0 MB",
         "to peers 30.0 MB",
-        "saved 90% of the pulled bytes, since the start of this mirror",
+        "saved 90% of the bytes that were pulled in the last 10m",
         "last from peer 12s ago",
         "members 3 alive, 1 failed: see `rykte status --cluster`",
         "requests 2 running",
@@ -63,7 +64,7 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
     [
         ({"sharing": {"parents": ["n2"]}}, "copies from n2"),
         ({"sharing": {"awaited_by": ["n3", "n4"]}}, "awaited by n3, n4"),
-        ({"traffic": Traffic()}, "saved nothing yet: containerd has pulled nothing since the start of this mirror"),
+        ({"traffic": Traffic()}, "saved nothing yet: containerd has pulled nothing in the last 10m"),
         ({"open": True}, "access open to every client, see --open"),
         ({"findings": None}, "doctor has not examined the node yet"),
         ({"gossip": None}, "encryption the agent's"),
@@ -114,7 +115,8 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         "from peers 300.0 MB",
         "from registry 100.0 MB",
         "to peers 300.0 MB",
-        "saved 75% of the pulled bytes, since the start of each mirror",
+        "saved 75% of the bytes that were pulled in the last 0s",
+        "incomplete: some bytes of 1 node were not counted",
         "",
         "outage: quay.io is down for 1 node",
         "failed: node-2",

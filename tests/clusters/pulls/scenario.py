@@ -143,7 +143,7 @@ class Outcome:
     errors: list[str] = field(default_factory=list)
     #: The log of all mirrors, with the faults and the ends of the pulls.
     log: list[str] = field(default_factory=list)
-    #: By the time of a look and the mirror that was asked: its response for `/api/v1/nodes`.
+    #: By the time of a look and the mirror that was asked: its responses for `/api/v1/nodes` and `pulls`, merged.
     seen: dict[tuple[float, str], Any] = field(default_factory=dict)
 
     @property

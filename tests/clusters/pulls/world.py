@@ -76,10 +76,10 @@ class Mirror:
         gossip.close()
 
     def look(self, seen: Callable[[Any], None]) -> None:
-        """Pass on the state of all nodes, and then run the doctor. Runs in the mirror's process."""
+        """Pass on the state and the pulls of all nodes, and then run the doctor. Runs in the mirror's process."""
         client = Client(self._node.admin_app)
         get = partial(client.get, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
-        seen(get("/api/v1/nodes?scope=cluster").json)
+        seen(get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json)
         get("/api/v1/doctor")
 
     def stop(self) -> None:

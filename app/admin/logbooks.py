@@ -1,0 +1,199 @@
+"""Lets the figures and the latest pulls of a mirror outlive it, without a disk.
+
+Each run of a mirror writes a *logbook*. One rule keeps it alive: it is sent to the running mirror of its node, and to
+the node's two neighbours. A mirror does that for its own logbook, and for those of ended runs that it has. So a logbook
+is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count twice.
+"""
+
+from bisect import bisect
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Annotated
+from zlib import crc32
+
+import msgspec
+from gevent.pool import Group
+
+from app.admin.bounds import read_document
+from app.admin.collector import Cluster, Post
+from app.admin.documents import Amount, Count, Document, Pull, Sample, Traffic, to_json
+from app.peers.errors import PeerError
+from app.peers.messages import BadMessage
+from app.peers.tags import node_name, registry_port
+from gossip.membership import Member, MemberState
+
+PREFIX = "/_rykte/v1/logbooks"
+#: Maximum size of a logbook. It has room for about 25 pulls of 12 layers.
+MOST_BYTES = 128 * 1024
+HOUR_S = 3600
+
+#: The figures cover the current hour and those before it, up to this number.
+_HOURS = 24
+#: A logbook is kept by this many other nodes. If one of them does not respond, up to `_TRIED` are tried.
+_NEIGHBOURS, _TRIED = 2, 5
+#: If a mirror has more logbooks, it drops the one with the fewest bytes.
+_MOST_KEPT = 64
+#: Number of earlier runs of this node whose pulls are read. Each logbook repeats the pulls of those before it.
+_READ = 3
+#: Time limits for sending: in the background, and when the mirror stops.
+_SEND_S, _LAST_SEND_S = 2.0, 0.7
+
+
+class Hour(Document, frozen=True):
+    """The bytes of the hour that begins at `at`."""
+
+    at: Count
+    traffic: Traffic
+
+
+class Details(Document, frozen=True):
+    """The part of a logbook that only later runs on the same node read. The latest pull is the first."""
+
+    history: list[Sample]
+    finished: list[Pull]
+
+
+class Logbook(Document, frozen=True):
+    """What one run of a mirror has seen. `member` is its name in the gossip. `details` are `Details` as JSON.
+
+    `was_pulling`: a pull was running. If the run has ended since, the rest of that pull was not counted.
+    """
+
+    member: str
+    node: str
+    started_at: Amount
+    saved_at: Amount
+    was_pulling: bool
+    hours: Annotated[list[Hour], msgspec.Meta(max_length=_HOURS)]
+    details: msgspec.Raw
+
+
+class Totals(Document, frozen=True):
+    """The sums of a `Logbook`, since `counted_since`."""
+
+    member: str
+    node: str
+    started_at: Amount
+    saved_at: Amount
+    was_pulling: bool
+    traffic: Traffic
+
+
+def counted_since(now: float) -> int:
+    """Return the Unix time from which all nodes count their bytes."""
+    return (int(now) // HOUR_S - _HOURS + 1) * HOUR_S
+
+
+@dataclass(eq=False)
+class _Kept:
+    book: Logbook
+    sent_to: set[str] = field(default_factory=set)
+
+    @cached_property
+    def details(self) -> Details:
+        with suppress(ValueError, RecursionError):
+            return read_document(bytes(self.book.details), Details)
+        return Details([], [])
+
+
+@dataclass(eq=False)
+class Logbooks:
+    """The logbooks that this mirror has, and both sides of their exchange. Use it from one hub."""
+
+    cluster: Cluster
+    post: Post
+    wall_clock: Callable[[], float]
+    _own: _Kept | None = field(default=None, init=False)
+    _others: dict[str, _Kept] = field(default_factory=dict, init=False)
+
+    def write(self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool) -> None:
+        """Update this run's logbook. The oldest pulls are left out if it is too large."""
+        own, last = self.cluster.local(), self._own.book if self._own else None
+        # The rest of a logbook has less than 8 kB.
+        while len(encoded := to_json(details)) > MOST_BYTES - 8192 and details.finished:
+            details = Details(details.history, details.finished[:-1])
+        content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded)
+        if last is None or content != (last.was_pulling, last.hours, last.details):
+            saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)  # the clock may be set back
+            self._own = _Kept(Logbook(own.name, node_name(own), started_at, saved_at, *content))
+
+    def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
+        """Keep a logbook that a peer has sent, unless a later version is here. Raises `BadMessage`."""
+        try:
+            book = read_document(body, Logbook)
+        except (ValueError, RecursionError) as error:
+            raise BadMessage(f"{error!s:.200}") from error
+        known = self._others.get(book.member)
+        if known is None or known.book.saved_at < book.saved_at:
+            self._others[book.member] = _Kept(book)
+        if len(self._others) > _MOST_KEPT:
+            del self._others[min((each.book for each in self._others.values()), key=self._worth).member]
+        return b""
+
+    def earlier(self) -> list[Totals]:
+        """Return the sums of the runs that have ended, on this node or on others."""
+        books = (each.book for each in self._ended())
+        return [Totals(b.member, b.node, b.started_at, b.saved_at, b.was_pulling, self._traffic(b)) for b in books]
+
+    def earlier_details(self) -> list[Details]:
+        """Return the pulls and the history of this node's earlier runs, the latest run first."""
+        node = node_name(self.cluster.local())
+        runs = sorted((each for each in self._ended() if each.book.node == node), key=lambda each: -each.book.saved_at)
+        return [each.details for each in runs[:_READ]]
+
+    def send(self, *, is_stopping: bool = False) -> None:
+        """Send each logbook to the mirrors that should have it, and don't yet. One that is stopping does not count."""
+        own = self.cluster.local().name
+        alive = (each for each in self.cluster.members() if each.state is MemberState.ALIVE and registry_port(each))
+        ring = sorted((each for each in alive if each.name != own or not is_stopping), key=_place)
+        places, senders = list(map(_place, ring)), Group()
+        try:
+            for kept in filter(None, (self._own, *self._ended())):
+                node = kept.book.node
+                start = bisect(places, _crc(node))
+                near = [ring[at % len(ring)] for at in range(start, start + min(len(ring), _TRIED))]
+                senders.spawn(self._send, kept, [each for each in ring if node_name(each) == node], len(ring))
+                senders.spawn(self._send, kept, [each for each in near if node_name(each) != node], _NEIGHBOURS)
+            senders.join(_LAST_SEND_S if is_stopping else None)
+        finally:
+            senders.kill()
+
+    def _send(self, kept: _Kept, members: Iterable[Member], copies: int) -> None:
+        """Send a logbook to one member after another, until this many have it."""
+        for member in members:
+            if member.name not in (self.cluster.local().name, kept.book.member, *kept.sent_to):
+                try:
+                    self.post(member, f"{PREFIX}/keep", to_json(kept.book), 0, _SEND_S)
+                except PeerError:
+                    continue
+                kept.sent_to.add(member.name)
+            if not (copies := copies - 1):
+                return
+
+    def _ended(self) -> list[_Kept]:
+        """Return the logbooks of ended runs, and drop those that are too old to count."""
+        if not self._others:
+            return []
+        running = {each.name for each in self.cluster.members() if each.state.takes_part}
+        since = counted_since(self.wall_clock())
+        self._others = {name: it for name, it in self._others.items() if name in running or it.book.saved_at >= since}
+        return [kept for name, kept in self._others.items() if name not in running]
+
+    def _traffic(self, book: Logbook) -> Traffic:
+        since = counted_since(self.wall_clock())
+        return Traffic.sum(each.traffic for each in book.hours if each.at >= since)
+
+    def _worth(self, book: Logbook) -> tuple[int, float]:
+        traffic = self._traffic(book)
+        return traffic.from_peers + traffic.from_registries, book.saved_at
+
+
+def _crc(node: str) -> int:
+    return crc32(node.encode(errors="replace"))
+
+
+def _place(member: Member) -> int:
+    """Return a member's place in the ring. Nodes with similar names often restart together, so it is a hash."""
+    return _crc(node_name(member))

@@ -1,0 +1,89 @@
+"""The limits of the logbooks. `tests/clusters/test_seeing.py` shows that they outlive their mirrors."""
+
+import msgspec
+import pytest
+
+from app.admin.documents import Traffic, to_json
+from app.admin.logbooks import HOUR_S, MOST_BYTES, Details, Hour, Logbook, Logbooks
+from app.peers.errors import PeerError
+from app.peers.messages import BadMessage
+from gossip.membership import Member
+from tests.app.admin.fakes import FakeFleet, fake_mirror, fake_pull
+from tests.fake_clock import FakeClock
+
+_NOON = 1000 * HOUR_S
+
+
+class Bench:
+    """The logbooks of the first of eight nodes. The members in `down` don't respond."""
+
+    def __init__(self) -> None:
+        self.clock, self.sent, self.down = FakeClock(), [], set()
+        self.clock.now = _NOON
+        self.books = Logbooks(FakeFleet([fake_mirror(number) for number in range(8)]), self._post, self.clock)
+
+    def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
+        if member.name in self.down:
+            raise PeerError("refused", member.name, "Connection refused")
+        self.sent.append((member.name, body))
+        return b""
+
+    def receive(self, member: str, *hours: tuple[int, int], saved_at: float = _NOON, details: bytes = b"{}") -> None:
+        counts = [Hour(at, Traffic.of(count, 0, 0, 0)) for at, count in hours]
+        book = Logbook(member, "node-0", 0, saved_at, False, counts, msgspec.Raw(details))
+        self.books.answer("keep", to_json(book), "")
+
+    def totals(self) -> dict[str, int]:
+        return {each.member: each.traffic.from_peers for each in self.books.earlier()}
+
+
+def test_only_changes_are_sent() -> None:
+    """Two neighbours get each version once. If one of them does not respond, the next node takes its place."""
+    bench = Bench()
+    for _ in range(2):
+        bench.books.write(0, [], Details([], []), is_pulling=False)
+        bench.books.send()
+    first, second = (name for name, _ in bench.sent)
+    bench.down.add(first)
+    bench.books.write(0, [], Details([], []), is_pulling=True)
+    bench.books.send()
+    assert [name in (first, second) for name, _ in bench.sent[2:]] == [True, False]
+
+
+def test_large_pulls_are_left_out() -> None:
+    """A logbook fits into a message, and keeps the latest pulls."""
+    bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
+    bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 4)) for at in range(30)], Details([], pulls), is_pulling=False)
+    bench.books.send()
+    body = bench.sent[0][1]
+    assert (len(body) <= MOST_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, False)
+
+
+def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:
+    """A running mirror reports its bytes itself. Older hours and logbooks drop out."""
+    bench = Bench()
+    bench.receive("member-1", (_NOON, 7))
+    bench.receive("ended", (_NOON - HOUR_S, 1), (_NOON, 20), saved_at=_NOON + 1)
+    bench.receive("ended", (_NOON - HOUR_S, 1))
+    for hours, totals in ((22, {"ended": 21}), (23, {"ended": 20}), (24, {})):
+        bench.clock.now = _NOON + hours * HOUR_S
+        assert bench.totals() == totals
+
+
+def test_the_smallest_logbooks_make_room() -> None:
+    """A mirror that restarts again and again does not push out the logbooks that matter."""
+    bench = Bench()
+    bench.receive("large", (_NOON, 7))
+    for number in range(200):
+        bench.receive(f"empty-{number}")
+    assert (bench.totals()["large"], len(bench.totals())) == (7, 64)
+
+
+def test_invalid_logbooks() -> None:
+    """An invalid logbook is refused, and invalid details count as none."""
+    bench = Bench()
+    for body in (b"", b"{}", b"[" * 50_000):
+        with pytest.raises(BadMessage):
+            bench.books.answer("keep", body, "")
+    bench.receive("ended", details=b'{"finished": 5}')
+    assert bench.books.earlier_details() == [Details([], [])]

@@ -1,0 +1,75 @@
+"""What an operator sees of a simulated cluster with one fault."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.clusters.pulls import Simulator
+from tests.clusters.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, Scenario
+
+_BEGIN_S = 10.0
+
+
+@pytest.fixture(scope="module")
+def simulator() -> Iterator[Simulator]:
+    with closing(Simulator()) as simulator:
+        yield simulator
+
+
+@pytest.mark.parametrize(("hosts", "for_s"), [(2, 30), (3, 8), (5, 30)])
+@pytest.mark.parametrize("mishap", Mishap, ids=lambda mishap: mishap.name.lower())
+def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, hosts: int, for_s: float) -> None:
+    """During a fault of n1, the other mirrors show no other node as not well. Soon after it, all nodes are well.
+
+    Each look makes all doctors run. The first one comes before the gossip has noticed the fault.
+    """
+    during, after = [_BEGIN_S + 0.1, _BEGIN_S + for_s - 2.5], _BEGIN_S + for_s + 30
+    pulls, fault = [Pull(host, "app") for host in range(hosts)], Fault(mishap, _BEGIN_S, for_s, host=1)
+    outcome = simulator.run(Scenario([Host()] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after]))
+    assert not outcome.errors
+    names = {f"n{host}" for host in range(hosts)}
+
+    def blamed(at_s: float, asked: str) -> dict[str, object]:
+        nodes = outcome.seen[at_s, asked]["nodes"]
+        return {each["node"]: each for each in nodes if each["state"] != "well" or each["findings"]}
+
+    is_lost = mishap in (Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT)
+    for asked in names - {"n1"}:
+        for at_s in during:
+            assert blamed(at_s, asked).keys() == {"n1"} if is_lost else blamed(at_s, asked).keys() <= {"n1"}
+    for asked in names:
+        assert blamed(after, asked) == {}
+        assert {each["node"] for each in outcome.seen[after, asked]["nodes"]} == names
+
+
+@pytest.mark.parametrize(("hosts", "at_once", "apart_s"), [(2, 1, 3), (4, 1, 1.5), (8, 4, 1.5), (12, 3, 20)])
+def test_the_figures_outlive_the_mirrors(simulator: Simulator, hosts: int, at_once: int, apart_s: float) -> None:
+    """After two upgrades of all mirrors and the loss of the root, the figures are still those of the registry."""
+    pulls = [Pull(host, "app", 0.05 * bool(host)) for host in range(hosts)]
+    # In the model of the gossip, mirrors that start at the very same moment never meet.
+    restarts = [Fault(Mishap.RESTART, 8 + n // at_once * apart_s, 0.5 + n / 50, n % hosts) for n in range(2 * hosts)]
+    lost_at = restarts[-1].at_s + 12
+    faults = [*restarts, Fault(Mishap.REBOOT, lost_at, 60, host=0)]
+    looks = [lost_at - 6, lost_at + 1, lost_at + 10]
+    outcome = simulator.run(Scenario([Host()] * hosts, [Image("app", [5 * MB] * 2)], pulls, faults, looks_s=looks))
+    assert not outcome.errors
+    upgraded, silent, lost = (outcome.seen[at_s, "n1"] for at_s in looks)
+    for seen in (upgraded, lost):
+        assert seen["traffic"]["from_registries"] == sum(each.registry_bytes for each in outcome.pulls)
+        assert seen["traffic"]["saved_share"] == pytest.approx(1 - outcome.copies / hosts, abs=0.001)
+        assert seen["now_at"] - seen["since_at"] > looks[0]
+        assert seen["incomplete_nodes"] == 0
+    assert sorted(each["node"] for each in upgraded["finished"]) == sorted(f"n{host}" for host in range(hosts))
+    assert sum(each["from_registries"] for each in upgraded["history"]) == upgraded["traffic"]["from_registries"]
+    assert silent["incomplete_nodes"] == 1
+
+
+@pytest.mark.parametrize("mishap", [Mishap.RESTART, Mishap.CRASH])
+def test_a_restart_during_a_pull(simulator: Simulator, mishap: Mishap) -> None:
+    """The figures say that they are incomplete, and the pull has no time, since the mirror has seen only its end."""
+    faults = [Fault(mishap, 9, 1, host=0)]
+    scenario = Scenario([Host()] * 2, [Image("app", [30 * MB])], [Pull(0, "app")], faults, 2 * MB, looks_s=[30])
+    seen = simulator.run(scenario).seen[30, "n1"]
+    assert seen["incomplete_nodes"] == 1
+    assert [each["took_s"] for each in seen["finished"]] == [None]
