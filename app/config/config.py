@@ -245,7 +245,8 @@ class Config:
     )
     max_slowdown: float = Option("--max-slowdown FACTOR", values.slowdown, default="2").help(
         "A pull takes at most this many times as long as without the mirror, plus 2 s. If the peers are too slow for"
-        " that, containerd gets the rest from the registry. `1.2` prefers speed to saved traffic. With `off`, a"
+        " that, containerd gets the rest from the registry. If more than eight nodes pull, the limit is higher."
+        " `1.2` prefers speed to saved traffic. With `off`, a"
         " peer stays in use while it sends 16 KiB in every 2 s, unless its link delays packets by more than 0.3 s."
     )
     verify_relayed: str = Option(

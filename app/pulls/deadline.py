@@ -1,7 +1,7 @@
 """The deadline of a pull: the mirror keeps its requests only while the registry could still finish in time. Pure.
 
     behind  = seconds that the pull has waited for peers - work done in that time + time to hand it back
-    allowed = (--max-slowdown - 1) * (work + round trips) + `SLACK_S`
+    allowed = (--max-slowdown - 1) * (work + round trips) + `SLACK_S`, and more in a fleet; see `stretch`
 
 The *work* is the time that the node would download from the registry until the pull is complete: bytes / pace. It
 includes the bytes that the node's other pulls would get meanwhile; see `Lag.used`. The *pace* is the speed that this
@@ -15,10 +15,11 @@ is too slow.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from math import inf
+from math import inf, log2
 
 from app.limited_dict import LimitedDict
 from app.pulls.record import Origin, Pull
+from app.pulls.speeds import FEW_NODES
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: The promise allows 2 s. The rest is for noticing that a pull is late, and for containerd's way to the registry.
@@ -35,6 +36,14 @@ _SLOW_SHARE, _SLOW_S, _PAUSED_SHARE = 0.25, 2.0, 0.05
 _AT_ONCE_S = 1.0
 #: A pull remembers this many rivals. Forgetting one only makes the deadline earlier.
 _MOST_RIVALS = 32
+
+
+def stretch(nodes: int) -> float:
+    """Return the factor for the allowed time while this many nodes pull: 1 for up to 8, 2 for 16, 3 for 32, and so on.
+
+    Each doubling of a fleet adds a level to its tree, and makes it less likely that the registry can feed all nodes.
+    """
+    return 1 + log2(max(1, nodes / FEW_NODES))
 
 
 @dataclass(slots=True)
@@ -71,10 +80,12 @@ class Lag:
                 self._rivals.setdefault(other, _Rival(self.spent_s)).received += more
         self.spent_s += seconds
 
-    def used(self, pace_of: Callable[[Pull], float], max_slowdown: float, delay_s: float = 0.0) -> float:
+    def used(
+        self, pace_of: Callable[[Pull], float], max_slowdown: float, delay_s: float = 0.0, nodes: int = 1
+    ) -> float:
         """Return which part of the allowed time the pull has lost. Above 1, it is late.
 
-        `delay_s` is how long the mirror's greenlets wait for their turn.
+        `delay_s` is how long the mirror's greenlets wait for their turn. `nodes` pull from the same registry.
 
         Without the mirror, a rival would get about as many bytes as this pull while both run. If they share their
         download slots, a rival that is ahead in containerd's queue would get all its bytes first. These bytes count
@@ -94,7 +105,7 @@ class Lag:
         # A late pull is spending this time. If the estimate fell with each part, the peers would be used again.
         self._hand_back_s = max(_TURNS * delay_s * parts / DOWNLOAD_SLOTS, self._hand_back_s if pull.is_late else 0.0)
         behind_s = self.spent_s - done_s + self._hand_back_s
-        return behind_s / ((max_slowdown - 1) * (work_s + round_trips_s) + SLACK_S)
+        return behind_s / stretch(nodes) / ((max_slowdown - 1) * (work_s + round_trips_s) + SLACK_S)
 
     def downloaded(self, seconds: float, received: Mapping[Pull, int], pace: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.

@@ -1,7 +1,8 @@
 """Tells the *timekeeper* how fast this node downloads from registries, and learns their speeds from it.
 
 The timekeeper is the live member that has started first. So it changes only when it leaves, and then it passes on what
-it knows. If it crashes, the nodes that pull tell the next one what they have learned. No pull ever waits for it.
+it knows. If it crashes, the nodes that pull tell the next one what they have learned. A pull waits for it only if it is
+late in a fleet; see `may_leave`.
 """
 
 from collections.abc import Callable
@@ -20,7 +21,7 @@ from app.peers.errors import PeerError
 from app.peers.messages import MAX_BYTES, MOST_PAUSE_S, BadMessage, parse_message
 from app.peers.tags import started_at_ms
 from app.pulls.record import Run
-from app.pulls.speeds import REPORT_S, Speed, SpeedReport, Speeds
+from app.pulls.speeds import FEW_NODES, REPORT_S, Intake, Speed, SpeedReport, Speeds
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
@@ -30,6 +31,8 @@ SPEEDS_PREFIX = "/_rykte/v1/speeds"
 _CALL_S, _SKIPPED_S = 0.5, 5.0
 #: A timekeeper that leaves tells this many members, since they may be leaving too, about this many registries.
 _HEIRS, _MOST_PASSED_ON = 3, 16
+#: If this many timekeepers in a row don't respond, the cause is probably this node's network. It then decides alone.
+_MOST_FAILURES = 2
 _MOST_REGISTRIES = 256
 
 
@@ -41,10 +44,13 @@ class _Learned:
     timekeeper: str = ""
     #: When the next report may be sent. Infinite while one is on its way.
     due_at: float = 0.0
-    #: Until then, `speed.nodes` is true.
+    #: Until then, `speed` is true. Later, only `speed.alone` is.
     counted_until: float = 0.0
     #: The number of the latest run whose end was reported.
     told: int = -1
+    #: Whether a pull was late since the last report, and how many reports in a row have got no reply.
+    is_late: bool = False
+    failures: int = 0
 
 
 class SpeedExchange:
@@ -55,6 +61,7 @@ class SpeedExchange:
         self._peers = peers
         self._clock = clock
         self._speeds = Speeds(clock)
+        self._intake = Intake()
         self._learned: LimitedDict[str, _Learned] = LimitedDict(_MOST_REGISTRIES)
         self._skipped: dict[str, float] = {}
         self._greenlets = Group()
@@ -62,12 +69,28 @@ class SpeedExchange:
     def speed(self, registry: str) -> Speed:
         """Return what this node knows about the registry."""
         learned = self._learned.get(registry) or _Learned(Speed())
-        return learned.speed if self._clock() < learned.counted_until else replace(learned.speed, nodes=0)
+        return learned.speed if self._clock() < learned.counted_until else Speed(learned.speed.alone)
 
-    def tell(self, registry: str, run: Run | None, *, is_pulling: bool) -> None:
-        """Send a report in the background, if one is due and has news. `run` is this node's latest one."""
+    def pace(self, registry: str) -> float:
+        """Return this node's own pace."""
+        return min(self.speed(registry).fleet_pace, self._intake.limit(registry, self._clock()))
+
+    def may_leave(self, registry: str, nodes: int) -> bool:
+        """Return whether a late pull may go to the registry while `nodes` pull. If not, the next report asks for it."""
+        learned = self._learned.setdefault(registry, _Learned(Speed()))
+        learned.is_late = True
+        return nodes <= FEW_NODES or self.speed(registry).is_scout or learned.failures >= _MOST_FAILURES
+
+    def tell(self, registry: str, run: Run | None, received: int, *, is_pulling: bool) -> None:
+        """Send a report in the background, if one is due and has news.
+
+        `run` is this node's latest one, and `received` the bytes of all its pulls so far.
+        """
         learned = self._learned.setdefault(registry, _Learned(Speed()))
         run = None if run is None or run.number == learned.told else run
+        self._intake.measure(self._clock(), received)
+        if run is not None:
+            self._intake.tried(registry, run)
         if self._clock() < learned.due_at or not (is_pulling or run):
             return
         report = SpeedReport(self._membership.local().name, registry, is_over=not is_pulling)
@@ -77,7 +100,7 @@ class SpeedExchange:
             run_ms = max(1, int(1000 * (run.seen_at - run.began_at)))
             figures = run.number + 1, run.received + run.unseen, run_ms
             report = SpeedReport(report.node, registry, *figures, not run.is_over, report.is_over)
-        learned.due_at = inf
+        report, learned.is_late, learned.due_at = replace(report, is_late=learned.is_late), False, inf
         self._greenlets.spawn(self._report, report, learned)
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
@@ -102,8 +125,10 @@ class SpeedExchange:
             (timekeeper,) = self._oldest(1) or (self._membership.local(),)
             if learned.timekeeper not in ("", timekeeper.name):
                 report = replace(report, known=learned.speed)
-            if (speed := self._send(timekeeper, report)) is not None:
-                learned.speed, learned.timekeeper = speed, timekeeper.name
+            if (speed := self._send(timekeeper, report)) is None:
+                learned.failures += 1
+            else:
+                learned.speed, learned.timekeeper, learned.failures = speed, timekeeper.name, 0
                 pause_s = min(max(REPORT_S, speed.pause_ms / 1000), MOST_PAUSE_S)
                 learned.counted_until = self._clock() + 2 * pause_s
         finally:

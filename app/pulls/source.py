@@ -206,7 +206,7 @@ class PullSource:
         # Other nodes hear nothing of a registry for which no peer is asked (--mirrored-registry, --registry-filter).
         for registry in {pull.registry for pull, watch in self._watches.items() if watch.held or watch.released_at}:
             is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
-            self.exchange.tell(registry, self.pulls.runs.get(registry), is_pulling=is_pulling)
+            self.exchange.tell(registry, self.pulls.runs.get(registry), self.pulls.received, is_pulling=is_pulling)
 
     def _measure(self, pull: Pull, watch: _Watch, now: float, passed_s: float, received: dict[Pull, int]) -> None:
         """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
@@ -216,25 +216,26 @@ class PullSource:
             watch.lag.waited((now if watch.held else watch.released_at) - watch.held_at, received)
         watch.held_at = now if watch.held else inf
         if self.exchange.speed(pull.registry).alone and not watch.held and _is_downloading(pull):
-            pull.is_slow = watch.lag.downloaded(passed_s, received, self._pace(watch, pull))
+            pull.is_slow = watch.lag.downloaded(passed_s, received, self.exchange.speed(pull.registry).pace)
 
     def _judge(self, pull: Pull, watch: _Watch) -> None:
         """Decide whether the pull is late. If so, end its requests."""
         may_be_late = watch.may_end and not pull.needs_peers and pull.missing + len(watch.held) > 0
         delay_s = sorted(self._delays_s)[1]  # the median, since a single stall says nothing about the next request
-        used = watch.lag.used(partial(self._pace, watch), self.max_slowdown, delay_s) if may_be_late else 0.0
-        pull.is_late = used > _CHECK_AT and (pull.is_late or self.can_deliver(pull.key)) and used > 1
+        used = watch.lag.used(self._pace, self.max_slowdown, delay_s, watch.nodes) if may_be_late else 0.0
+        is_due = used > _CHECK_AT and (pull.is_late or self.can_deliver(pull.key)) and used > 1
+        pull.is_late = is_due and (pull.is_late or self.exchange.may_leave(pull.registry, watch.nodes))
         if not pull.is_late:
             return
         if not pull.was_late:
-            pull.was_late, mb_per_s = True, round(self._pace(watch, pull) / 1e6, 1)
+            pull.was_late, mb_per_s = True, round(self._pace(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "registry_mb_per_s": mb_per_s}
             log.info("pull handed back to the registry, which would be faster", image=pull.name, **figures)
         for held in watch.held:
             gevent.get_hub().loop.run_callback(_end, watch, held)
 
-    def _pace(self, watch: _Watch, pull: Pull) -> float:
-        return self.exchange.speed(pull.registry).pace(watch.nodes)
+    def _pace(self, pull: Pull) -> float:
+        return self.exchange.pace(pull.registry)
 
 
 def _end(watch: _Watch, held: _Held) -> None:

@@ -1,8 +1,15 @@
-"""How fast a node would download from a registry if all nodes that are pulling went there. Pure.
+"""How fast a node would download from a registry if all nodes that are pulling went there: its *pace*. Pure.
 
-That *pace* is `min(alone, together / nodes)`. It is optimistic: too high a pace only costs traffic, but too low a pace
-breaks the promise of the deadline. So `alone` is the highest of the latest speeds. And `nodes` is at most the size of
-the largest *crowd*: nodes that were seen to slow each other down. All speeds are in bytes per second.
+**A pace counts only as far as it has been seen lately.**
+
+- While several nodes download from the registry, the pace is what the fastest of them gets.
+- Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a pace only costs traffic,
+  but too low a pace breaks the promise of the deadline.
+- In a fleet, a wrong guess costs many copies. So there, the latest download of this rollout outranks earlier ones. And
+  only a few late nodes go to the registry, the *scouts*. Others follow only as the scouts get the pace there.
+- A node's own pace is at most its `Intake`.
+
+All speeds are in bytes per second.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,41 +19,63 @@ from math import inf
 
 from app.limited_dict import LimitedDict
 from app.peers.messages import Count, Name, Pauses, PeerMessage
-from app.source import PIECE_BYTES
+from app.pulls.record import Run
+from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: The pace while nothing is known. A holder that is much slower than this makes the node try the registry.
 _UNKNOWN_PACE = 10_000_000
 #: A node that pulls reports at this interval, or less often if there are very many; see `Pauses`.
 REPORT_S = 0.4
-#: A run shows the registry's speed if it has this many bytes or seconds. Shorter ones count only if there is no other.
-_SOLID_BYTES, _SOLID_S = 4 * PIECE_BYTES, 2.0
-#: Nodes slow each other down if each has less than this share of the speed `alone`, but together they have more.
-#: Two such nodes may just have slow links.
-_CROWDED, _LEAST_CROWD = 0.7, 3
+#: A run of `_SOLID_BYTES` shows that the registry is at least that fast. Smaller ones count only if there is no other.
+#: Only a *steady* run, which takes `STEADY_S`, shows that it is no faster: a short one consists mostly of round trips.
+_SOLID_BYTES, STEADY_S = 4 * PIECE_BYTES, 2.0
+#: It takes this many slow runs to lower the pace, since one or two nodes may just have slow links.
+_WITNESSES = 3
+#: More pulling nodes than this are a *fleet*. Up to this number, all late nodes go to the registry at once.
+FEW_NODES = 8
+#: A fleet has `_WITNESSES` scouts, and `_FOLLOWERS` more for each scout that gets this share of the pace.
+_AT_PACE, _FOLLOWERS = 0.7, 3
+#: A scout keeps its place for this long, so that its run is steady by then. After that, it keeps it only while it gets
+#: this share of the pace. So scouts that can't reach the registry don't hold up the others.
+_SCOUT_S, _USEFUL_SHARE = STEADY_S + 1.0, 0.25
+#: The latest download lowers a fleet's pace to this share at most. A root that is even slower gets replaced.
+_LEAST_SHARE = 0.25
+#: The intake is measured over this long. It limits the pace for `_INTAKE_KEPT_S`, since a link may be repaired.
+_INTAKE_S, _INTAKE_KEPT_S = 1.0, 3600.0
 #: No report counts for more, so that the sums fit into a message.
 _HIGHEST_SPEED = 10**11
-_MOST_RUNS, _MOST_REGISTRIES, _MOST_NODES = 16, 256, 16_384
+_MOST_REGISTRIES, _MOST_NODES = 256, 16_384
 
 
 class Speed(PeerMessage, frozen=True):
-    """What is known of a registry. 0 means unknown. `nodes` are pulling now, and may report again after `pause_ms`."""
+    """What is known of a registry. 0 means unknown. `nodes` are pulling now, and may report again after `pause_ms`.
+
+    `alone`: what one node has lately got. `shared`: what the fastest node gets now, if several are downloading.
+    `latest`: in a fleet, what the latest download has got. `is_scout`: the sender may hand late pulls back.
+    """
 
     alone: Count = 0
-    together: Count = 0
-    crowd: Count = 0
+    shared: Count = 0
     nodes: Count = 0
     pause_ms: Count = 0
+    latest: Count = 0
+    is_scout: bool = False
 
-    def pace(self, nodes: int) -> float:
-        """Return the speed that each of this many nodes would get."""
-        alone = self.alone or _UNKNOWN_PACE
-        return min(alone, max(self.together, alone) / max(1, min(nodes, self.crowd)))
+    @property
+    def pace(self) -> float:
+        """The speed with which a root is compared."""
+        return self.shared or self.alone or _UNKNOWN_PACE
+
+    @property
+    def fleet_pace(self) -> float:
+        """The speed with which a pull from peers is compared."""
+        return min(self.pace, max(self.latest or inf, _LEAST_SHARE * self.alone))
 
 
 class SpeedReport(PeerMessage, frozen=True):
     """`node` pulls from `registry`, unless `is_over`. Its latest `run` has got `received` bytes in `run_ms`, or less.
 
-    `known`: what the node has learned from an earlier timekeeper, or as one.
+    `known`: what the node has learned from an earlier timekeeper, or as one. `is_late`: it wants to be a scout.
     """
 
     node: Name
@@ -57,46 +86,97 @@ class SpeedReport(PeerMessage, frozen=True):
     is_downloading: bool = False
     is_over: bool = False
     known: Speed | None = None
+    is_late: bool = False
 
     @property
     def speed(self) -> float:
         return min(1000 * self.received / (self.run_ms or inf), _HIGHEST_SPEED)
 
+    @property
+    def is_steady(self) -> bool:
+        return self.run_ms >= 1000 * STEADY_S
+
+
+@dataclass(frozen=True, slots=True)
+class _Puller:
+    """A node that counts as pulling `until` then."""
+
+    until: float
+    #: The speed of its steady run from the registry, or 0. And the highest sum of all these speeds during that run.
+    speed: float = 0.0
+    together: float = 0.0
+
+
+@dataclass(slots=True)
+class _Scout:
+    until: float
+    is_at_pace: bool = False
+
 
 @dataclass(slots=True)
 class _Registry:
     #: The latest runs by node and number: whether each is solid, and its speed.
-    runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_MOST_RUNS))
-    #: The pulling nodes: until when each counts as such, and the speed of its solid run from the registry, or 0.
-    nodes: LimitedDict[str, tuple[float, float]] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
+    runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
+    nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
+    scouts: LimitedDict[str, _Scout] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
+    #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and how many scouts may be.
     together: float = 0.0
-    crowd: int = 0
-    is_crowded: bool = False
+    shared: float = 0.0
+    places: int = _WITNESSES
+    #: `Speed.latest`, and the highest speed of a solid run since the last `count`.
+    latest: float = 0.0
+    reported: float = 0.0
     counted_at: float = -inf
 
     @property
-    def alone(self) -> float:
-        return max(self.runs.values(), default=(False, 0.0))[1]
+    def best(self) -> tuple[bool, float]:
+        return max(self.runs.values(), default=(False, 0.0))
 
-    def record(self, report: SpeedReport) -> None:
-        """Remember the speed of a run. A slow one counts only at its end, when it is clear that it had no crowd."""
-        key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.run_ms >= 1000 * _SOLID_S
+    @property
+    def alone(self) -> float:
+        return self.best[1]
+
+    def record(self, report: SpeedReport, until: float) -> None:
+        """Remember the node, and the speed of its run. A slow run counts only at its end.
+
+        If other nodes have downloaded meanwhile, the run might have had their bytes too.
+        """
+        together = max(self.together, self.nodes.get(report.node, _Puller(until)).together)
+        is_running = report.is_downloading and report.is_steady
+        self.nodes[report.node] = _Puller(until, report.speed, together) if is_running else _Puller(until)
+        if report.is_over:
+            del self.nodes[report.node]
+        key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.is_steady
+        self.reported = max(self.reported, report.speed * is_solid)
         if not report.is_downloading and report.received < PIECE_BYTES:
             self.runs.pop(key, None)  # the registry has refused it, or there was little to get
-        elif key in self.runs or report.speed > self.alone or not (report.is_downloading or self.is_crowded):
-            self.runs[key] = is_solid, report.speed
+        elif key in self.runs or self._counts(report, is_solid=is_solid):
+            self.runs[key] = is_solid, max(report.speed, min(together, self.alone))
+
+    def _counts(self, report: SpeedReport, *, is_solid: bool) -> bool:
+        return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
+
+    def admit(self, report: SpeedReport, now: float, until: float) -> bool:
+        """Return whether the node is a scout. A late node becomes one if a place is free."""
+        if report.is_late and len(self.scouts) < self.places:
+            self.scouts.setdefault(report.node, _Scout(until + _SCOUT_S))
+        if (scout := self.scouts.get(report.node)) is not None and report.run:
+            share = report.speed / Speed(int(self.alone), int(self.shared)).pace
+            scout.is_at_pace = share >= _AT_PACE
+            scout.until = max(scout.until, until if share >= _USEFUL_SHARE else now)
+        return scout is not None
 
     def count(self, now: float) -> None:
-        """Forget the nodes that no longer report, and find out whether the others slow each other down."""
+        """Forget the nodes that no longer report, and find out what the others get."""
         self.counted_at = now
-        for node in [node for node, (until, _) in self.nodes.items() if until < now]:
-            del self.nodes[node]
-        speeds = [speed for _, speed in self.nodes.values() if speed]
-        self.is_crowded = len(speeds) >= _LEAST_CROWD and max(speeds) < _CROWDED * self.alone < sum(speeds)
-        if self.is_crowded:
-            self.together, self.crowd = sum(speeds), max(self.crowd, len(speeds))
-        elif _CROWDED * sum(speeds) > self.together:
-            self.together, self.crowd = 0.0, 0
+        for table in self.nodes, self.scouts:
+            for node in [node for node, each in table.items() if each.until < now]:
+                del table[node]
+        speeds = [each.speed for each in self.nodes.values() if each.speed]
+        self.together, self.shared = sum(speeds), max(speeds) if len(speeds) >= _WITNESSES else 0.0
+        is_fleet = len(self.nodes) > (0 if self.latest else FEW_NODES)  # it stays one until its last node is done
+        self.latest, self.reported = (self.reported or self.latest) * is_fleet, 0.0
+        self.places = _WITNESSES + _FOLLOWERS * sum(each.is_at_pace for each in self.scouts.values())
 
 
 class Speeds:
@@ -113,20 +193,45 @@ class Speeds:
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
             known.runs["", 0] = True, report.known.alone
-            if not known.crowd:
-                known.together, known.crowd = report.known.together, report.known.crowd
         pause_s = max(REPORT_S, self._pauses.next_s(now))
-        is_steady = report.is_downloading and report.run_ms >= 1000 * _SOLID_S
-        known.nodes[report.node] = now + 2 * pause_s, report.speed if is_steady else 0.0
-        if report.is_over:
-            del known.nodes[report.node]
         if now >= known.counted_at + REPORT_S:  # not for each report, since there may be thousands of nodes
             known.count(now)
-        known.record(report)
-        return Speed(int(known.alone), int(known.together), known.crowd, len(known.nodes), int(1000 * pause_s))
+        known.record(report, now + 2 * pause_s)
+        is_scout = known.admit(report, now, now + 2 * pause_s)
+        nodes, pause_ms = len(known.nodes), int(1000 * pause_s)
+        return Speed(int(known.alone), int(known.shared), nodes, pause_ms, int(known.latest), is_scout)
 
     def known(self, most: int) -> Iterator[tuple[str, Speed]]:
         """Yield the registries that were used last, with their speeds."""
         for name, each in islice(reversed(self._registries.items()), most):
             if each.alone:
-                yield name, Speed(int(each.alone), int(each.together), each.crowd)
+                yield name, Speed(int(each.alone))
+
+
+class Intake:
+    """The highest speed at which this node has ever received bytes, from peers and registries together.
+
+    It shows what the node can take only after a steady run from the registry: until then, the peers may have been slow.
+    """
+
+    def __init__(self) -> None:
+        self._highest = 0.0
+        self._began_at, self._received = -inf, 0
+        self._tried_at: LimitedDict[str, float] = LimitedDict(_MOST_REGISTRIES)
+
+    def measure(self, now: float, received: int) -> None:
+        """Call this several times a second while the node pulls. `received`: the bytes of all its pulls so far."""
+        if (passed_s := now - self._began_at) >= _INTAKE_S:
+            unseen = DOWNLOAD_SLOTS * PIECE_BYTES  # containerd may not have written them yet
+            self._highest = max(self._highest, (received - self._received + unseen) / passed_s)
+            self._began_at, self._received = now, received
+
+    def tried(self, registry: str, run: Run) -> None:
+        """Record a run from the registry. One that has hardly got bytes shows an outage, not a slow node."""
+        if run.seen_at - run.began_at >= STEADY_S and run.received >= _SOLID_BYTES:
+            self._tried_at[registry] = run.seen_at
+
+    def limit(self, registry: str, now: float) -> float:
+        """Return the highest pace that this node can have. Infinite if that is not known."""
+        is_known = self._highest > 0 and now - self._tried_at.get(registry, -inf) < _INTAKE_KEPT_S
+        return self._highest if is_known else inf

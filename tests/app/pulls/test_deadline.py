@@ -42,6 +42,14 @@ def test_the_promise(speed: float, total: int, factor: float) -> None:
     assert lag.spent_s + pull.missing / _PACE <= factor * total / _PACE + SLACK_S + step_s + 1e-6
 
 
+@pytest.mark.parametrize(("nodes", "allowed_s"), [(1, 11), (8, 11), (16, 22), (64, 44)])
+def test_a_fleet_has_more_time(nodes: int, allowed_s: float) -> None:
+    """Each doubling above eight nodes adds the allowed time once more."""
+    lag = Lag(pull_of(100 * MB))
+    wait(lag, allowed_s, {})
+    assert lag.used(lambda _pull: _PACE, 2, nodes=nodes) == pytest.approx(1)
+
+
 def test_peers_at_half_the_pace_are_fast_enough() -> None:
     """With the default, a pull is not late if it takes twice the registry's time."""
     lag = Lag(pull_of(100 * MB))

@@ -39,7 +39,7 @@ class Cluster:
         """Let a node report twice. Return the speed that it knows then."""
         for _ in range(2):
             self.clock.now += 1
-            self.nodes[name].tell("r", run, is_pulling=True)
+            self.nodes[name].tell("r", run, 0, is_pulling=True)
             gevent.idle()
         return self.nodes[name].speed("r").alone
 
@@ -83,12 +83,32 @@ def test_the_number_of_nodes_expires(cluster: Cluster) -> None:
     assert cluster.nodes["c"].speed("r").nodes == 0
 
 
+def test_leave_in_a_fleet(cluster: Cluster) -> None:
+    """A late node of a fleet goes to the registry only as a scout. Among few nodes, it need not ask."""
+    for name in "de":
+        cluster.start(name)
+    assert cluster.nodes["a"].may_leave("r", nodes=8)
+    assert not any(node.may_leave("r", nodes=9) for node in cluster.nodes.values())
+    cluster.clock.now += 1
+    for node in cluster.nodes.values():
+        node.tell("r", None, 0, is_pulling=True)
+    gevent.idle()
+    assert sum(node.may_leave("r", nodes=9) for node in cluster.nodes.values()) == 3
+
+
+def test_leave_without_a_timekeeper(cluster: Cluster) -> None:
+    """A late node that reaches no timekeeper does not wait for leave."""
+    del cluster.nodes["a"], cluster.nodes["b"]
+    cluster.pull("c")
+    assert cluster.nodes["c"].may_leave("r", nodes=100)
+
+
 def test_no_report_without_news(cluster: Cluster) -> None:
     """A node that has finished sends nothing, and one that pulls waits for its turn."""
     before, node = cluster.posts, cluster.nodes["c"]
-    node.tell("r", None, is_pulling=True)
+    node.tell("r", None, 0, is_pulling=True)
     cluster.clock.now += 60
-    node.tell("r", Run(0, 0.0, 1.0, SPEED, is_over=True), is_pulling=False)
+    node.tell("r", Run(0, 0.0, 1.0, SPEED, is_over=True), 0, is_pulling=False)
     gevent.idle()
     assert cluster.posts == before
 

@@ -70,7 +70,13 @@ class Scene(PullScene):
     def speed(self, _registry: str) -> Speed:
         return Speed(PACE)
 
-    def tell(self, registry: str, _run: object, *, is_pulling: bool) -> None:
+    def pace(self, _registry: str) -> float:
+        return PACE
+
+    def may_leave(self, _registry: str, _nodes: int) -> bool:
+        return True
+
+    def tell(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
         self.told.append(registry)
 
     def requested(self, request: Query) -> None:

@@ -1,9 +1,13 @@
 """What the timekeeper concludes from the nodes' reports."""
 
+from collections.abc import Callable
+from math import inf
+
 import pytest
 
 from app.peers.messages import MOST_PAUSE_S
-from app.pulls.speeds import REPORT_S, Speed, SpeedReport, Speeds
+from app.pulls.record import Run
+from app.pulls.speeds import REPORT_S, Intake, Speed, SpeedReport, Speeds
 from tests.fake_clock import FakeClock
 
 MB = 1_000_000
@@ -15,7 +19,7 @@ class Board:
         self.speeds = Speeds(self.clock)
         self._runs = 0
 
-    def download(self, *speeds: float, seconds: float = 4.0) -> Speed:
+    def download(self, *speeds: float, seconds: float = 4.0, waiting: int = 0) -> Speed:
         """Let one node for each speed download at the same time. Return the reply to a node that pulls later."""
         self._runs += 1
         steps = round(seconds / REPORT_S)
@@ -24,8 +28,27 @@ class Board:
             for node, speed in enumerate(speeds):
                 figures = self._runs, int(speed * step * REPORT_S), int(1000 * step * REPORT_S)
                 self.speeds.report(SpeedReport(f"n{node}", "r", *figures, is_downloading=step < steps))
+            for node in range(waiting):
+                self.speeds.report(SpeedReport(f"child{node}", "r"))
+            if step == steps - 1:
+                self.during = self.speeds.report(SpeedReport("later", "r"))
         self.clock.now += 10
         return self.speeds.report(SpeedReport("later", "r"))
+
+    def late(self, nodes: int, speed: Callable[[int], float], seconds: float) -> int:
+        """Let nodes be late. `speed` returns what each of so many scouts gets. Return how many have become scouts."""
+        run_s: dict[int, float] = {}
+        for _ in range(round(seconds / REPORT_S)):
+            self.clock.now += REPORT_S + 0.001
+            run_s = {node: each + REPORT_S for node, each in run_s.items()}
+            for node in range(nodes):
+                report = SpeedReport(f"late{node}", "r", is_late=True)
+                if node in run_s:
+                    figures = 1, int(speed(len(run_s)) * run_s[node]), int(1000 * run_s[node])
+                    report = SpeedReport(report.node, "r", *figures, is_downloading=True)
+                if self.speeds.report(report).is_scout:
+                    run_s.setdefault(node, 0.0)
+        return len(run_s)
 
 
 @pytest.fixture
@@ -34,33 +57,65 @@ def board() -> Board:
 
 
 def test_nothing_is_known(board: Board) -> None:
-    """Without a measurement the pace is 10 MB/s, also for many nodes."""
-    assert board.download().pace(100) == 10 * MB
+    """Without a measurement the pace is 10 MB/s."""
+    assert board.download().pace == 10 * MB
 
 
-def test_a_slow_node_does_not_lower_the_pace(board: Board) -> None:
-    """The pace is the highest of the latest speeds. Only many slower downloads replace it."""
+def test_one_slow_download_does_not_lower_the_pace(board: Board) -> None:
+    """The pace is the highest of the latest speeds. It takes three slower downloads to replace it."""
     board.download(20 * MB)
-    paces = [board.download(2 * MB).pace(4) for _ in range(16)]
-    assert paces == pytest.approx([20 * MB] * 15 + [2 * MB], rel=0.01)
+    assert [board.download(2 * MB).pace for _ in range(3)] == pytest.approx([20 * MB, 20 * MB, 2 * MB], rel=0.01)
+
+
+def test_short_downloads_do_not_lower_the_pace(board: Board) -> None:
+    """A download of less than 2 s may be slow only because of its round trips."""
+    board.download(20 * MB)
+    assert [board.download(8 * MB, seconds=1.2).pace for _ in range(5)] == pytest.approx([20 * MB] * 5, rel=0.01)
 
 
 @pytest.mark.parametrize(
-    ("speeds", "pace"),
-    [([5, 5, 5, 5], 5), ([20, 20, 20, 2], 20), ([10, 10], 20), ([2, 2, 2], 20), ([1] * 20, 2)],
-    ids=["shared uplink", "fast registry", "two slow nodes", "three slow nodes", "more nodes than runs"],
+    ("speeds", "during", "after"),
+    [([5] * 4, 5, 20), ([20, 20, 20, 2], 20, 20), ([2, 2], 20, 20), ([2] * 3, 2, 6), ([1] * 20, 1, 20)],
+    ids=["shared uplink", "fast registry", "two slow nodes", "slower registry", "many nodes"],
 )
-def test_nodes_that_download_together(board: Board, speeds: list[int], pace: int) -> None:
-    """Of ten nodes, only as many must share the speed as were seen to slow each other down."""
+def test_nodes_that_download_together(board: Board, speeds: list[int], during: int, after: int) -> None:
+    """While several nodes download, the pace is what they get. Later, one node may get all of it."""
     board.download(20 * MB)
-    assert board.download(*(each * MB for each in speeds)).pace(10) == pytest.approx(pace * MB, rel=0.05)
+    later = board.download(*(each * MB for each in speeds))
+    assert (board.during.pace, later.pace) == pytest.approx((during * MB, after * MB), rel=0.05)
 
 
-def test_the_uplink_is_widened(board: Board) -> None:
-    """The common limit is forgotten when nodes exceed it."""
+@pytest.mark.parametrize(("uplink", "scouts"), [(20, 3), (10_000, 100)], ids=["full", "open"])
+def test_scouts(board: Board, uplink: int, scouts: int) -> None:
+    """Of a hundred late nodes, three try the registry. The others follow only if these get the pace."""
     board.download(20 * MB)
-    assert board.download(7 * MB, 7 * MB, 7 * MB).crowd == 3
-    assert board.download(20 * MB, 20 * MB).pace(10) == pytest.approx(20 * MB, rel=0.01)
+    assert board.late(100, lambda scouts: min(20, uplink / scouts) * MB, seconds=2 if uplink == 20 else 6) == scouts
+
+
+@pytest.mark.parametrize(("nodes", "root", "pace"), [(4, 8, 20), (20, 8, 8), (20, 1, 5)])
+def test_the_root_outranks_history(board: Board, nodes: int, root: int, pace: int) -> None:
+    """While a fleet pulls, the pace is what the root gets, but at least a quarter of the known speed."""
+    board.download(20 * MB)
+    later = board.download(root * MB, waiting=nodes)
+    assert (board.during.fleet_pace, later.fleet_pace) == pytest.approx((pace * MB, 20 * MB), rel=0.01)
+
+
+def test_scouts_without_a_way_to_the_registry(board: Board) -> None:
+    """Scouts that get nothing make room for others."""
+    board.download(20 * MB)
+    assert 6 <= board.late(100, lambda _scouts: 0, seconds=6) <= 9
+
+
+def test_intake() -> None:
+    """A node's best speed limits its pace, but only after it has tried the registry, and not for ever."""
+    intake = Intake()
+    for second, received in enumerate((0, 50 * MB, 60 * MB)):
+        intake.measure(second, received)
+    intake.tried("r", Run(0, 0.0, 3.0, received=1000))
+    assert intake.limit("r", 3) == inf
+    intake.tried("r", Run(1, 0.0, 3.0, received=30 * MB))
+    assert intake.limit("r", 3) == pytest.approx(50 * MB, rel=0.1)
+    assert intake.limit("other", 3) == intake.limit("r", 7200) == inf
 
 
 def test_a_refused_download_is_no_measurement(board: Board) -> None:
