@@ -15,6 +15,11 @@ share three download slots. If several nodes downloaded parts of an image, all t
 A node's children for all digests share its link, and only the node itself knows whether that is full. So a busy parent
 may refuse a child, which then asks again; see `Parent.may_refuse`.
 
+One node brings large content into its zone: the *zone gate*. While it is alive, the others take parents only there.
+
+These limits give way only if the tree is stuck, and then for one node at a time. If each node that has waited long were
+placed, parents on slow links would get more children than they can feed, and the tree would grow even more slowly.
+
 A child that can't keep up with its parent loses its own children; see `delays_others`.
 
 A parent must have strictly more bytes than its child. So parents never form a cycle, even if coordinators are wrong.
@@ -22,14 +27,15 @@ A parent must have strictly more bytes than its child. So parents never form a c
 The state can be lost at any time, since the next reports restore it. Its size is limited, whatever other nodes send.
 """
 
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
 from app.herd.messages import MOST_NAMES, AskAgain, ParentRequest, Report
 from app.herd.settings import (
+    BEHIND_BYTES,
     BEHIND_S,
     CHAIN,
     CHAIN_S,
@@ -42,7 +48,7 @@ from app.herd.settings import (
     OVERDUE_S,
     PATIENCE_S,
     PERIOD_S,
-    SLOW_FACTOR,
+    SLOW_SHARE,
     SLOW_START,
     SMALL_CHILDREN,
 )
@@ -64,11 +70,12 @@ class _Row:
     """What a node has of a digest."""
 
     heard_at: float
+    zone: str
     offset: int = 0
     complete: bool = False
     parent: str = ""
     depth: int = 0
-    children: int = 0
+    children: list[str] = field(default_factory=list)
     refused_at: float = -inf
     #: When the node was sent to the registry, when it last got a parent or bytes, and how long the first ones took.
     upstream_since: float | None = None
@@ -88,8 +95,10 @@ class _Row:
     measured: tuple[float, int, int] | None = None
     #: `Report.received` in the node's first report.
     received: float = inf
-    #: Whether one of the node's children was found too slow.
+    #: Whether one of the node's children was found too slow. That child reports no more, but still uses the link.
     had_slow_child: bool = False
+    #: Whether the node seemed to delay others at its last report.
+    seems_slow: bool = False
 
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
@@ -101,9 +110,34 @@ class _Row:
         if is_over or self.measured is None:
             self.measured = (now, self.offset, received) if self.offset else None
 
+    def lags(self, parent: "_Row", other: "_Row", share: float = 1.0) -> bool:
+        """Whether the node is far behind its parent, and gets much less than this share of another node's speed.
+
+        That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
+        download does not show that a node is slow.
+        """
+        if not (self.speed and other.speed) or parent.offset - self.offset < max(BEHIND_BYTES, BEHIND_S * self.speed):
+            return False
+        least = SLOW_SHARE * share
+        return self.speed < least * other.speed and self.speed_in_all < least * other.speed_in_all
+
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
         return now - self.heard_at < (MOST_PAUSE_S if self.complete else LEASE_S)
+
+
+@dataclass(slots=True)
+class _Zone:
+    """The nodes of a herd that are in one zone, or that have none."""
+
+    #: The nodes that have bytes, and fewer than `CHILDREN` children.
+    parents: dict[str, None] = field(default_factory=dict)
+    #: The nodes that have bytes, and fewer than `MOST_CHILDREN` children. Overdue nodes get one of these.
+    reserve: dict[str, None] = field(default_factory=dict)
+    #: The node that brings the content into the zone, or has all of it.
+    gate: str = ""
+    #: When a node last got a parent that delivered, or had to accept it.
+    grew_at: float = -inf
 
 
 @dataclass(slots=True)
@@ -111,10 +145,7 @@ class _Herd:
     """The nodes that need one digest."""
 
     rows: dict[str, _Row] = field(default_factory=dict)
-    #: The nodes that have bytes, and fewer than `CHILDREN` children.
-    parents: dict[str, None] = field(default_factory=dict)
-    #: The nodes that have bytes, and fewer than `MOST_CHILDREN` children. Overdue nodes get one of these.
-    reserve: dict[str, None] = field(default_factory=dict)
+    zones: defaultdict[str, _Zone] = field(default_factory=lambda: defaultdict(_Zone))
     #: The nodes that were sent to the registry.
     downloaders: set[str] = field(default_factory=set)
     #: The node with the most bytes.
@@ -135,6 +166,36 @@ class _Herd:
     def is_small(self) -> bool:
         """Whether the content is small. Also true while its size is unknown."""
         return self.total <= SMALL_BYTES
+
+    def feeds(self, row: _Row, zone: str) -> bool:
+        """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
+        return any((self.rows[name].zone == row.zone) == (zone == row.zone) for name in row.children)
+
+    def is_kept_free(self, row: _Row, zone: str) -> bool:
+        """Whether the node should take no further child from this zone while the tree grows elsewhere.
+
+        A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
+        registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
+        """
+        return (zone != row.zone or row.upstream_since is not None) and self.feeds(row, zone)
+
+    def has_gate(self, zone: str, now: float) -> bool:
+        gate = self.rows.get(self.zones[zone].gate)
+        return gate is not None and gate.is_fresh(now)
+
+    def has_more(self, row: _Row, now: float) -> bool:
+        """Whether a live node has more bytes than this one, or its zone's gate gets them from another zone."""
+        front = self.rows.get(self.front)
+        if front is not None and front.offset > row.offset and now - front.heard_at < LEASE_S:
+            return True
+        source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
+        return source is not None and source.zone != row.zone and source.offset > row.offset
+
+    def is_overdue(self, row: _Row, now: float) -> bool:
+        """Whether the node has long waited for a parent, and so have all others of its zone."""
+        since = max(self.zones[row.zone].grew_at, now if row.waits_since is None else row.waits_since)
+        slow_s = min(SLOW_START * self.start_s, MOST_PAUSE_S) if self.start_s < inf else 0.0
+        return now - since >= max(OVERDUE_S, slow_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,34 +255,42 @@ class Coordinator:
         own.root = ask.root
         if own.parent in herd.rows and own.waits_since is not None:  # the parent has sent no byte
             herd.rows[own.parent].refused_at = now
-        self._leave_parent(herd, own)
+        elif own.parent == herd.zones[own.zone].gate:  # the gate has stopped sending
+            herd.zones[own.zone].gate = ""
+        self._leave_parent(herd, ask.node)
         if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
             own.waits_since, own.wanted = now, ask.offset
         if parent := self._find_parent(herd, ask, now, waited_s=now - own.waits_since):
-            return self._adopt(herd, own, parent, now, is_overdue=now - own.waits_since >= OVERDUE_S)
+            return self._adopt(herd, ask.node, parent, now)
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < MEMORY_S:
             return self._grant(herd, ask, now)
         if any(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
             return Wait()
-        front = herd.rows.get(herd.front)
-        if front is not None and front.offset > ask.offset and now - front.heard_at < LEASE_S:
+        if herd.has_more(own, now):
             return Wait()
         expected = self._resumed(ask, now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
         return Wait("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
-    def _adopt(self, herd: _Herd, child: _Row, parent: str, now: float, *, is_overdue: bool) -> Parent:
+    def _adopt(self, herd: _Herd, node: str, parent: str, now: float) -> Parent:
         """Record a new child.
 
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
         sends no more than it receives. And if no other node could be the parent, waiting would be useless.
+        The first child in another zone counts separately, since that whole zone waits for it.
         """
-        row = herd.rows[parent]
-        is_needed = not row.children and (not row.complete or len(herd.parents) == 1)
+        child, row = herd.rows[node], herd.rows[parent]
+        zone, is_overdue = herd.zones[child.zone], herd.is_overdue(child, now)
+        is_only = len(herd.zones[row.zone].parents) == 1
+        is_needed = not herd.feeds(row, child.zone) and (not row.complete or is_only)
+        if is_needed or is_overdue:
+            zone.grew_at = now
+        if row.zone != child.zone or not herd.has_gate(child.zone, now):
+            zone.gate = node if row.zone != child.zone else parent
         child.parent, child.grew_at = parent, now
         child.depth, child.speed, child.measured = row.depth + 1, None, None
-        row.children += 1
+        row.children.append(node)
         self._offer(herd, parent)
         return Parent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
 
@@ -270,8 +339,9 @@ class Coordinator:
                 herd.refused_at = [*herd.refused_at[-1:], now]
             return True
         herd.total = max(herd.total, report.total)
-        had_capacity = report.node in herd.parents
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
+        parents = herd.zones[row.zone].parents
+        had_capacity = report.node in parents
         row.received = min(row.received, report.received)
         row.measure(now, report.received)
         # The download is not recorded yet if this coordinator has restarted, or if another coordinator allowed it.
@@ -279,30 +349,33 @@ class Coordinator:
             row.upstream_since = now
             herd.downloaders.add(report.node)
         if report.complete:
-            self._leave_parent(herd, row)
+            self._leave_parent(herd, report.node)
             row.upstream_since = None
             herd.downloaders.discard(report.node)
         self._offer(herd, report.node)
-        return report.complete or (report.node in herd.parents and not had_capacity)
+        return report.complete or (report.node in parents and not had_capacity)
 
     def delays_others(self, report: Report) -> bool:
         """Return whether the node must stop sharing this download, since it is too slow. Call `report` first.
 
-        Its children then get another parent, often the slow node's own. If that parent is what is slow, more children
-        make it even slower. So this returns True for only one child of each parent.
+        Its children then get other parents. It is too slow if it falls behind its parent, and gets much less than a
+        sibling, or than its share of the parent's speed. It is also too slow if all its children get much less than
+        their share: then it can't send as fast as it receives.
 
-        The node must also get less than half as many bytes as its parent by all its downloads together. TCP may divide
-        a full link very unevenly, so one slow download does not show that the node is slow.
+        That must be so at two reports in a row, since the speeds of two nodes are not measured at the same time.
+        If the parent is what is slow, more children make it even slower. So only one child of each parent is blamed.
         """
         rows = self._herds.get(report.herd, _Herd()).rows
         row = rows.get(report.node)
         parent = None if row is None else rows.get(row.parent)
-        if row is None or parent is None or not (row.children and row.speed and parent.speed) or parent.had_slow_child:
+        if row is None or parent is None or not row.children:
             return False
-        is_behind = (parent.offset - row.offset) / row.speed > BEHIND_S
-        is_slow = row.speed < parent.speed / SLOW_FACTOR and row.speed_in_all < parent.speed_in_all / 2
-        parent.had_slow_child = is_behind and is_slow
-        return parent.had_slow_child
+        sends_slowly = len(row.children) > 1 and all(rows[name].lags(row, row, 1 / CHILDREN) for name in row.children)
+        is_outrun = any(row.lags(parent, rows[name]) for name in parent.children)
+        is_behind = is_outrun or (len(parent.children) == 1 and row.lags(parent, parent, 1 / CHILDREN))
+        was_slow, row.seems_slow = row.seems_slow, sends_slowly or (is_behind and not parent.had_slow_child)
+        parent.had_slow_child |= was_slow and row.seems_slow
+        return was_slow and row.seems_slow
 
     def waiting(self, report: Report) -> tuple[str, ...]:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""
@@ -326,28 +399,37 @@ class Coordinator:
 
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
+        own = herd.rows[ask.node]
+        is_overdue = herd.is_overdue(own, now)
         is_chain = len(herd.rows) <= CHAIN and waited_s < CHAIN_S and not herd.is_small
-        is_growing = min(waited_s, now - herd.started_at) < PATIENCE_S
-        names = herd.reserve if waited_s >= OVERDUE_S else herd.parents
+        is_growing = min(waited_s, now - herd.started_at) < PATIENCE_S and not herd.is_small
 
         def is_able(name: str) -> bool:
             row = herd.rows[name]
-            if not row.is_fresh(now):
-                del names[name]  # so that the next request does not look at it; a report adds it again
+            if is_chain and row.start_s > SLOW_START * herd.start_s:
                 return False
-            if is_chain and ((row.children and is_growing) or row.start_s > SLOW_START * herd.start_s):
+            if is_growing and (herd.feeds(row, own.zone) if is_chain else herd.is_kept_free(row, own.zone)):
                 return False
-            is_free = herd.is_small or now - row.refused_at >= PATIENCE_S or waited_s >= OVERDUE_S
+            is_free = herd.is_small or now - row.refused_at >= PATIENCE_S or is_overdue
             return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
 
-        zone, able = self._zone(ask.node), islice(filter(is_able, list(names)), _COMPARED)
-        return max(able, key=lambda name: (self._zone(name) == zone, herd.rows[name].offset), default="")
+        def best(*zones: _Zone) -> str:
+            tables = (each.reserve if is_overdue else each.parents for each in zones)
+            able = (name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _COMPARED))
+            return max(able, key=lambda name: herd.rows[name].offset, default="")
+
+        zone = herd.zones[own.zone]
+        is_closed = bool(own.zone) and zone.gate != ask.node and herd.has_gate(own.zone, now) and not herd.is_small
+        if (parent := best(zone)) or (is_closed and not is_overdue):
+            return parent
+        return best(*(each for each in herd.zones.values() if each is not zone))
 
     def _grant(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream:
         row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
         herd.downloaders.add(ask.node)
+        herd.zones[row.zone].gate = ask.node
         self._roots[ask.herd] = ask.node
         return Upstream()
 
@@ -375,8 +457,10 @@ class Coordinator:
                 self._drop_oldest()
             if self._rows >= MOST_ROWS:
                 self._forget(herd, next(iter(herd.rows)))
-            row = herd.rows[node] = _Row(now, grew_at=now)
+            row = herd.rows[node] = _Row(now, self._zone(node), grew_at=now)
             self._rows += 1
+        if complete:
+            herd.zones[row.zone].gate = node
         if offset > row.wanted:
             row.waits_since = None
         if offset > row.offset:
@@ -384,6 +468,7 @@ class Coordinator:
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 row.start_s = pause_s if row.upstream_since is None else 0.0
+                herd.zones[row.zone].grew_at = now
             elif row.upstream_since is not None and row.offset > row.granted_offset:
                 herd.pace_s = max(herd.pace_s, pause_s)
         row.heard_at, row.offset, row.complete = now, offset, complete
@@ -395,20 +480,22 @@ class Coordinator:
     def _offer(self, herd: _Herd, node: str) -> None:
         """Record whether a node can have another child, under the normal and under the higher limit."""
         row = herd.rows[node]
-        for table, most in (herd.parents, CHILDREN), (herd.reserve, MOST_CHILDREN):
+        zone = herd.zones[row.zone]
+        for table, most in (zone.parents, CHILDREN), (zone.reserve, MOST_CHILDREN):
             if herd.is_small:
-                able = row.complete and row.children < SMALL_CHILDREN
+                able = row.complete and len(row.children) < SMALL_CHILDREN
             else:
-                able = row.offset > 0 and row.children < most
+                able = row.offset > 0 and len(row.children) + row.had_slow_child < most
             if able:
                 table.setdefault(node)
             else:
                 table.pop(node, None)
 
-    def _leave_parent(self, herd: _Herd, row: _Row) -> None:
+    def _leave_parent(self, herd: _Herd, node: str) -> None:
+        row = herd.rows[node]
         parent = herd.rows.get(row.parent)
         if parent is not None:
-            parent.children -= 1
+            parent.children.remove(node)
             self._offer(herd, row.parent)
         row.parent = ""
 
@@ -416,15 +503,23 @@ class Coordinator:
         row = herd.rows.get(node)
         if row is None:
             return None
-        self._leave_parent(herd, row)
-        for child in herd.rows.values() if row.children else ():
-            if child.parent == node:
-                child.parent = ""
+        self._leave_parent(herd, node)
+        for child in row.children:
+            herd.rows[child].parent = ""
         del herd.rows[node]
         self._rows -= 1
-        herd.parents.pop(node, None)
-        herd.reserve.pop(node, None)
+        herd.zones[row.zone].parents.pop(node, None)
+        herd.zones[row.zone].reserve.pop(node, None)
         herd.downloaders.discard(node)
         if herd.front == node and row.offset:
             herd.front = max(herd.rows, key=lambda name: herd.rows[name].offset, default="")
         return row
+
+
+def _fresh(herd: _Herd, names: dict[str, None], now: float) -> Iterator[str]:
+    """Yield the nodes that have reported lately. Remove the others, so that the next request does not look at them."""
+    for name in list(names):
+        if herd.rows[name].is_fresh(now):
+            yield name
+        else:
+            del names[name]  # a report adds it again

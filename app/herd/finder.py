@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
@@ -47,6 +47,8 @@ class _Request:
     digest: Digest
     pull: Pull | None
     failover: Failover | None = None
+    #: A holder in another zone, and the content's size.
+    far: tuple[str, int] | None = None
 
     @property
     def registry(self) -> str:
@@ -90,17 +92,33 @@ class HerdFinder:
         """See `Finder`."""
         if query.start is None or (request := self._shareable(query, failover)) is None:
             return self._resolver.find(query)
-        if not request.busy and (found := self._resolver.find(query)) is not None:
+        if not request.busy and (found := self._search(request)) is not None:
             if self._health.load(found.winner.name) and found.descriptor.size > SMALL_BYTES:
                 self._reporter.follow(request.digest, request.registry, found.winner.name)  # others may copy it
             return found
-        if query.start == 0 and not request.busy and self._is_first(request):
+        if query.start == 0 and not (request.busy or request.far) and self._is_first(request):
             self._metrics.herd_wait.labels(WaitEnd.UPSTREAM).observe(0.0)
             query.trace.is_first = True
             return None
         position = request.digest, query.start
         empty = self._empty[position] = self._empty.get(position, EmptyResponses())
         return self._run(request, Waiting(self._need(request), empty, self._clock()))
+
+    def _search(self, request: _Request) -> Holders | None:
+        """Return the holders in this node's zone. One in another zone is only named to the coordinator, which lets one
+        node of this zone copy from it. Small content may come from any zone, and so may all after a holder's failure.
+        """
+        found = self._resolver.find(request.query)
+        if found is None or found.descriptor.size <= SMALL_BYTES or (request.failover and not request.busy):
+            return found
+        is_far = self._sharers.is_far
+        near = [each for each in (found.winner, *found.others) if not is_far(each)]
+        if is_far(found.winner) and found.opened is not None:
+            found.opened.close()
+        if near:
+            return replace(found, winner=near[0], others=tuple(near[1:]))
+        request.far = found.winner.name, found.descriptor.size
+        return None
 
     def handed_back(self, query: Query) -> None:
         """Record that the deadline has left this request to the registry. Never blocks.
@@ -133,7 +151,7 @@ class HerdFinder:
             is_manifest=request.is_manifest,
             is_layer=part is not None and part.is_layer and part.size > 0,
             failed=(*failover.avoid, *self._health.all_excluded(digest)),
-            busy=failover.busy[0] if failover.busy else "",
+            busy=(failover.busy or request.far or ("", 0))[0],
         )
 
     def _is_first(self, request: _Request) -> bool:
@@ -198,7 +216,7 @@ class HerdFinder:
             case wait.Open(parent):
                 return self._open(request, need, parent)
             case wait.Search():
-                return self._resolver.find(request.query) or Done()
+                return self._search(request) or Done()
             case wait.Replace(lost):
                 self._replace_root(request, lost)
                 gevent.sleep(settings.FIRST_PAUSE_S)
@@ -222,6 +240,8 @@ class HerdFinder:
             case WaitEnd.CANCELLED:
                 self._reporter.cancelled(request.digest, request.registry)
             case WaitEnd.NO_COORDINATOR if request.busy:
+                return self._resolver.find(request.query)
+            case WaitEnd.NO_COORDINATOR | WaitEnd.GIVEN_UP if request.far:
                 return self._resolver.find(request.query)
             case WaitEnd.UPSTREAM:
                 self._use_registry(request)
@@ -256,11 +276,11 @@ class HerdFinder:
 
     def _ask(self, request: _Request, need: Need, ask: wait.Ask) -> Advice | None:
         root = self._roots.root(request.pull)
-        if not root and request.pull is not None and not request.is_manifest and not request.busy:
+        if not root and request.pull is not None and not (request.is_manifest or request.busy or request.far):
             root = self._replace_root(request, "")
         if root in need.failed:  # this node needs a root that can deliver
             root = self._replace_root(request, root)
-        holder, total = request.busy or ("", 0)
+        holder, total = request.busy or request.far or ("", 0)
         fields = self._sharers.own, need.start, root, ask.avoid, holder, total, int(ask.hold_s * 1000)
         advice = self._client.ask(ParentRequest(request.digest, *fields, registry=request.registry))
         if isinstance(advice, UseParent | AskAgain) and request.is_manifest and advice.root != self._sharers.own:

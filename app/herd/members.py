@@ -41,6 +41,11 @@ class Sharers:
         member = self._live.get(name)
         return "" if member is None else zone(member)
 
+    def is_far(self, member: Member) -> bool:
+        """Return whether the member is in another zone than this node."""
+        own, other = zone(self._membership.local()), zone(member)
+        return bool(own and other) and own != other
+
     def is_suspected(self, name: str) -> bool:
         return (member := self.member(name)) is not None and member.state is MemberState.SUSPECT
 

@@ -59,7 +59,7 @@ class CoordinatorServer:
         self._wants = wants
         self._clock = clock
         self._coordinator = Coordinator(clock, sharers.zone)
-        self._waiting: dict[Digest, deque[Event]] = {}
+        self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._held = 0
         self._refused_at: LimitedDict[str, float] = LimitedDict(MOST_HELD)  # roots whose mirror may be restarting
@@ -110,7 +110,7 @@ class CoordinatorServer:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
-                    self._wait(ask.herd, min(left_s, PATIENCE_S))
+                    self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, PATIENCE_S))
                 else:
                     return replace(self._coordinator.known(ask.herd), pause_ms=self._pause_ms())
         finally:
@@ -124,21 +124,22 @@ class CoordinatorServer:
         root, pace_ms = self._coordinator.known(ask.herd).root, int(1000 * self._coordinator.pace_s(ask.herd))
         return UseParent(decision.node, root, decision.depth, decision.may_refuse, pace_ms)
 
-    def _wait(self, herd: Digest, timeout_s: float) -> None:
+    def _wait(self, herd: Digest, zone: str, timeout_s: float) -> None:
         """Wait in the herd's queue until `_wake_next` wakes this request, or the timeout is over."""
         turn = Event()
-        line = self._waiting.setdefault(herd, deque())
+        lines = self._waiting.setdefault(herd, {})
+        line = lines.setdefault(zone, deque())
         line.append(turn)
         try:
             turn.wait(timeout_s)
         finally:
             if turn in line:
                 line.remove(turn)
-            if not line and self._waiting.get(herd) is line:
+            if not any(lines.values()) and self._waiting.get(herd) is lines:
                 del self._waiting[herd]
 
     def _wake_next(self, herd: Digest) -> None:
-        if line := self._waiting.get(herd):
+        for line in filter(None, self._waiting.get(herd, {}).values()):
             line.popleft().set()
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:

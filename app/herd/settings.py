@@ -1,6 +1,7 @@
 """All durations and limits of shared downloads. Durations are in seconds. Nodes with different values work together."""
 
 from app.peers import messages
+from app.source import PIECE_BYTES
 
 # -- what containerd does --
 
@@ -55,14 +56,16 @@ CHILDREN, SMALL_CHILDREN = 2, 64
 #: `SLOW_START` times as long as the fastest one, it gets only children that have waited for `CHAIN_S`.
 #: A node that has refused a child gets no other one for `PATIENCE_S`.
 CHAIN, PATIENCE_S, CHAIN_S, SLOW_START = 8, 0.4, 1.0, 3.0
-#: A node is *overdue* if it has waited for a parent for `OVERDUE_S`. Even a busy parent accepts overdue nodes, until it
+#: A zone's tree is *stuck* if none of its nodes has got its first bytes, or a parent that can't refuse, for
+#: `OVERDUE_S`. On slow links that is `SLOW_START` times the shortest wait for the first bytes, up to `MOST_PAUSE_S`.
+#: A node that has waited as long is then *overdue*. Even a busy parent accepts it, also one in another zone, until it
 #: has `MOST_CHILDREN` children for the digest.
 MOST_CHILDREN, OVERDUE_S = 4, 2.0
 #: A root that has agreed to download something is asked again after this long.
 CONFIRMED_S = 1.0
-#: A child loses its children if its parent is `SLOW_FACTOR` times as fast, and `BEHIND_S` ahead. Speeds are measured
-#: over at least `PERIOD_S`. Without this rule, the deadline sends these children to the registry (case `child-slow`).
-SLOW_FACTOR, BEHIND_S, PERIOD_S = 4.0, 5.0, 1.0
+#: A node loses its children if it gets less than `SLOW_SHARE` of what its parent could send it, and is `BEHIND_S` and
+#: `BEHIND_BYTES` behind. Speeds are measured over at least `PERIOD_S`. A mistake costs little: a tree has many leaves.
+SLOW_SHARE, BEHIND_S, BEHIND_BYTES, PERIOD_S = 0.75, 0.5, 4 * PIECE_BYTES, 1.0
 
 # -- reaching a coordinator --
 

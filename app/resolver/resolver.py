@@ -35,6 +35,7 @@ from app.peers.client import Peers
 from app.peers.connection import PeerStream
 from app.peers.errors import PeerError
 from app.peers.http_message import ResponseHead
+from app.peers.tags import zone
 from app.resolver.health import PROOF_BYTES, PeerHealth
 from app.resolver.probe import Answer, Failure, Full, Hit, Miss, check_announced, range_header, read_answer, request_of
 from app.resolver.race import Lost, Race, RaceRules, Won
@@ -185,7 +186,8 @@ class Resolver:
         return self._race(query, slow, ends, ask, lambda: any(map(is_awaited, slow)))
 
     def _ask(self, query: Query, candidates: Sequence[Member], ends: float) -> Holders | None:
-        if query.start == 0 and len(candidates) == 1 and isinstance(query.key.reference, Digest):
+        is_near = zone(candidates[0]) == self.zone()  # a body from another zone may not be used
+        if query.start == 0 and len(candidates) == 1 and is_near and isinstance(query.key.reference, Digest):
             found = self._get(query, candidates[0], ends)
             if not isinstance(found, Full):
                 return found if isinstance(found, Holders) else None

@@ -21,11 +21,11 @@ SIZE = 30 * MIB
 
 
 class Bench:
-    """A coordinator, and the requests and reports of nodes."""
+    """A coordinator, and the requests and reports of nodes. The node `x/1` is in the zone `x`."""
 
     def __init__(self) -> None:
         self.clock = FakeClock()
-        self.coordinator = Coordinator(self.clock, lambda node: node[:1])
+        self.coordinator = Coordinator(self.clock, lambda node: node.rpartition("/")[0])
 
     def ask(
         self, node: str, offset: int = 0, *, root: str = "", avoid: tuple[str, ...] = (), holder: str = ""
@@ -38,9 +38,9 @@ class Bench:
     ) -> bool:
         return self.coordinator.report(Report(DIGEST, node, offset, size, upstream, offset, complete, ended=False))
 
-    def may_refuse(self, node: str) -> tuple[str, bool]:
+    def may_refuse(self, node: str, avoid: tuple[str, ...] = ()) -> tuple[str, bool]:
         """Return the node's parent, and whether it may refuse the node."""
-        decision = self.ask(node)
+        decision = self.ask(node, avoid=avoid)
         assert isinstance(decision, Parent)
         return decision.node, decision.may_refuse
 
@@ -106,35 +106,47 @@ def test_a_slow_node_in_a_chain(bench: Bench) -> None:
     assert bench.ask("c") == Parent("slow")
 
 
+def _crowd(bench: Bench) -> None:
+    """Let too many nodes for a chain wait. The node `a` copies from the root, and has no child yet."""
+    for node in ("root", *(f"x{number}" for number in range(CHAIN))):
+        bench.ask(node)
+    bench.report("root", 9 * MIB, upstream=True)
+    assert bench.ask("a") == Parent("root")
+    assert bench.ask("x0") == Wait()  # a second child would halve the speed of all nodes
+    bench.report("a", 9 * MIB)
+
+
 def test_limited_number_of_children(bench: Bench) -> None:
     """If many nodes wait, and a node has enough children, further nodes become children of these children."""
-    for node in ("a", *(f"x{number}" for number in range(CHAIN))):
-        bench.ask(node)
-    bench.report("a", 9 * MIB)
+    _crowd(bench)
     assert [bench.ask(f"n{number}") for number in range(CHILDREN + 1)] == [Parent("a")] * CHILDREN + [Wait()]
     bench.report("n0", MIB)
-    assert bench.ask(f"n{CHILDREN}") == Parent("n0")
-    assert bench.ask("x0") == Parent("n0")
-    waiting = [f"m{number}" for number in range(MOST_CHILDREN)]
-    assert {bench.ask(node) for node in waiting} == {Wait()}
-    bench.clock.now += OVERDUE_S
-    bench.report("a", 10 * MIB)
-    given_parents = [bench.ask(node) for node in waiting]
-    assert given_parents.count(Parent("a")) == MOST_CHILDREN - CHILDREN
+    assert [bench.ask(f"n{CHILDREN}"), bench.ask("x0")] == [Parent("n0")] * 2
+
+
+@pytest.mark.parametrize("is_growing", [True, False])
+def test_a_long_wait(bench: Bench, is_growing: bool) -> None:
+    """A parent gets more children only if the tree has stopped growing, and then one at a time."""
+    _crowd(bench)
+    assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * CHILDREN
+    others = ("root", "b")
+    assert {bench.ask(node, avoid=others) for node in "def"} == {Wait()}
+    bench.clock.now += OVERDUE_S / 2
+    bench.report("b", MIB * is_growing)
+    bench.clock.now += OVERDUE_S / 2 + 0.01
+    assert [bench.ask(node, avoid=others) for node in "def"].count(Parent("a")) == (not is_growing)
 
 
 def test_a_busy_parent(bench: Bench) -> None:
     """A parent may refuse its second child. It then gets no other one for a while, until a node is overdue."""
-    for node in ("a", *(f"x{number}" for number in range(CHAIN))):
-        bench.ask(node)
-    bench.report("a", 9 * MIB)
+    _crowd(bench)
     assert [bench.may_refuse("b"), bench.may_refuse("c")] == [("a", False), ("a", True)]
     for _ in range(3):
-        assert [bench.ask("c"), bench.ask("d")] == [Wait(), Wait()]
+        assert bench.ask("c", avoid=("root",)) == Wait()
         bench.clock.now += OVERDUE_S / 3 - 0.01
-        assert bench.may_refuse("c") == ("a", True)
+        assert bench.may_refuse("c", avoid=("root",)) == ("a", True)
     bench.clock.now += 0.1
-    assert bench.may_refuse("c") == ("a", False)
+    assert bench.may_refuse("c", avoid=("root",)) == ("a", False)
 
 
 def test_a_busy_holder(bench: Bench) -> None:
@@ -157,12 +169,12 @@ def test_all_holders_are_busy(bench: Bench) -> None:
 def test_file_shows_fewer_bytes(bench: Bench) -> None:
     """A node that continues a download becomes overdue, although it reports fewer bytes than it has received."""
     bench.report("a", 9 * MIB)
+    bench.report("other", 9 * MIB)
     for _ in range(4):
-        bench.ask("b", MIB + 5)
+        bench.ask("b", MIB + 5, avoid=("a", "other"))
         bench.report("b", MIB)
         bench.report("a", 9 * MIB)
         bench.clock.now += OVERDUE_S / 4
-    bench.report("other", 9 * MIB)
     bench.report("a", SIZE, complete=True)
     decision = bench.ask("b", MIB + 5)
     assert isinstance(decision, Parent)
@@ -178,13 +190,43 @@ def test_child_asks_for_a_new_parent(bench: Bench) -> None:
     assert bench.ask("b", 10 * MIB, avoid=("a",)) != Parent("a")
 
 
-def test_parent_in_the_same_zone(bench: Bench) -> None:
-    """A parent in the same zone is preferred, even if others have more bytes."""
-    bench.ask("x1")
-    bench.report("x1", 9 * MIB)
-    bench.report("y1", 3 * MIB)
-    assert bench.ask("y2") == Parent("y1")
-    assert bench.ask("x2") == Parent("x1")
+def _gate(bench: Bench) -> None:
+    """Let `y/1` bring the content of the holder `x/1` into its zone."""
+    assert bench.ask("y/1", holder="x/1") == Parent("x/1")
+    bench.clock.now += 0.1
+
+
+def test_one_gate_for_each_zone(bench: Bench) -> None:
+    """One node of each zone copies from another zone. The others wait for it, although other parents are free."""
+    _gate(bench)
+    bench.report("x/2", SIZE, complete=True)
+    assert [bench.ask("y/2"), bench.ask("z/1"), bench.ask("z/2")] == [Wait(), Parent("x/2"), Wait()]
+    bench.report("y/1", MIB)
+    assert bench.ask("y/2") == Parent("y/1")
+
+
+@pytest.mark.parametrize("failure", ["ends", "is silent", "stops sending"])
+def test_the_next_gate(bench: Bench, failure: str) -> None:
+    """If a gate fails, one other node takes its place."""
+    _gate(bench)
+    bench.report("y/1", 3 * MIB)
+    assert bench.ask("y/2") == Parent("y/1")
+    bench.report("y/2", 3 * MIB)
+    bench.report("x/2", SIZE, complete=True)
+    if failure == "ends":
+        bench.end("y/1")
+    bench.clock.now += LEASE_S * (failure == "is silent")
+    assert bench.ask("y/2", 3 * MIB) in (Parent("x/1"), Parent("x/2"))
+    assert bench.ask("y/3", 3 * MIB) == Wait()
+
+
+def test_a_gate_that_one_node_cannot_reach(bench: Bench) -> None:
+    """A node does not wait for ever for a parent in its zone."""
+    _gate(bench)
+    bench.report("y/1", MIB)
+    assert bench.ask("y/2", avoid=("y/1",)) == Wait()
+    bench.clock.now += OVERDUE_S + 0.01
+    assert bench.ask("y/2", avoid=("y/1",)) == Parent("x/1")
 
 
 def test_layer_is_already_being_downloaded(bench: Bench) -> None:
@@ -407,8 +449,8 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
         for herd in bench.coordinator._herds.values():
             parents = [row.parent for row in herd.rows.values() if row.parent in herd.rows]
             for name, row in herd.rows.items():
-                assert row.children == parents.count(name) <= MOST_CHILDREN
-            assert herd.parents.keys() <= herd.rows.keys()
+                assert len(row.children) == parents.count(name) <= MOST_CHILDREN
+            assert all(zone.parents.keys() <= herd.rows.keys() for zone in herd.zones.values())
             assert herd.downloaders <= herd.rows.keys()
 
 
@@ -444,7 +486,14 @@ def _slow_nodes(bench: Bench, speeds: dict[str, int], other_speed: int = 0) -> l
 
 @pytest.mark.parametrize(
     ("speeds", "slow"),
-    [((20, 1, 1, 1), ["b"]), ((20, 20, 1, 1), ["c"]), ((20, 20, 20, 1), []), ((20, 8, 8, 8), []), ((1, 1, 1, 1), [])],
+    [
+        ((20, 1, 1, 1), ["b"]),
+        ((20, 20, 1, 1), ["c"]),
+        ((20, 20, 20, 1), []),
+        ((20, 9, 9, 9), []),
+        ((1, 1, 1, 1), []),
+        ((30, 9, 9, 9), ["b"]),
+    ],
 )
 def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) -> None:
     """A node that is much slower than its parent loses its children, once. The nodes behind it are not blamed."""
@@ -454,6 +503,28 @@ def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) ->
 def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
     """A node keeps its children if one download is slow only because its other downloads use up its link."""
     assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, other_speed=20) == []
+
+
+@pytest.mark.parametrize(
+    ("speeds", "slow"),
+    [((40, 20, 20, 20), set()), ((40, 26, 13, 13), {"c"}), ((40, 20, 20, 2), set()), ((40, 4, 4, 4), {"a"})],
+    ids=["half the speed", "slower than its sibling", "a slow leaf", "sends slowly"],
+)
+def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[str]) -> None:
+    """The node `a` has the children `b` and `c`, and `c` has the child `d`. A node that delays others is blamed."""
+    _crowd(bench)
+    assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * 2
+    bench.report("c", MIB)
+    assert bench.ask("d") == Parent("c")
+    blamed = set()
+    for second in range(1, 5):
+        bench.clock.now += 1
+        for node, speed in zip(("root", *"abcd"), (speeds[0], *speeds), strict=True):
+            offset = (9 + second * speed) * MIB
+            report = Report(DIGEST, node, offset, 1000 * MIB, node == "root", offset, complete=False, ended=False)
+            bench.coordinator.report(report)
+            blamed |= {node} if bench.coordinator.delays_others(report) else set()
+    assert blamed == slow
 
 
 def test_depth(bench: Bench) -> None:
