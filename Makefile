@@ -38,7 +38,7 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-herd bench-peers bench-slowdown fuzz format lock proto clean
+.PHONY: help setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
 .PHONY: $(UNIT) $(SIMULATION) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
 .PHONY: demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
@@ -172,6 +172,9 @@ bench-herd: setup ## measure many nodes that pull a new image at once; ARGS sele
 	@tests/setup/programs.sh containerd-2.4
 	@for releases in containerd-1.6 containerd-2.4 'containerd-1.6 --containerd containerd-2.4'; do \
 	  $(BIN)/python -m bench.herd --off --without --containerd $$releases $(ARGS) || exit 1; done
+
+bench-fleet: $(VENV)/.plots ## simulate rollouts on up to 1,000 nodes, and plot copies and times; ARGS=--help
+	@$(BIN)/python -m bench.fleet $(ARGS)
 
 bench-slowdown: setup ## check that faults slow pulls down only as much as promised; ARGS selects cases, ARGS=--help lists them
 	@tests/setup/programs.sh containerd-2.4

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from bench.peers.table import FIGURES, Record, number, remarks, sample, values
 
 _INK, _OURS, _OTHERS = "#757e89", "#2f81f7", "#9aa4af"
-_STYLE = {
+STYLE = {
     **dict.fromkeys(("text.color", "axes.edgecolor", "axes.labelcolor", "ytick.color"), _INK),
     **{f"axes.spines.{side}": False for side in ("top", "right", "bottom")},
     "font.size": 11,
@@ -22,7 +22,7 @@ _STYLE = {
 
 def draw(results: Mapping[str, Record], directory: Path) -> None:
     """Write the plot of the case `new` for the README, and one with all other cases that have figures."""
-    with matplotlib.rc_context(_STYLE):
+    with matplotlib.rc_context(STYLE):
         if record := results.get("new"):
             figure = Figure(figsize=(9, 2.9), layout="constrained")
             figure.suptitle(record["title"], fontweight="bold")

@@ -9,6 +9,7 @@ the node's parts. It replaces only what is outside:
 - `membership.py`: the gossip engine, since the real one needs a thread
 
 `scenario.py` describes a run, and `world.py` carries it out. Code takes no time here, and disks are never slow.
+`fleet.py` and `fleet_world.py` do the same for rollouts on up to a thousand hosts.
 """
 
 import os

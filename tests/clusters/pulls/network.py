@@ -26,18 +26,20 @@ _BUFFER_BYTES = 3 << 20
 _MESSAGE_BYTES = 16 << 10
 #: Only this many bytes at the end of a file may be other than zero; see `Blob`.
 TAIL_BYTES = 8 << 10
-ZEROS = memoryview(bytes(_BUFFER_BYTES))
+ZEROS = memoryview(bytes(128 << 20))
 #: The descriptors of simulated sockets are larger than all real ones.
-_NUMBERS = count(1_000_000)
+NUMBERS = count(1_000_000)
 _PORTS = count(20_000)
 
 
 @dataclass(eq=False)
 class Machine:
-    """`link` is in bytes per second, in each direction."""
+    """It sends `link` bytes per second. It receives `receives`, or as many if that is None."""
 
     address: str
     link: float
+    receives: float | None = None
+    zone: str = ""
     latency_s: float = 0.0002
     is_cut: bool = False
     #: The address of a machine to which there is no route.
@@ -50,6 +52,9 @@ class Machine:
 
     def __post_init__(self) -> None:
         NETWORK.machines[self.address] = self
+
+    def rate(self, direction: str) -> float:
+        return self.link if direction == "out" else self.receives or self.link
 
     def reaches(self, other: "Machine") -> bool:
         is_blocked = self.blocked == other.address or other.blocked == self.address
@@ -89,7 +94,7 @@ class Endpoint:
     """The kernel's side of a socket."""
 
     def __init__(self, machine: Machine) -> None:
-        self.machine, self.number = machine, next(_NUMBERS)
+        self.machine, self.number = machine, next(NUMBERS)
         self.address = machine.address, next(_PORTS)
         self.process = KERNEL
         self.peer: Endpoint | None = None
@@ -200,7 +205,9 @@ class Endpoint:
         if self.sends_rst or (peer.is_closed and self.unsent.size):
             for each in self, peer:
                 each.error, each.unsent = errno.ECONNRESET, Buffer()
-        peer.arrived.put(self.unsent.take(min(most, self.movable())))
+        moved = peer.arrived.put(self.unsent.take(min(most, self.movable())))
+        if self.machine.zone and peer.machine.zone not in ("", self.machine.zone):
+            NETWORK.crossed_bytes += moved
         if not self.unsent.size:
             peer.at_end |= self.sends_fin and not peer.error
             NETWORK.senders.pop(self, None)
@@ -213,6 +220,8 @@ class Network:
         self.machines: dict[str, Machine] = {}
         #: The endpoints that have something to send to another machine.
         self.senders: dict[Endpoint, None] = {}
+        #: What machines have sent to other zones.
+        self.crossed_bytes = 0
         self._is_running = False
 
     def add(self, sender: Endpoint) -> None:
@@ -227,7 +236,7 @@ class Network:
             for each in self.senders
             if each.machine.reaches(each.peer.machine)
         }
-        left = {link: int(_STEP_S * link[0].link) for both in links.values() for link in both}
+        left = {link: int(_STEP_S * link[0].rate(link[1])) for both in links.values() for link in both}
         shares, wanted = dict.fromkeys(links, 0), {each: each.movable() for each in links}
         for _ in range(_ROUNDS):
             active = [each for each, (out, into) in links.items() if wanted[each] and left[out] and left[into]]
@@ -363,6 +372,12 @@ def _splice(source: int, target: int, most: int, flags: int = 0) -> int:
 
 def _look_up(host: str, port: int | None, *_: object, **__: object) -> list[tuple[object, ...]]:
     return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port or 0))]
+
+
+def allow_speed(bytes_per_s: float) -> None:
+    """Make the buffers large enough for this speed. A connection moves at most one buffer in each step."""
+    global _BUFFER_BYTES
+    _BUFFER_BYTES = max(_BUFFER_BYTES, int(1.25 * bytes_per_s * _STEP_S))
 
 
 def install() -> None:

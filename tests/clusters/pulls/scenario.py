@@ -26,6 +26,8 @@ class Host:
     options: Mapping[str, str | list[str]] = field(default_factory=dict)
     #: `soci` gets all layers from the registry itself. `stargz` leaves them to containerd, as no image is made for it.
     snapshotter: str = "overlayfs"
+    #: The speed at which it receives, if that is not `link`.
+    receives: float | None = None
 
 
 @dataclass(frozen=True)
@@ -145,6 +147,8 @@ class Outcome:
     log: list[str] = field(default_factory=list)
     #: By the time of a look and the mirror that was asked: its responses for `/api/v1/nodes` and `pulls`, merged.
     seen: dict[tuple[float, str], Any] = field(default_factory=dict)
+    #: What hosts have sent to other zones.
+    crossed_bytes: int = 0
 
     @property
     def copies(self) -> float:

@@ -12,22 +12,25 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.clusters.pulls import kernel, network
+from tests.clusters.pulls.fleet import FleetScenario
 from tests.clusters.pulls.registry import build
 from tests.clusters.pulls.scenario import Outcome, Scenario
 
-#: Ends a run in which the code loops without waiting.
-_MOST_CPU_S = 120
+#: Ends a run in which the code loops without waiting. A large fleet gets `_HOST_CPU_S` for each host.
+_MOST_CPU_S, _HOST_CPU_S = 120, 5
 
 
 def main() -> None:
     kernel.install()
     network.install()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    from tests.clusters.pulls.fleet_world import FleetWorld
     from tests.clusters.pulls.world import World
 
     def run(scenario: Scenario, folder: Path) -> None:
         try:
-            resource.setrlimit(resource.RLIMIT_CPU, (_MOST_CPU_S, _MOST_CPU_S))
-            write(World(scenario, folder).run())
+            resource.setrlimit(resource.RLIMIT_CPU, (max(_MOST_CPU_S, _HOST_CPU_S * len(scenario.hosts)),) * 2)
+            write((FleetWorld if isinstance(scenario, FleetScenario) else World)(scenario, folder).run())
             os._exit(0)
         finally:
             traceback.print_exc()

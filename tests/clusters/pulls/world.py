@@ -33,7 +33,7 @@ from tests.clusters.pulls import registry
 from tests.clusters.pulls.containerd import Channel, Containerd, PullFailed, Slots
 from tests.clusters.pulls.kernel import KERNEL, LOOP, Process, seed_randomness
 from tests.clusters.pulls.membership import ModelEngine
-from tests.clusters.pulls.network import Machine
+from tests.clusters.pulls.network import NETWORK, Machine
 from tests.clusters.pulls.registry import Blob, Registry
 from tests.clusters.pulls.scenario import Fault, Host, Mishap, Outcome, PullResult, Scenario
 
@@ -55,7 +55,8 @@ _LOOK_S = 5.0
 class Mirror:
     """One run of `rykte serve`: the real node, behind the real registry port."""
 
-    def __init__(self, config: Config, machine: Machine) -> None:
+    def __init__(self, config: Config, machine: Machine, served: Callable[[Any], Any]) -> None:
+        self._served = served
         self.process = Process(config.node_name, machine)
         self._stopping = Event()
         self._greenlet = self.process.spawn(self._live, config)
@@ -64,8 +65,8 @@ class Mirror:
         """Start and stop the node in the order of `Worker._live`."""
         node = self._node = Node(config)
         limits: dict[str, Any] = {"max_connections": 1000, "admits": lambda *_: True, "refused": node.refused}
-        port = Listener(node.registry_addr, node.registry_app, _HTTP, **limits)
         gossip = socket.create_server(config.gossip_addr)  # for the doctors of the peers
+        port = Listener(node.registry_addr, self._served(node.registry_app), _HTTP, **limits)
         node.start()
         port.open()
         self._stopping.wait()
@@ -94,7 +95,7 @@ class Computer:
 
     def __init__(self, world: "World", number: int, host: Host) -> None:
         self.name, self._world, folder = f"n{number}", world, world.folder / f"n{number}"
-        self.machine = Machine(_address(number), host.link)
+        self.machine = Machine(_address(number), host.link, host.receives, host.options.get("zone", ""))
         self.containerd = Containerd(host, self.machine, folder / "content", _TOKEN, Random(world.rng.random()))
         options = {
             "node_name": self.name,
@@ -118,7 +119,7 @@ class Computer:
 
     def _start_mirror(self) -> None:
         if self._world.scenario.has_mirrors:
-            self._mirror = Mirror(self._config, self.machine)
+            self._mirror = Mirror(self._config, self.machine, self._world.served)
 
     def pull(self, result: PullResult, image: Blob) -> None:
         """Pull an image as the kubelet does: again and again until it is there. Runs in containerd's process."""
@@ -219,9 +220,10 @@ class Computer:
 
     @contextmanager
     def _slow(self) -> Iterator[None]:
-        self.machine.link /= 10
+        link, receives = self.machine.link, self.machine.rate("in")
+        self.machine.link, self.machine.receives = link / 10, receives / 10
         yield
-        self.machine.link *= 10
+        self.machine.link, self.machine.receives = link, receives
 
     @contextmanager
     def _cancelled(self) -> Iterator[None]:
@@ -235,6 +237,8 @@ class Computer:
 
 class World(logging.Handler):
     """A process can have only one world. `folder` must be empty."""
+
+    engine = ModelEngine
 
     def __init__(self, scenario: Scenario, folder: Path) -> None:
         super().__init__()
@@ -253,7 +257,7 @@ class World(logging.Handler):
         grpc.insecure_channel = lambda *_, **__: Channel(containerds[LOOP.process.machine])
         grpc.experimental.gevent.init_gevent = lambda: None
         engines: dict[str, ModelEngine] = {}
-        ENGINES["model"] = lambda config, _keys, rng, _notify: ModelEngine(engines, local_node(config, rng), rng)
+        ENGINES["model"] = lambda config, _keys, rng, _notify: self.engine(engines, local_node(config, rng), rng)
         structlog.configure(processors=[self._log], cache_logger_on_first_use=True)
         logging.getLogger().addHandler(self)
         gevent.get_hub().print_exception = lambda _where, _kind, error, _trace: self._crashed(error)
@@ -277,7 +281,12 @@ class World(logging.Handler):
         for pull, greenlet in zip(scenario.pulls, pulls, strict=True):
             if not greenlet.successful():
                 self.fail(f"n{pull.host}", f"the pull of {pull.image} does not finish")
+        self.outcome.crossed_bytes = NETWORK.crossed_bytes
         return self.outcome
+
+    def served(self, application: Any) -> Any:
+        """Return the WSGI application for a mirror's registry port."""
+        return application
 
     def _cause(self, fault: Fault) -> None:
         gevent.sleep(fault.at_s)

@@ -1,0 +1,53 @@
+"""The fleets, and the table of their results."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from tests.clusters.pulls.fleet import Fleet
+from tests.clusters.pulls.scenario import MB
+
+#: By case and number of nodes: the fields of a `Rollout` for each seed.
+Results = Mapping[str, Mapping[str, Sequence[Mapping[str, float]]]]
+
+#: Each case has a title, and a fleet whose number of nodes is replaced. Of several rollouts, the last one counts.
+CASES = {
+    "equal": ("Equal nodes", Fleet(0)),
+    "mixed": ("Each tenth node has a third of the speed", Fleet(0, tenth=1 / 3)),
+    "larger": ("One larger machine has pulled before", Fleet(0, uplink=1250 * MB, larger=4)),
+    "zones": ("Three zones", Fleet(0, zones=3)),
+    "held": ("Three zones, one node has the image", Fleet(0, zones=3, is_held=True)),
+    "slow": ("Links of 40 Mbit/s, 28 MB", Fleet(0, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)),
+    "slower": ("The registry has become three times slower", Fleet(0, registry_share=1 / 3, rollouts=2)),
+}
+BEGIN, END = "<!-- begin: make bench-fleet -->\n", "<!-- end: make bench-fleet -->\n"
+
+
+def with_table(page: str, results: Results) -> str:
+    """Return the page with a new table between its two marks."""
+    before, after = page.partition(BEGIN)[0], page.partition(END)[2]
+    return "".join([before, BEGIN, *(f"| {' | '.join(row)} |\n" for row in _rows(results)), END, after])
+
+
+def _rows(results: Results) -> Iterator[list[str]]:
+    yield [
+        "Fleet",
+        "Nodes",
+        "Seeds",
+        "Copies",
+        "Copies across zones",
+        "Last node, s",
+        "One node, s",
+        "Without Rykte, s",
+    ]
+    yield ["---"] * 8
+    for case, (title, fleet) in CASES.items():
+        for row, (nodes, runs) in enumerate(sorted(results.get(case, {}).items(), key=lambda each: int(each[0]))):
+            crossed = _range(runs, "crossed", 2) if fleet.zones > 1 else ""
+            figures = _range(runs, "copies", 2), crossed, _range(runs, "last_s", 1), f"{fleet.alone_s:.1f}"
+            without_s = replace(fleet, nodes=int(nodes)).without_s
+            yield ["" if row else title, f"{int(nodes):,}", str(len(runs)), *figures, f"{without_s:,.0f}"]
+
+
+def _range(runs: Sequence[Mapping[str, float]], figure: str, digits: int) -> str:
+    values = [each[figure] for each in runs]
+    return " to ".join(dict.fromkeys(f"{value:.{digits}f}" for value in (min(values), max(values))))
