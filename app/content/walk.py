@@ -22,6 +22,8 @@ MAX_MANIFEST_BYTES = 4 * 1048 * 1048
 # Maximum number of digests in one image. After that no more manifests are read, because an index of large manifests
 # could fill the memory. The remaining blobs are still served by digest.
 _MAX_NAMED = 10_000
+# The image spec's sizes are int64. A much larger one can't be converted to a float.
+_MAX_SIZE = 2**63 - 1
 
 _WALKED = IMAGE_TYPES | {""}
 
@@ -60,6 +62,8 @@ def walk(target: Descriptor, read: ReadManifest) -> tuple[Descriptor, ...]:
         except MalformedManifest:
             if descriptor is target:
                 raise
+            # It may be a layer of another image, which peers would refuse if it had a manifest's type.
+            named[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, "")
             continue
         # Use the media type that the content has, not the one that the parent gives.
         named[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, manifest.media_type)
@@ -125,7 +129,7 @@ def parse_descriptor(document: object, what: str) -> Descriptor:
     digest, size, media_type = document.get("digest"), document.get("size"), document.get("mediaType", "")
     if not isinstance(digest, str) or not isinstance(media_type, str):
         raise MalformedManifest(f"{what} has a child without digest or media type")
-    if not isinstance(size, int) or isinstance(size, bool) or size < 0:
+    if not isinstance(size, int) or isinstance(size, bool) or not 0 <= size <= _MAX_SIZE:
         raise MalformedManifest(f"{what} has a child without a valid size")
     try:
         return Descriptor(Digest.parse(digest), size, media_type)

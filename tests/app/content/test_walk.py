@@ -159,6 +159,7 @@ def _config() -> dict[str, object]:
         ({"manifests": [{"size": 1}]}, "without digest"),
         ({"manifests": [{**_config(), "mediaType": 1}]}, "without digest or media type"),
         ({"manifests": [{**_config(), "size": -1}]}, "without a valid size"),
+        ({"manifests": [{**_config(), "size": 2**63}]}, "without a valid size"),
         ({"manifests": [{**_config(), "size": True}]}, "without a valid size"),
         ({"manifests": [{**_config(), "size": "1"}]}, "without a valid size"),
         ({"manifests": [{**_config(), "digest": "sha256:../../etc/passwd"}]}, "is not a valid digest"),
@@ -205,6 +206,12 @@ def test_invalid_child() -> None:
     child, image = TestBlob(b"garbage", OCI_MANIFEST), build_image([b"sound"])
     top = _top(manifests=[child.as_json(), image.top.as_json()])
     assert _walk(top, child, *image.blobs.values()).keys() == {top.digest, child.digest, *image.blobs}
+
+
+def test_an_index_cannot_make_a_layer_a_manifest() -> None:
+    """A tenant's index lists another image's layer as a manifest. With that type, no peer would accept the layer."""
+    layer = TestBlob(b"layer", OCI_MANIFEST)
+    assert _walk(_top(manifests=[layer.as_json()]), layer)[layer.digest] == ""
 
 
 def test_reader_errors_pass() -> None:
