@@ -9,7 +9,6 @@ from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Annotated
 from zlib import crc32
 
@@ -91,7 +90,6 @@ class _Kept:
     book: Logbook
     sent_to: set[str] = field(default_factory=set)
 
-    @cached_property
     def details(self) -> Details:
         with suppress(ValueError, RecursionError):
             return read_document(bytes(self.book.details), Details)
@@ -107,6 +105,7 @@ class Logbooks:
     wall_clock: Callable[[], float]
     _own: _Kept | None = field(default=None, init=False)
     _others: dict[str, _Kept] = field(default_factory=dict, init=False)
+    _decoded: dict[_Kept, Details] = field(default_factory=dict, init=False)  # only those in use, since they are large
 
     def write(self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool) -> None:
         """Update this run's logbook. The oldest pulls are left out if it is too large."""
@@ -125,6 +124,8 @@ class Logbooks:
             book = read_document(body, Logbook)
         except (ValueError, RecursionError) as error:
             raise BadMessage(f"{error!s:.200}") from error
+        if book.saved_at > self.wall_clock() + HOUR_S:  # it would not get old, and the mirrors would pass it on forever
+            raise BadMessage("the logbook is from the future: check the clocks")
         known = self._others.get(book.member)
         if known is None or known.book.saved_at < book.saved_at:
             self._others[book.member] = _Kept(book)
@@ -141,7 +142,8 @@ class Logbooks:
         """Return the pulls and the history of this node's earlier runs, the latest run first."""
         node = node_name(self.cluster.local())
         runs = sorted((each for each in self._ended() if each.book.node == node), key=lambda each: -each.book.saved_at)
-        return [each.details for each in runs[:_READ]]
+        self._decoded = {each: self._decoded.get(each) or each.details() for each in runs[:_READ]}
+        return list(self._decoded.values())
 
     def send(self, *, is_stopping: bool = False) -> None:
         """Send each logbook to the mirrors that should have it, and don't yet. One that is stopping does not count."""

@@ -36,6 +36,8 @@ from app.peers.tags import node_name, zone
 
 _RANKS = {state: rank for rank, state in enumerate(NodeState)}
 _NAMED_NODES = 8
+#: One report adds at most this many findings to other nodes, since each is a copy. A doctor checks only 16 peers.
+_MOST_BLAMES = 100
 
 
 def nodes_of(collected: Sequence[Collected[Report]], now: float, *, is_cluster: bool) -> Nodes:
@@ -86,10 +88,12 @@ def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[
     named = {node_name(entry.member): entry for entry in collected}
     reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
     found: defaultdict[Collected[Report], list[Finding]] = defaultdict(list)
+    blames: Counter[Collected[Report]] = Counter()
     for reporter, each in in_turns(sorted(reported, key=lambda pair: bool(pair[1].about))):
         if each.about and each.severity == Severity.NOTICE:
             continue
-        blamed = [named[name] for name in each.about if name in named]
+        blamed = [named[name] for name in each.about if name in named][: _MOST_BLAMES - blames[reporter]]
+        blames[reporter] += len(blamed)
         if not blamed:
             found[reporter].append(each)
         for entry in blamed:

@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from app.admin.documents import Traffic, to_json
 from app.admin.logbooks import HOUR_S, MOST_BYTES, Details, Hour, Logbook, Logbooks
@@ -10,6 +11,7 @@ from app.peers.messages import BadMessage
 from gossip.membership import Member
 from tests.app.admin.fakes import FakeFleet, fake_mirror, fake_pull
 from tests.fake_clock import FakeClock
+from tests.fuzz.test_growth import growth
 
 _NOON = 1000 * HOUR_S
 
@@ -77,6 +79,28 @@ def test_the_smallest_logbooks_make_room() -> None:
     for number in range(200):
         bench.receive(f"empty-{number}")
     assert (bench.totals()["large"], len(bench.totals())) == (7, 64)
+
+
+def test_logbooks_from_the_future() -> None:
+    """They would never get old, and so outlive the lock-out of their author and all restarts."""
+    bench = Bench()
+    with pytest.raises(BadMessage, match="future"):
+        bench.receive("forged", (_NOON, 7), saved_at=_NOON + 2 * HOUR_S)
+    bench.receive("fast clock", (_NOON, 7), saved_at=_NOON + 600)
+    assert bench.totals() == {"fast clock": 7}
+
+
+def test_only_the_details_in_use_stay_decoded() -> None:
+    """Decoded details take ten times their bytes. A member can make each of its logbooks the latest one in turn."""
+    bench, pull = Bench(), fake_pull("node-0", "app", 1, layers=1)
+    details = to_json(Details([], [replace(pull, parts=[replace(pull.parts[0], peers=["ab"] * 24_000)])]))
+
+    def flood() -> None:
+        for number in range(30):
+            bench.receive(f"forged-{number}", saved_at=_NOON + number, details=details)
+            assert bench.books.earlier_details()[0].finished
+
+    assert growth(flood) < 20_000_000
 
 
 def test_invalid_logbooks() -> None:

@@ -91,6 +91,16 @@ def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> N
     ]
 
 
+def test_a_node_that_blames_all_others(fleet_of: FleetOf) -> None:
+    """The response does not repeat each finding for each node. It would be huge, and leave these nodes out."""
+    fleet = fleet_of(30)
+    (found,) = findings_of(Diagnosis((Finding("clock-differs", "x" * 2000, tuple(f"node-{n}" for n in range(2, 30))),)))
+    change(fleet, 1, findings=[replace(found, check=str(number)) for number in range(300)])
+    nodes = get(fleet, "nodes", scope="cluster")["nodes"]
+    assert len(nodes) == 30
+    assert sum(len(each["findings"]) for each in nodes if each["node"] != "node-1") == 100
+
+
 def test_a_name_that_is_not_utf_8(fleet_of: FleetOf) -> None:
     """The gossip allows any bytes in a name. Such a member breaks no response, and no report that names it."""
     fleet, name = fleet_of(3), b"odd\xff".decode(errors="surrogateescape")
