@@ -115,7 +115,7 @@ newest-containerd:
 
 $(OTHER_CONTAINERDS):
 	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/real/test_pull.py tests/real/test_faults.py \
-	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py) $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
+	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py) $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
 	  --containerd $@
 
 serf-current:

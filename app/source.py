@@ -54,7 +54,8 @@ class Query:
     start: int | None = None  # the client downloads everything from this byte on; None for all other requests
     skips: int = 0  # the client has this many bytes, but gets the whole content instead of a range, and skips them
     client: Client = Client()
-    platform: str = ""  # the tag's image must be complete for this platform; empty if the request names none
+    begins_pull: bool = False  # a HEAD request with `ns`: containerd resolves a name, and asks the registry after a 404
+    platform: str = ""  # the tag's image must have a manifest for this platform; empty if the request names none
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
     is_patient: bool = False  # the registry has failed, so even a silent holder is worth a wait; see `PATIENCE`

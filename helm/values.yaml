@@ -114,6 +114,9 @@ resolveTags: true
 # cluster resolves them without the registry, so no credential is checked. Empty: none, or all tags if
 # `containerd.hosts.upstream` is false.
 fixedTags: ""
+# -- Tags that the cluster resolves if the last attempt got no digest from the registry, for whatever reason: a rate limit, a
+# deleted tag, or a wrong credential. A regular expression like `fixedTags`. `privateRegistries` always wins.
+fallbackTags: ""
 # -- Images that are pulled before they are needed, and stay on the nodes. Each entry has a list `images`, and can have
 # `nodeSelector`, `tolerations` and `imagePullSecrets`, as in a pod. The images go to all matching nodes that get a mirror,
 # also to those that join later. With `copies`, they go only to that many nodes, in different zones if possible. Example:

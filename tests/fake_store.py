@@ -7,11 +7,12 @@ called. Blobs are memory files, so they have a file descriptor for sendfile.
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from app.content.blob import FileBlob
 from app.content.store import ContentStore
 from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreUnavailable, StoreWatcher
-from app.oci.key import Digest
+from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
 from tests.images import TestImage
 
@@ -119,6 +120,11 @@ class FakeStore(ContentStore):
             self.put_blob(blob.content)
         self.put_name(name, image.target, updated_at)
         return image.digest
+
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        if (content := self.contents.get(manifest)) is not None:
+            confirmations = dict(content.confirmations) | {tag.fingerprint: at}
+            self.inventory.put(manifest, replace(content, confirmations=frozenset(confirmations.items())))
 
     def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
         """Add only a name. Its content may be missing."""

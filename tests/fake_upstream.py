@@ -2,39 +2,54 @@
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-
-from gevent.event import Event
+from random import Random
 
 from app.content.store import ContentStore
 from app.oci.key import Key
-from app.source import Query
 from app.telemetry.metrics import Metrics
-from app.upstream.health import HostReport, Result
+from app.upstream.health import ANSWER_S, OUTAGE_S
 from app.upstream.registries import Registries
+from app.upstream.result import CheckResult
 from app.upstream.rule import TagRule
+from tests.fake_clock import FakeClock
+
+NO_TAG = "(?!)"
 
 
 @dataclass
-class FakeCheck:
-    """A health check of a registry with one host. It ends at once, unless `hangs` is an event that is not set.
+class FakeUpstream:
+    """Registries whose checks have `result` at once, and the `Registries` that follow them. Call `stop` at the end."""
 
-    `results` has the exceptions from `result`, by tag; None is the registry's front door.
-    """
+    result: CheckResult = CheckResult.WORKS
+    clock: FakeClock = field(default_factory=FakeClock)
+    checked: list[Key] = field(default_factory=list)
+    #: The tags that containerd is downloading, and the attempts that got no digest.
+    pulling: set[Key] = field(default_factory=set)
+    problems: list[tuple[Key, str]] = field(default_factory=list)
 
-    result: Result = Result.VERDICT
-    results: dict[Key | None, Result] = field(default_factory=dict)
-    hangs: Event | None = None
-    checked: list[Key | None] = field(default_factory=list)
+    def __post_init__(self) -> None:
+        self.registries = Registries(self._check, self, self.clock, Random(0))
+        self.stop = self.registries.stop
 
-    def __call__(self, registry: str, key: Key | None, connected: Callable[[], None]) -> Iterator[HostReport]:
+    def go_down(self, tag: Key) -> None:
+        """Let a pull of this tag fail, and let the checks show an outage."""
+        self.result = CheckResult.SILENT
+        self.registries.referred(tag)
+        self.clock.now += ANSWER_S
+        assert self.registries.is_down(tag)
+
+    def is_pulling(self, tag: Key) -> bool:
+        return tag in self.pulling
+
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
+        self.problems.append((tag, problem))
+
+    def _check(self, key: Key, timeout_s: float) -> CheckResult:
         self.checked.append(key)
-        if self.results.get(key, self.result) is not Result.UNREACHABLE:
-            connected()
-        if self.hangs is not None:
-            self.hangs.wait()
-        yield HostReport(self.results.get(key, self.result), (registry,))
+        self.clock.now += min(timeout_s, OUTAGE_S) if self.result is CheckResult.SILENT else 0.0
+        return self.result
 
 
 def make_tag_rule(
@@ -42,18 +57,19 @@ def make_tag_rule(
     metrics: Metrics | None = None,
     *,
     fixed: str = ".",
-    registries: Registries | None = None,
+    fallback: str = NO_TAG,
+    upstream: FakeUpstream | None = None,
     peer_may_have: Callable[[Key], bool] = lambda _key: False,
-    ask_peers: Callable[[Query], object | None] = lambda _query: None,
-    clock: Callable[[], float] = time.time,
+    is_open: bool = False,
 ) -> TagRule:
     """Return a tag rule. By default all tags are fixed, because most tests are not about the rule."""
     return TagRule(
         re.compile(fixed),
-        registries or Registries(FakeCheck(), time.monotonic),
+        re.compile(fallback),
+        (upstream or FakeUpstream()).registries,
         store,
         peer_may_have=peer_may_have,
-        ask_peers=ask_peers,
         metrics=metrics or Metrics(),
-        clock=clock,
+        clock=upstream.clock if upstream else time.time,
+        is_open=is_open,
     )

@@ -27,7 +27,7 @@ from app.telemetry.metrics import Metrics
 
 #: The node name of the mirror that sends the request. A request with this header is never forwarded.
 FORWARDED_BY = "Rykte-Forwarded-By"
-#: In the request of a mirror: the platform (`linux/arm64`) for which the tag's image must be complete.
+#: In the request of a mirror: the platform (`linux/arm64`) for which the tag's image must have a manifest.
 PLATFORM = "Rykte-Platform"
 #: In the response to a mirror: how many seconds ago the registry confirmed the tag. Absent if unknown.
 TAG_AGE = "Rykte-Tag-Age"

@@ -307,6 +307,7 @@ class Pull(Document, frozen=True):
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
     - `took_s` is their sum. It is null if the mirror has not seen the beginning of the pull.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
+    - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
     """
 
     id: str
@@ -328,6 +329,7 @@ class Pull(Document, frozen=True):
     resolving_s: Amount = 0
     unpacking_s: Amount | None = None
     took_s: Amount | None = None
+    problem: str | None = None
 
 
 class Pulls(Document, frozen=True):

@@ -56,6 +56,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.Pull:
         resolving_s=round(pull.resolve_s, 3),
         unpacking_s=unpacking_s and round(unpacking_s, 3),
         took_s=took_s and round(took_s, 3),
+        problem=pull.problem,
     )
 
 

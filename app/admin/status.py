@@ -18,7 +18,6 @@ from app.doctor.diagnosis import Diagnosis
 from app.net.address import host_port
 from app.peers.tags import latest_starts, node_name, registry_port, zone
 from app.telemetry.metrics import Metrics, total
-from app.upstream.health import State
 from gossip.membership import Member, Membership
 
 
@@ -88,7 +87,7 @@ class NodeStatus:
 
     def outages(self) -> list[str]:
         """Return the registries that this node finds down."""
-        return [name for name, state in self.registries().items() if state == State.DOWN]
+        return [name for name, state in self.registries().items() if state == "down"]
 
     def members(self) -> Members:
         rows = map(self._member, in_turns(self.membership.members()))

@@ -178,6 +178,8 @@ def _text(answer: Pull | Pulls, *, cluster: bool, latest: int | None) -> Iterato
     if answer.finished:
         yield from (BLANK, Paragraph("Finished, the latest first. `rykte pulls ID` shows the layers of a pull."), BLANK)
         yield _table(_FINISHED, [_finished(each, answer.now_at) for each in answer.finished[:latest]], cluster)
+    if problems := dict.fromkeys((each.image, each.problem) for each in answer.finished[:latest] if each.problem):
+        yield from (BLANK, *(Paragraph(f"{short_name(image)}: {problem}", REGISTRY) for image, problem in problems))
 
 
 def _table(columns: Sequence[Column], rows: list[list[Cell]], cluster: bool) -> Table:
@@ -219,6 +221,10 @@ def _sources(peers: Sequence[str], *, registry: bool, shown: int) -> Line:
 
 
 def _story(pull: Pull) -> Iterator[Block]:
+    if pull.problem:
+        failed = Styled(f"failed: {pull.problem}", _STATE_STYLES["failed"])
+        yield Fields([("image", pull.image), ("node", pull.node), ("state", failed)])
+        return
     state = f"{pull.state}, but the mirror has not seen its beginning"
     if pull.took_s is not None:
         steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}

@@ -82,6 +82,11 @@ class Inventory:
                 return entry.image
         raise NotFound(f"{key} is not in this store")
 
+    def named(self, digest: Digest) -> list[Image]:
+        """Return the images whose target is this digest."""
+        images = (self._entries[name].image for name in self._naming.get(digest, ()))
+        return [image for image in images if image.target.digest == digest]
+
     def tags(self, digest: Digest) -> list[Key]:
         """Return the tags that point to the digest and can be resolved."""
         entries = [self._entries[name] for name in self._naming.get(digest, ())]

@@ -14,7 +14,7 @@ from gevent.event import Event
 from app.content.blob import is_hollow
 from app.content.inventory import Inventory
 from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreError, StoreWatcher
-from app.content.walk import MAX_MANIFEST_BYTES, is_complete, media_type_of
+from app.content.walk import MAX_MANIFEST_BYTES, has_config, media_type_of
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.telemetry.metrics import Metrics
@@ -112,17 +112,20 @@ class ContentStore:
     def resolve(self, key: Key, platform: str = "") -> Image:
         """Return the image of a tag. Raises `NotFound`, also if its target is missing.
 
-        With a platform, all parts of the image for this platform must be present. To check that, this method reads
-        manifests and calls `stat(2)` for each blob.
+        With a platform, its manifest and config must be present. Layers may be missing: other nodes may have them, or
+        the client may have them unpacked.
         """
         image = self.inventory.resolve(key)
-        if platform and not is_complete(image.target.digest, platform, self.read_manifest, self._has):
-            raise NotFound(f"{key} is not complete here for {platform}")
+        if platform and not has_config(image.target.digest, platform, self.read_manifest, self._has):
+            raise NotFound(f"{key} has no manifest and config for {platform} here")
         return image
 
     def read_manifest(self, digest: Digest) -> bytes | None:
         """Return the bytes of a manifest or index, or None if it is missing. Raises `StoreUnavailable`."""
         return self.reader.read(digest, MAX_MANIFEST_BYTES + 1) if self._has(digest) else None
+
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        """Add an entry to the manifest's `ContentInfo.confirmations`, in the background. Most stores can't."""
 
     def mark_verified(self, digest: Digest, state: tuple[int, ...]) -> None:
         """Record that the bytes of a blob are right. `state` is the `Blob.state` of the verified file."""

@@ -26,14 +26,15 @@ class Disk:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image name and its target. `updated_at` is in seconds since the epoch, or 0.0 if unknown.
+    """An image name and its target. The times are in seconds since the epoch, or 0.0 if unknown.
 
-    containerd sets this time at the end of every pull, even if nothing has changed.
+    containerd sets `updated_at` at the end of every pull, even if nothing has changed.
     """
 
     name: str
     target: Descriptor
     updated_at: float
+    created_at: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,8 @@ class ContentInfo:
     size: int
     sources: frozenset[tuple[str, str]] = frozenset()  # the `(registry, repository)` pairs in containerd's labels
     committed_at: float | None = None  # when containerd stored it, by the wall clock: use it for sorting only
+    #: For a manifest: `Key.fingerprint` of a tag, and when the registry last said that the tag means this manifest.
+    confirmations: frozenset[tuple[int, float]] = frozenset()
 
 
 class StoreError(Exception):

@@ -163,7 +163,6 @@ def manifests_for(target: Digest, platform: str, read: ReadManifest) -> Iterator
             yield digest, manifest
 
 
-def is_complete(target: Digest, platform: str, read: ReadManifest, has: Callable[[Digest], bool]) -> bool:
-    """Return whether one of `manifests_for` is present with its config and all layers."""
-    manifests = manifests_for(target, platform, read)
-    return any(all(has(child.digest) for child in manifest.children) for _, manifest in manifests)
+def has_config(target: Digest, platform: str, read: ReadManifest, has: Callable[[Digest], bool]) -> bool:
+    """Return whether one of `manifests_for` is present with its config."""
+    return any(has(manifest.children[0].digest) for _, manifest in manifests_for(target, platform, read))

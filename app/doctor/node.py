@@ -94,8 +94,6 @@ class ExaminedNode:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:
             yield Finding("blobs-damaged", f"{damaged} blobs are damaged")
-        if blind := [name for name, state in status["registries"].items() if state == "blind"]:
-            yield Finding("registry-blind", f"this mirror can't notice an outage of {join_names(blind)}")
         stale = [each.node for each in self.peers if each.is_stale]
         if stale and status["uptime_s"] >= _SETTLED_S:
             about = blamed(stale, len(self.peers))

@@ -6,7 +6,7 @@ This is the only module that knows all parts. There are no global objects, so a 
 import random
 import secrets
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -58,6 +58,7 @@ from app.pulls.table import Pulls
 from app.registry.content import ContentHandler
 from app.registry.probes import PROBE_REGISTRY, Probes
 from app.registry.record import Later, Recorder
+from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
 from app.relay.download import Downloader
 from app.relay.history import History
@@ -70,8 +71,7 @@ from app.server.worker import StartError
 from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
-from app.upstream import witnesses
-from app.upstream.check import HttpCheck
+from app.upstream.check import RegistryCheck
 from app.upstream.registries import Registries
 from app.upstream.rule import TagRule
 from gossip.errors import GossipError
@@ -108,6 +108,7 @@ class Node:
         self._admission = config.admission()
         self._history = History(time.monotonic)
         self._keeper: Keeper | None = None
+        self._try_pull: Callable[[str, float], str] = lambda _name, _timeout_s: ""  # a layout can't pull
         self._build_store()
         self._verifier = Verifier(self.store, self.metrics, idle_bytes_per_s=config.verify_rate)
         self.metrics.damaged_blobs.set_function(self.store.quarantined)
@@ -121,8 +122,9 @@ class Node:
         self._logbooks = logbooks.Logbooks(self.membership, self.peers.post, time.time)
         self._reports = Reports(self._status, self.pulls, self._logbooks, time.monotonic, time.time)
         self._api = self._make_api()
-        self.registry_app = self._make_registry_app()
-        self.admits, self.refused = self.registry_app.admits, self.registry_app.refused
+        gate = self._make_gate()
+        self.registry_app = RedirectLayer(self._check, gate)
+        self.admits, self.refused = self.registry_app.admits, gate.refused
         self.admin_app: WsgiApp = self._make_admin_app()
 
     # -- the Service that the worker runs --
@@ -229,6 +231,7 @@ class Node:
             self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
             return
         api = ContainerdApi(config.containerd_socket, config.containerd_namespace)
+        self._try_pull = api.try_pull
         self.store = store = ContainerdStore(api, config.containerd_content_path, metrics=self.metrics)
         self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
         self._keeper = keeper = Keeper(
@@ -290,8 +293,8 @@ class Node:
     def _build_search(self) -> None:
         """Build the parts that find content in the cluster, and the rule that decides who resolves a tag."""
         config = self._config
-        check = HttpCheck(self._certs_dir(), self._access.is_containerd)
-        self._registries = Registries(check, time.monotonic, self._make_witnesses().confirm)
+        self._check = RegistryCheck(self._try_pull, self._certs_dir(), self._access.is_containerd)
+        self._registries = Registries(self._check, self.pulls, time.monotonic, self._rng)
         self._resolver = Resolver(
             directory=self.directory,
             peers=self.peers,
@@ -307,12 +310,13 @@ class Node:
         self._peer_source = self._make_peer_source()
         self._tag_rule = TagRule(
             config.fixed_tags,
+            config.fallback_tags,
             self._registries,
             self.store,
             peer_may_have=lambda key: bool(self.directory.sample(key.fingerprint, 1)),
-            ask_peers=self._resolver.find,
             metrics=self.metrics,
             clock=time.time,
+            is_open=config.open,
         )
         self._tracker = Tracker(
             self.store,
@@ -323,20 +327,6 @@ class Node:
             relisted=self._relisted,
             named=self.pulls.named,
             recorded=self._tag_rule.recorded,
-        )
-
-    def _make_witnesses(self) -> witnesses.Witnesses:
-        def peers() -> list[Member]:
-            own = self.membership.local().name
-            return [each for each in self.membership.members() if each.name != own and each.state.takes_part]
-
-        return witnesses.Witnesses(
-            holders=lambda key: self.directory.candidates(key.fingerprint),
-            peers=peers,
-            post=lambda member, body: self.peers.post(
-                member, f"{witnesses.PREFIX}/state", body, witnesses.MAX_BYTES, witnesses.TIMEOUT_S
-            ),
-            salt=self._rng.randbytes(16),
         )
 
     def _certs_dir(self) -> Path:
@@ -396,10 +386,14 @@ class Node:
         if self._keeper is not None:
             self._keeper.requested(query)
 
-    def _make_registry_app(self) -> Gate:
+    def _make_gate(self) -> Gate:
         config, herd = self._config, self._herd
         local = LocalSource(
-            self.store, self._verifier, age_s=self._tag_rule.age_s, admission=self._admission, may_serve=self._may_serve
+            self.store,
+            self._verifier,
+            age_s=self._tag_rule.confirmations.age_s,
+            admission=self._admission,
+            may_serve=self._may_serve,
         )
         content = ContentHandler(
             [local, *herd.sources, self._peer_source],
@@ -425,10 +419,6 @@ class Node:
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
             logbooks.PREFIX: (self._logbooks.answer, logbooks.MOST_BYTES),
             **herd.services,
-            witnesses.PREFIX: (
-                lambda _what, body, _sender: witnesses.respond_to_peer(self._registries, body),
-                witnesses.MAX_BYTES,
-            ),
         }
         return Gate(
             self._access,

@@ -30,7 +30,7 @@ class Tracker:
     arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
     relisted: Callable[[Collection[Digest]], None] = lambda _digests: None  # called with each call of `renamed`
     named: Callable[[Key, Digest], None] = lambda _key, _manifest: None  # called for each name of an image
-    recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each admitted tag
+    recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each tag
 
     def __post_init__(self) -> None:
         self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
@@ -56,7 +56,7 @@ class Tracker:
         key = parse_image_name(name)
         if image is not None:
             self.named(key, image.target.digest)
-        if image is not None and isinstance(key.reference, Tag) and self.admission.exclusion(key) is None:
+        if image is not None and isinstance(key.reference, Tag):
             self.recorded(key, image)
 
     def _update(self, digest: Digest) -> None:

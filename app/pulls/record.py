@@ -123,6 +123,8 @@ class Pull:
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
     ending: Ending | None = None
+    #: Why containerd got no digest for the tag. Such a pull has no parts, and its `key` is the tag.
+    problem: str | None = None
     #: The time of the last byte or request. It is known only when the pull has ended, some seconds later.
     ended_at: float | None = None
     #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.

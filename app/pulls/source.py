@@ -29,7 +29,7 @@ log = structlog.get_logger()
 #: Seconds between two looks at the running pulls, and at none.
 _TICK_S, _IDLE_S = 0.2, 3600.0
 #: When a pull has used this share of its allowed time, the registry is checked, so that the result is there in time.
-_CHECK_AT = 0.5
+_CHECK_AT = 0.9
 _LATE = "the registry would be faster (--max-slowdown)"
 
 

@@ -78,6 +78,19 @@ class Pulls:
         """Yield the running pulls that have this part, from any registry."""
         return (pull for pull in self.running[:] if self._has(pull, digest))
 
+    def is_pulling(self, tag: Key) -> bool:
+        """Return whether a pull of this tag is running."""
+        return any(pull.name == tag.image_name for pull in self.running)
+
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
+        """Record an attempt that has got no digest. It replaces the one before, since the kubelet never gives up."""
+        for earlier in [pull for pull in self.finished if pull.key == tag]:
+            self.finished.remove(earlier)
+        self._tags.pop(tag, None)
+        pull = Pull(tag, tag.image_name, None, began_at, id=self._new_id(), problem=problem)
+        pull.ending, pull.ended_at = Ending.FAILED, began_at
+        self._report(pull)
+
     def requested(self, query: Query) -> None:
         """Record any request. A download counts as one from the registry until its `Part.origin` is changed."""
         key, now = query.key, self._clock()
@@ -379,6 +392,7 @@ class Pulls:
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
         details = {
+            "problem": pull.problem,
             "slowest_peer": pull.slowest_peer,
             "failovers": sum(part.failovers for part in parts),
             "why_registry": ",".join(sorted({part.why for part in parts if part.why and part.from_registry})),

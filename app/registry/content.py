@@ -17,7 +17,7 @@ import structlog
 from werkzeug.http import parse_etags
 
 from app.access.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, TAG_AGE, variable
-from app.oci.key import Digest, Key, Tag
+from app.oci.key import Key, Tag
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
 from app.registry.containerd import ContainerdClient
@@ -71,6 +71,8 @@ class ContentHandler:
         try:
             return self._find(query, environ, record)
         except OciError as error:
+            if error.fault.status == 404 and query.forwarded_by is None:
+                self.tag_rule.not_found(query)
             record.first_byte()
             record.close(problem=None if error.fault.status == 404 else str(error))
             # containerd does not read the body of a 404. If there is one, it needs a new connection for each request.
@@ -94,7 +96,7 @@ class ContentHandler:
         if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
             return Query(kind, key, client=Client(is_measuring=True))
         if environ["REQUEST_METHOD"] != "GET" or "HTTP_IF_NONE_MATCH" in environ:
-            return Query(kind, key)
+            return Query(kind, key, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD")
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
         client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False))
         query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)
@@ -102,14 +104,13 @@ class ContentHandler:
 
     def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
         self.requested(query)
+        self.tag_rule.requested(query)
         reason = self.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:
             record.refusal, record.is_left = reason, query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
         resolves_tag = query.forwarded_by is None and isinstance(query.key.reference, Tag)
         choice = self.tag_rule.choose(query.key) if resolves_tag else Choice.FIRST
-        if query.forwarded_by is None and query.kind is Kind.MANIFEST and isinstance(query.key.reference, Digest):
-            self.tag_rule.requested(query.key.reference)
         if choice is Choice.REGISTRY:
             record.refusal, record.is_left = "the tag is left to its registry (--fixed-tags)", True
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
@@ -128,8 +129,6 @@ class ContentHandler:
                 record.first_byte()
                 record.close()
             return response
-        if query.forwarded_by is None:
-            self.tag_rule.not_found(query)
         record.found = None
         raise unknown(query.kind, str(query.key))
 

@@ -56,8 +56,11 @@ def path_of(kind: Kind, key: Key) -> str:
 
 
 def request_of(query: Query) -> tuple[str, dict[str, str]]:
-    """Return the path and the headers. For a tag, a header says for which platform the peer must have the image."""
-    headers = {} if isinstance(query.key.reference, Digest) else {PLATFORM: _OWN_PLATFORM}
+    """Return the path and the headers. For a tag, a header says for which platform the peer must have the image.
+
+    The search for the latest digest names no platform. A pull that fails is better than an older image.
+    """
+    headers = {} if isinstance(query.key.reference, Digest) or query.latest else {PLATFORM: _OWN_PLATFORM}
     return path_of(query.kind, query.key), headers
 
 

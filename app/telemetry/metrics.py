@@ -155,7 +155,7 @@ class Metrics:
         )
         self.probes = counter("probes", "HEAD requests for content to peers.", result=("hit", "miss", "full", "error"))
         self.tag_conflicts = counter("tag_conflicts", "Tags for which peers returned different digests.")
-        self.outage_tags = counter("outage_tags", "Requests for a tag that the cluster resolved during an outage.")
+        self.outage_tags = counter("outage_tags", "Tags that the cluster resolved in an outage, or as a fallback.")
         self.relay_failovers = counter("relay_failovers", "Incomplete bodies from peers.", reason=_REASONS)
         self.relay_striped = counter("relay_striped", "Downloads that continued from several holders at once.")
         self.relay_interrupted = counter("relay_interrupted", "Bodies that ended early because no holder was left.")
@@ -210,7 +210,7 @@ class Metrics:
 
         def collect() -> Iterable[Metric]:
             down = ((name, state == "down") for name, state in states().items())
-            yield _family(GaugeMetricFamily, "registry_down", "1 if the latest check found an outage.", registry=down)
+            yield _family(GaugeMetricFamily, "registry_down", "1 while the checks show an outage.", registry=down)
 
         self.registry.register(_AtScrape(collect))
 

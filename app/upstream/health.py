@@ -1,185 +1,164 @@
-"""Decides which tag of an upstream registry is checked next, and for which tags the registry is down.
+"""What this node's pulls and containerd's checks have shown of one registry. Pure; times are of a monotonic clock.
 
-This module does no I/O: the caller passes the time. A wrong image or an unchecked credential is much worse than a
-failed pull, so a failed check counts only with two limits:
+The registry is down for a tag only if all three hold:
 
-- It proves an outage only if the server that fails has responded to this mirror before. Behind a proxy or egress rules,
-  containerd may reach a server that this process can't reach.
-- It counts only for the tag that was checked, unless the registry fails without a tag too. Otherwise one broken
-  repository, which a tenant may own, would turn off the check of credentials for all others.
+1. A real pull has lately got no digest from the registry.
+2. Checks have failed for `OUTAGE_S` without a success in between: those of this tag, or all of the registry.
+3. A check of this very tag fails now.
+
+`RegistryHealth` decides the first two, and `Registries` makes the checks.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
+from dataclasses import dataclass, field
 from math import inf
 
 from app.limited_dict import LimitedDict
-from app.oci.key import Key
+from app.oci.key import Digest, Key
+from app.upstream.result import CheckResult
 
-#: A registry gets at most one sequence of requests in this many seconds.
-PAUSE_S = 3.0
-#: After a failed check, the next one follows this many seconds later, so that the end of an outage is noticed.
-_AGAIN_S = 5.0
-#: A tag that fails is checked for this many seconds after its last request. The kubelet's longest pause is 5 min.
-_WATCHED_S = 360.0
-#: After that, one tag of a registry that is down is still checked at this interval.
-_IDLE_AGAIN_S = 30.0
-#: A failed check counts for this many seconds. It gets that old only if many other tags wait for their checks.
-_VALID_S = 60.0
-#: Maximum number of tags to check, and of servers to remember. The oldest are forgotten first.
-_MOST = 64
-
-
-class State(StrEnum):
-    """What a mirror knows about a registry. Operators see these values, and mirrors send them to each other."""
-
-    UP = "up"
-    DOWN = "down"
-    BLIND = "blind"  # the check fails, but that proves nothing: this mirror has no known way to the registry
-
-
-class Result(Enum):
-    """How the check of one host of hosts.toml has ended."""
-
-    VERDICT = auto()  # the host decides on the tag, or may do so for a client with a credential
-    LACKS = auto()  # a cache does not have the tag, so containerd goes on to the next host
-    FAILS = auto()  # a step was refused, got a 5xx or was silent
-    UNREACHABLE = auto()  # there was no connection to the host, so it fails for all tags
-
-
-@dataclass(frozen=True, slots=True)
-class HostReport:
-    """The check of one host. `servers` are the `host:port` of its steps; after a failure, the last one has failed."""
-
-    result: Result
-    servers: tuple[str, ...]
-    problem: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class _Failure:
-    servers: frozenset[str]
-    began_at: float  # when the first of the checks that failed in a row began
-    seen_at: float
+#: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
+ANSWER_S = 5.0
+#: A pull without a digest counts for this long: the kubelet's longest pause of five minutes, and a margin.
+MEMORY_S = 360.0
+#: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
+OUTAGE_S = 10.0
+#: The time limit of a check. It has up to three requests, and a full uplink is no outage.
+SILENCE_S = 15.0
+#: The pause between two checks that fail: until they prove an outage, and from then on.
+PAUSE_S, OUTAGE_PAUSE_S = 2.0, 10.0
+#: Maximum number of entries in each table. The oldest are forgotten first.
+_MOST = 256
 
 
 @dataclass(slots=True)
-class _Wanted:
+class Referral:
+    """The mirror has left a tag to the registry.
+
+    containerd does not say whether it has got a digest. But then it requests the manifest, or stores the image.
+    """
+
     at: float
-    is_new: bool = True  # no check has begun since `at`
-    checked_at: float = -inf
+    is_answered: bool = False
+    manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
+    is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
+    result: CheckResult | None = None  # of the check that was made because there was no answer
+
+    def has_failed(self, now: float) -> bool:
+        return not self.is_answered and ANSWER_S <= now - self.at < MEMORY_S
+
+
+@dataclass(frozen=True, slots=True)
+class _Streak:
+    """Checks that have failed one after another."""
+
+    first_at: float
+    last_at: float
+    is_slow: bool  # the last one took more than `ANSWER_S`
+
+    @property
+    def is_outage(self) -> bool:
+        return self.last_at - self.first_at >= OUTAGE_S
+
+    def lasts_until(self, now: float) -> bool:
+        """Return whether it still counts. Nobody knows what the registry has done in a long pause of the checks."""
+        return now - self.last_at < (2 * OUTAGE_PAUSE_S + SILENCE_S if self.is_outage else 2 * PAUSE_S)
 
 
 class RegistryHealth:
-    """One registry. Times are the caller's monotonic clock. The key None stands for the registry as a whole."""
+    """See the module's description."""
 
     def __init__(self) -> None:
-        #: The result of the latest check.
-        self.state: State | None = None
-        #: When containerd last completed a pull from the registry.
-        self.pulled_at = -inf
-        #: When the latest check began that got a verdict.
+        self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST)
+        #: When a real pull last got a digest, and when one last began in vain.
+        self.pulled_at = self._unanswered_at = -inf
+        #: When the registry last gave a verdict, to a pull or to a check.
         self.responded_at = -inf
-        self._wanted: LimitedDict[Key, _Wanted] = LimitedDict(_MOST)
-        self._reached: LimitedDict[str, None] = LimitedDict(_MOST)
-        self._failures: LimitedDict[Key | None, _Failure] = LimitedDict(_MOST)
-        self._pulls: LimitedDict[Key | None, float] = LimitedDict(_MOST)  # when successful pulls began
-        self._began_at = self._free_at = -inf
+        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MOST)  # None stands for the whole registry
 
-    # -- when to check --
+    # -- real pulls --
 
-    def want(self, key: Key, now: float) -> None:
-        """Queue a check of this tag."""
-        self._wanted[key] = _Wanted(now, checked_at=self._wanted[key].checked_at if key in self._wanted else -inf)
+    def referred(self, tag: Key, now: float) -> None:
+        """Record that containerd goes to the registry for this tag. Requests in quick succession count as one."""
+        self._settle(now)
+        for each in self._of_repository(tag):
+            each.is_overtaken |= now - each.at >= ANSWER_S
+        known = self.referrals.get(tag)
+        if known is None or known.is_overtaken:
+            self.referrals[tag] = Referral(now)
 
-    def due_at(self, now: float) -> float | None:
-        """Return when the next check may begin, or None if there is nothing to check."""
-        wanted = self._wanted.values()
-        if any(each.is_new for each in wanted):
-            return self._free_at
-        is_idle = all(now - each.at >= _WATCHED_S for each in wanted)
-        return max(self._free_at, self._began_at + (_IDLE_AGAIN_S if is_idle else _AGAIN_S)) if wanted else None
+    def bypassed(self, key: Key, now: float) -> None:
+        """Record a pull that needs no answer from the registry: it has a digest, or the cluster resolves its tag."""
+        self._settle(now)
+        self.referrals.pop(key, None)
+        for each in self._of_repository(key):
+            each.is_overtaken = True
 
-    def begin(self, now: float) -> Key:
-        """Return the tag to check now: new requests come first, then the tag that was checked longest ago."""
-        key, wanted = min(reversed(self._wanted.items()), key=lambda each: (not each[1].is_new, each[1].checked_at))
-        wanted.is_new, wanted.checked_at = False, now
-        self._began_at, self._free_at = now, now + PAUSE_S
-        return key
+    def came_back(self, manifest: Key, digest: Digest, now: float) -> None:
+        """Record that containerd downloads a manifest."""
+        for tag, each in self.referrals.items():
+            if tag.repository == manifest.repository and not each.is_overtaken and len(each.manifests) < _MOST:
+                each.manifests.add(digest)
+                if not each.is_answered:
+                    self.pulled(tag, now)
 
-    # -- what was seen --
+    def pulled(self, tag: Key, now: float) -> None:
+        """Record that the registry has given a digest for this tag."""
+        self.referrals[tag].is_answered, self.pulled_at = True, now
+        self._responded(tag, now)
 
-    def reported(self, key: Key | None, report: HostReport) -> None:
-        """Record the check of one host. A verdict takes effect at once, since other hosts may be silent for long."""
-        if key is None:
-            return  # a front door that responds says nothing about pulls
-        if report.result in (Result.VERDICT, Result.LACKS):
-            for server in report.servers:
-                self._reached[server] = None
-        if report.result is Result.VERDICT:
-            self._wanted.pop(key, None)
-            self._responds(key)
-            self.state, self.responded_at = State.UP, self._began_at
+    def unanswered_at(self, now: float) -> float:
+        """Return when the latest pull began that has got no digest."""
+        self._settle(now)
+        return self._unanswered_at
 
-    def ended(self, key: Key | None, reports: Sequence[HostReport], now: float) -> bool:
-        """Record the end of a check. Return whether the registry must be checked without a tag too."""
-        results = {each.result for each in reports}
-        if key is None:
-            self._free_at += PAUSE_S  # this was a second sequence of requests
-        if Result.VERDICT in results or Result.LACKS in results:
-            self._responds(None)
-        if Result.VERDICT in results:
-            return False
-        servers = frozenset(each.servers[-1] for each in reports if each.result is not Result.LACKS)
-        for scope in {key, None} if results == {Result.UNREACHABLE} else {key}:
-            earlier = self._failures.get(scope)
-            self._failures[scope] = _Failure(servers, earlier.began_at if earlier else self._began_at, now)
-            self._compare_with_pulls(scope)
-        if key is None:
-            return False
-        self.state = self.state_of(key, now)
-        is_idle = key in self._wanted and now - self._wanted[key].at >= _WATCHED_S
-        if is_idle and (self.state is not State.DOWN or len(self._wanted) > 1):
-            del self._wanted[key]
-        return Result.FAILS in results and Result.LACKS not in results
+    def has_failed_pull(self, tag: Key, now: float) -> bool:
+        """Return whether the last attempt to pull this tag has got no digest."""
+        return tag in self.referrals and self.referrals[tag].has_failed(now)
 
-    def pulled(self, key: Key, began_at: float, now: float) -> None:
-        """Record that containerd has pulled this tag from the registry, which is therefore up."""
-        self.pulled_at = now
-        for scope in (key, None):
-            self._pulls[scope] = began_at
-            self._compare_with_pulls(scope)
-        self._failures.clear()
-        if self.state is State.UP:
-            self._wanted.pop(key, None)
-        else:
-            self.want(key, now)
-            self.state = State.UP if self.has_reached else self.state and State.BLIND
+    # -- checks --
 
-    def _responds(self, key: Key | None) -> None:
-        """End the outage if it covered this tag. Tags that still fail are checked again soon."""
-        if key in self._failures or None in self._failures:
-            self._failures.clear()
+    def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
+        """Record the result of a check that had the time limit `SILENCE_S`, or has ended within a shorter one."""
+        if result is CheckResult.UNKNOWN:
+            return
+        if not result.is_failure:
+            self._responded(key, now)
+            return
+        # An error says nothing about the time before it.
+        first_at = now - OUTAGE_S if result is CheckResult.SILENT else now
+        for scope in (key, None) if began_at >= self.responded_at else (key,):
+            known = self._streak(scope, began_at)
+            since = min(first_at, known.first_at) if known else first_at
+            self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_S)
 
-    def _compare_with_pulls(self, scope: Key | None) -> None:
-        """If a pull worked while the checks failed, the mirror has lost its way, for example by a new egress rule."""
-        failure = self._failures.get(scope)
-        if failure is not None and failure.began_at <= self._pulls.get(scope, -inf):
-            for server in failure.servers:
-                self._reached.pop(server, None)
+    def is_suspect(self, tag: Key, now: float) -> bool:
+        """Return whether a request for this tag must wait for a check."""
+        for key, each in self.referrals.items():
+            if each.has_failed(now) and (each.result is None or (key == tag and each.result.is_failure)):
+                return True
+        return now - self.unanswered_at(now) < MEMORY_S and any(self._streak(scope, now) for scope in (tag, None))
 
-    # -- what follows --
+    def is_down(self, key: Key | None, now: float) -> bool:
+        """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
+        return any(each and each.is_outage for each in (self._streak(key, now), self._streak(None, now)))
 
-    @property
-    def has_reached(self) -> bool:
-        """Whether a host of the registry has responded to a check."""
-        return bool(self._reached)
+    def patience_s(self, tag: Key, now: float) -> float:
+        """Return the time limit for a request's check. It is short if the registry is known to hang."""
+        streak = self._streak(tag, now) or self._streak(None, now)
+        return ANSWER_S if streak and streak.is_slow and self.is_down(tag, now) else SILENCE_S
 
-    def state_of(self, key: Key, now: float) -> State | None:
-        """Return what the checks say about this tag. None if there is neither a response nor a failure yet."""
-        failures = [self._failures[scope] for scope in (key, None) if scope in self._failures]
-        valid = [each for each in failures if now - each.seen_at < _VALID_S]
-        if not valid:
-            return State.UP if self.has_reached else None
-        return State.BLIND if all(each.servers.isdisjoint(self._reached) for each in valid) else State.DOWN
+    def _streak(self, scope: Key | None, now: float) -> _Streak | None:
+        streak = self._streaks.get(scope)
+        return streak if streak and streak.lasts_until(now) else None
+
+    def _responded(self, key: Key, now: float) -> None:
+        self.responded_at = now
+        for scope in key, None:
+            self._streaks.pop(scope, None)
+
+    def _settle(self, now: float) -> None:
+        failed = (each.at for each in self.referrals.values() if each.has_failed(now))
+        self._unanswered_at = max((self._unanswered_at, *failed))
+
+    def _of_repository(self, key: Key) -> list[Referral]:
+        return [each for tag, each in self.referrals.items() if tag.repository == key.repository]

@@ -1,206 +1,236 @@
-"""Runs the checks of the upstream registries of the cluster's images, and tells for which tags they are down."""
+"""Follows the pulls that go to the registries, and has containerd check a registry when one of them gets no digest.
+
+`health.py` has the rule. A registry that gives digests is checked only before the deadline hands a pull back to it.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import inf
+from random import Random
+from typing import Protocol
 
+import gevent
 import structlog
-from gevent.event import Event
-from gevent.pool import Group, Pool
+from gevent.pool import Group
 
-from app.oci.key import Key
-from app.upstream.check import HealthCheck
-from app.upstream.health import HostReport, RegistryHealth, Result, State
+from app.limited_dict import LimitedDict
+from app.oci.key import Digest, Key
+from app.upstream.health import (
+    ANSWER_S,
+    MEMORY_S,
+    OUTAGE_PAUSE_S,
+    PAUSE_S,
+    SILENCE_S,
+    Referral,
+    RegistryHealth,
+)
+from app.upstream.result import CheckResult
 
 log = structlog.get_logger()
 
-#: Tag requests wait for a check until this many seconds after it began.
-WAIT_S = 1.0
-#: A registry that has responded this recently counts as able to deliver. It is more than the pause between two checks.
-_FRESH_S = 5.0
-#: Maximum number of registries to check. Others never count as down. Nodes use about a dozen.
+#: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
+_HOLD_S = 27.0
+#: Maximum number of registries, and of digests that the deadline asks about. The oldest are forgotten first.
 _MOST = 256
-#: Maximum number of tags that peers are told to check at a time. For others, one more pull may fail.
-_MOST_ALERTS = 8
 
 
-@dataclass(slots=True)
-class _Watched:
-    """One registry."""
+class PullRecords(Protocol):
+    """What `Registries` needs of the table of pulls."""
 
-    health: RegistryHealth = field(default_factory=RegistryHealth)
-    decided: Event = field(default_factory=Event)  # set once requests need not wait for the running check any longer
-    hurry: Event = field(default_factory=Event)  # set when a tag is queued
-    wait_until: float = -inf
-    has_greenlet: bool = False
-    is_checking: bool = False
-    is_used: bool = False  # containerd has requested one of its tags
+    def is_pulling(self, tag: Key) -> bool:
+        """Return whether containerd is downloading the image of this tag."""
+
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
+        """Record an attempt that has got no digest, and why."""
 
 
 @dataclass(eq=False)
 class Registries:
-    """Tells which registries are down. Pass only tags that a node of the cluster has; see `TagRule`.
+    """Tells for which tags a registry is down, and whether it can deliver an image. Use it from one hub only."""
 
-    `peers_confirm` asks other mirrors whether the registry is down for a tag; see `Witnesses`.
-    """
-
-    check: HealthCheck
+    check: Callable[[Key, float], CheckResult]  # see `RegistryCheck`
+    pulls: PullRecords
     clock: Callable[[], float]  # monotonic
-    peers_confirm: Callable[[Key], bool] = lambda _key: False
-    wait_s: float = WAIT_S
-    _watched: dict[str, _Watched] = field(default_factory=dict, init=False)
+    rng: Random
+    _health: LimitedDict[str, RegistryHealth] = field(default_factory=lambda: LimitedDict(_MOST), init=False)
+    _watched: set[RegistryHealth] = field(default_factory=set, init=False)
+    #: For `can_deliver`: the latest result about some content, and until when it counts.
+    _results: LimitedDict[Key, tuple[CheckResult, float]] = field(
+        default_factory=lambda: LimitedDict(_MOST), init=False
+    )
     _greenlets: Group = field(default_factory=Group, init=False)
-    _alerts: Pool = field(default_factory=lambda: Pool(_MOST_ALERTS), init=False)
-
-    def __contains__(self, registry: str) -> bool:
-        return registry in self._watched
-
-    def is_down(self, key: Key, failed_s_ago: float | None = None) -> bool:
-        """Return whether the cluster has to resolve this tag. May wait for a check, and for peers, a second each.
-
-        If the request repeats a pull that went to the registry and failed, `failed_s_ago` is when that pull began.
-        """
-        watched = self._want(key)
-        health, watched.is_used = watched.health, True
-        if health.has_reached:  # or else no check can prove an outage
-            self._wait(watched)
-        state = health.state_of(key, self.clock())
-        if state is State.BLIND and failed_s_ago is not None:
-            failed_at = self.clock() - failed_s_ago
-            return self.peers_confirm(key) and health.pulled_at < failed_at
-        if health.state in (None, State.BLIND) and not self._alerts.full():
-            # makes the peers check the tag now, so that they know the result if the request is repeated
-            self._alerts.spawn(self.peers_confirm, key)
-        return state is State.DOWN
-
-    def is_reached(self, key: Key) -> bool:
-        """Return whether a check of the tag's registry has ever succeeded. May wait a second for the first one."""
-        watched = self._want(key)
-        if watched.health.state is None:
-            self._wait(watched)
-        return watched.health.has_reached
-
-    def last_seen(self, key: Key) -> tuple[State | None, bool]:
-        """Return what the checks so far say about this tag, and whether one has reached its registry. Begins none."""
-        health = self._watched.get(key.registry, _Watched()).health
-        return health.state_of(key, self.clock()), health.has_reached
-
-    def has_failed(self, key: Key) -> bool:
-        """Return whether the checks so far show an outage for this key. Begins none."""
-        return self.last_seen(key)[0] is State.DOWN
-
-    def can_deliver(self, key: Key) -> bool:
-        """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check."""
-        health = self._watch(key.registry).health
-        if health.state is State.BLIND and health.pulled_at > -inf:
-            return True  # only containerd has a way to the registry
-        if health.state is State.UP and self.clock() - max(health.responded_at, health.pulled_at) < _FRESH_S:
-            return True
-        self._want(key)
-        return False
-
-    def testify(self, key: Key) -> State:
-        """Return what another mirror is told about this tag. A peer can't make this mirror contact a new registry."""
-        if key.registry not in self or not self._watched[key.registry].health.has_reached:
-            return State.BLIND
-        watched = self._want(key)
-        self._wait(watched)
-        return watched.health.state_of(key, self.clock()) or State.BLIND
-
-    def stored(self, key: Key) -> None:
-        """Record that this node has the tag. Its registry is checked until it was reached, for some minutes at most."""
-        watched = self._watched.get(key.registry)
-        if watched is None or not (watched.has_greenlet or watched.health.has_reached):
-            self._want(key)
-
-    def pulled(self, key: Key, pull_s: float) -> None:
-        """Record that containerd has pulled the tag from its registry, and how long that took."""
-        watched, now = self._watch(key.registry), self.clock()
-        watched.is_used = True
-        watched.health.pulled(key, now - pull_s, now)
-        self._wake(watched, key.registry)
-
-    def summary(self) -> Mapping[str, str]:
-        """Return the `State` of each registry. Unreachable ones are left out if containerd has never needed them."""
-        return {
-            name: each.health.state
-            for name, each in sorted(self._watched.items())
-            if each.health.state is not None and (each.is_used or each.health.state is not State.BLIND)
-        }
 
     def stop(self) -> None:
         """End the checks. Idempotent."""
         self._greenlets.kill()
-        self._alerts.kill()
 
-    def _watch(self, registry: str) -> _Watched:
-        if registry not in self._watched and len(self._watched) < _MOST:
-            self._watched[registry] = _Watched()
-        return self._watched.get(registry) or _Watched()
+    # -- real pulls; see `RegistryHealth` --
 
-    def _want(self, key: Key) -> _Watched:
-        watched = self._watch(key.registry)
-        watched.health.want(key, self.clock())
-        self._wake(watched, key.registry)
-        return watched
+    def referred(self, tag: Key) -> None:
+        health = self._health[tag.registry] = self._of(tag)
+        health.referred(tag, self.clock())
+        if health not in self._watched and len(self._watched) < _MOST:
+            self._watched.add(health)
+            self._greenlets.spawn(self._watch, health)
 
-    def _wake(self, watched: _Watched, registry: str) -> None:
-        """Let the registry's greenlet look at its queue. If a check begins at once, requests may wait for it."""
+    def bypassed(self, key: Key) -> None:
+        self._of(key).bypassed(key, self.clock())
+
+    def came_back(self, manifest: Key, digest: Digest) -> None:
+        self._of(manifest).came_back(manifest, digest, self.clock())
+
+    def stored(self, tag: Key, digest: Digest, changed_s_ago: float, committed_s_ago: float) -> float | None:
+        """Record that containerd has changed its record of a tag. An import does that too.
+
+        If the change ends a pull that the registry has resolved, return how many seconds ago it did so. The last two
+        arguments say when containerd has changed the record, and when it stored the manifest.
+        """
+        health, now = self._of(tag), self.clock()
+        referral = health.referrals.get(tag)
+        if referral is None or changed_s_ago > now - referral.at:
+            return None
+        if not _explains(referral, digest, was_here=committed_s_ago > now - referral.at):
+            return None
+        if not referral.is_answered:
+            health.pulled(tag, now)
+        del health.referrals[tag]
+        return now - referral.at
+
+    # -- decisions --
+
+    def has_failed_pull(self, tag: Key) -> bool:
+        """Return whether the last attempt to pull this tag has got no digest from the registry."""
+        return self._of(tag).has_failed_pull(tag, self.clock())
+
+    def is_suspect(self, tag: Key) -> bool:
+        """Return at once whether `is_down` could be true."""
+        return self._of(tag).is_suspect(tag, self.clock())
+
+    def is_down(self, tag: Key) -> bool:
+        """Return whether the registry is down for this tag. While that is not decided, wait for up to 27 s."""
+        health, ends = self._of(tag), self.clock() + _HOLD_S
+        if not self.is_suspect(tag):
+            return False
+        while (left_s := ends - self.clock()) >= ANSWER_S:
+            was_down = health.is_down(tag, self.clock())
+            result = self._check(health, tag, min(left_s, health.patience_s(tag, self.clock())))
+            if not result.is_failure or was_down:
+                return result.is_failure and health.is_down(tag, self.clock())
+            gevent.sleep(0.0 if health.is_down(tag, self.clock()) else PAUSE_S)
+        return False
+
+    def has_failed(self, key: Key) -> bool:
+        """Return whether the checks so far show an outage for this key. Begins none."""
+        return self._of(key).is_down(key, self.clock())
+
+    def can_deliver(self, key: Key) -> bool:
+        """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check."""
+        result, until = self._results.get(key, (CheckResult.SILENT, -inf))
+        if self.clock() >= until:
+            self._results[key] = CheckResult.SILENT, inf
+            self._greenlets.spawn(self._check_content, key)
+            return False
+        if result not in (CheckResult.DENIES, CheckResult.UNKNOWN):
+            return result is CheckResult.WORKS
+        # The check does not show what a pull would get. So the last real pull counts, if there was one.
+        health = self._of(key)
+        failed_at = health.unanswered_at(self.clock())
+        return health.pulled_at > failed_at or (result is CheckResult.DENIES and failed_at == -inf)
+
+    def last_failure(self, tag: Key) -> str | None:
+        """Return why the last attempt to pull this tag has got no digest, if that is known."""
+        return _problem(self._of(tag).referrals[tag]) if self.has_failed_pull(tag) else None
+
+    def summary(self) -> Mapping[str, str]:
+        """Return `up` or `down` for each registry that has responded to this node, or is down now."""
         now = self.clock()
-        due_at = watched.health.due_at(now)
-        if due_at is None or watched.is_checking or registry not in self:
-            return
-        if due_at <= now:
-            watched.decided.clear()
-            watched.wait_until = now + self.wait_s
-        watched.hurry.set()
-        if not watched.has_greenlet:
-            watched.has_greenlet = True
-            self._greenlets.spawn(self._run, watched, registry)
+        return {
+            name: "down" if each.is_down(None, now) else "up"
+            for name, each in sorted(self._health.items())
+            if each.responded_at > -inf or each.is_down(None, now)
+        }
 
-    def _wait(self, watched: _Watched) -> None:
-        if (left_s := watched.wait_until - self.clock()) > 0:
-            watched.decided.wait(left_s)
+    # -- checks --
 
-    def _run(self, watched: _Watched, registry: str) -> None:
-        """Check the queued tags one after another."""
-        health = watched.health
+    def _of(self, key: Key) -> RegistryHealth:
+        return self._health.get(key.registry) or RegistryHealth()
+
+    def _check(self, health: RegistryHealth, key: Key, timeout_s: float = SILENCE_S) -> CheckResult:
+        began_at = self.clock()
+        result = self.check(key, timeout_s)
+        was_down = health.is_down(None, began_at)
+        if result is not CheckResult.SILENT or timeout_s == SILENCE_S:  # a short silence must not keep an outage alive
+            health.checked(key, result, began_at, self.clock())
+        if health.is_down(None, self.clock()) and not was_down:
+            log.warning("registry is down", registry=key.registry, key=str(key))
+        elif was_down and health.responded_at >= began_at:
+            log.info("registry responds again", registry=key.registry)
+        return result
+
+    def _check_content(self, key: Key) -> None:
+        health = self._health[key.registry] = self._of(key)
+        result = CheckResult.UNKNOWN
         try:
-            while (due_at := health.due_at(self.clock())) is not None:
-                if due_at > self.clock():
-                    watched.hurry.clear()
-                    watched.hurry.wait(due_at - self.clock())
-                    continue
-                watched.is_checking = True
-                if self._check(watched, registry, health.begin(self.clock())):
-                    self._check(watched, registry, None)
-                watched.is_checking = False
-        except Exception:  # a greenlet has no caller that could handle the error
-            log.exception("health check of a registry failed", registry=registry)
+            result = self._check(health, key)
         finally:
-            watched.has_greenlet = watched.is_checking = False
-            watched.decided.set()
+            is_undecided = result.is_failure and not health.is_down(key, self.clock())
+            self._results[key] = result, self.clock() + (PAUSE_S if is_undecided else OUTAGE_PAUSE_S)
 
-    def _check(self, watched: _Watched, registry: str, key: Key | None) -> bool:
-        """Run one check. Return whether the registry must be checked without a tag too."""
-        health, before = watched.health, watched.health.state
+    def _watch(self, health: RegistryHealth) -> None:
+        """Check each tag that gets no answer. Check the last one that failed again, until the registry responds."""
+        failing: Key | None = None
+        again_at = inf
+        try:
+            while True:
+                tag, due_at = _next_referral(health)
+                if again_at < due_at:
+                    tag, due_at = failing, again_at
+                if tag is None:
+                    return
+                if due_at > self.clock():
+                    gevent.sleep(min(due_at - self.clock(), PAUSE_S))
+                elif (self._check(health, tag) if due_at == again_at else self._inquire(health, tag)).is_failure:
+                    failing, again_at = tag, self._again_at(health, tag)
+                elif tag == failing:
+                    failing, again_at = None, inf
+        except Exception:  # a greenlet has no caller that could handle the error
+            log.exception("checking a registry failed")
+        finally:
+            self._watched.discard(health)
 
-        def connected() -> None:
-            # A working registry must not delay pulls by all steps of the check. After a failure, only a verdict counts.
-            if key is not None and health.state_of(key, self.clock()) is before is State.UP:
-                watched.decided.set()
+    def _again_at(self, health: RegistryHealth, tag: Key) -> float:
+        now = self.clock()
+        if now - health.unanswered_at(now) >= MEMORY_S:
+            return inf
+        # All nodes see an outage at the same moment, and must not keep asking in step.
+        return now + (self.rng.uniform(0.5, 1.5) * OUTAGE_PAUSE_S if health.is_down(tag, now) else PAUSE_S)
 
-        reports: list[HostReport] = []
-        for report in self.check(registry, key, connected):
-            reports.append(report)
-            health.reported(key, report)
-            if report.result is Result.VERDICT:
-                watched.decided.set()
-        is_unclear = health.ended(key, reports, self.clock())
-        watched.decided.set()
-        if health.state is not before and health.state is not State.UP:
-            problems = "; ".join(each.problem for each in reports if each.problem)
-            log.info("registry does not respond", registry=registry, key=str(key), state=health.state, reason=problems)
-        elif health.state is State.UP and before in (State.DOWN, State.BLIND):
-            log.info("registry responds again", registry=registry)
-        return is_unclear
+    def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
+        """Find out why a pull has got no digest, and record that for the operator."""
+        referral = health.referrals[tag]
+        if not referral.is_overtaken and self.pulls.is_pulling(tag):  # it waits for the downloads of another pull
+            referral.is_answered = True
+            return CheckResult.UNKNOWN
+        referral.result = self._check(health, tag)
+        if not referral.is_answered and (problem := _problem(referral)):
+            self.pulls.unresolved(tag, referral.at, problem)
+        return referral.result
+
+
+def _next_referral(health: RegistryHealth) -> tuple[Key | None, float]:
+    """Return the oldest tag that has neither an answer nor a check, and when it needs the check."""
+    waiting = ((tag, each) for tag, each in health.referrals.items() if not each.is_answered and each.result is None)
+    return next(((tag, each.at + ANSWER_S) for tag, each in waiting), (None, inf))
+
+
+def _explains(referral: Referral, digest: Digest, *, was_here: bool) -> bool:
+    """Return whether the referral can have led to this manifest. containerd does not request one that `was_here`."""
+    if referral.manifests:
+        return digest in referral.manifests
+    return (was_here or referral.is_overtaken) and not (referral.result and referral.result.is_refusal)
+
+
+def _problem(referral: Referral) -> str | None:
+    if referral.result in (None, CheckResult.WORKS, CheckResult.UNKNOWN):
+        return None
+    return f"left to the registry, which {referral.result.value}"

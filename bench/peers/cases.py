@@ -23,7 +23,7 @@ _UPLINK_MBIT, _ROUND_TRIP_MS = 200, 20
 _DISCARD = "  discard_unpacked_layers = true\n"
 #: A pull with a fault is stopped after this time, which is ten times as long as it takes from the registry.
 _FAULT_LIMIT_S = 20.0
-#: The pull begins this long after the outage. For 3 s after a check, Rykte still takes the registry to be up.
+#: The pull begins this long after the outage.
 _OUTAGE_S = 5.0
 #: The kubelet's pause after a failed pull.
 _RETRY_S = 10.0

@@ -16,7 +16,7 @@ groups:
             Prometheus could not reach this mirror for five minutes. The node pulls from the registry, and other nodes
             don't get its images. Check that the node runs, and read the log of the mirror's last run.
       - alert: RykteRegistryOutage
-        # Mirrors check a registry only while its tags are requested, so the second line makes sure that the state is recent.
+        # A mistyped registry is down too, so the second line makes sure that the cluster covers an outage.
         expr: |
           count by (job, registry) (rykte_registry_down == 1)
           and on (job) sum by (job) (increase(rykte_outage_tags_total[30m])) > 0

@@ -34,8 +34,10 @@
 {{- if not (or $v.containerd.hosts.upstream $v.resolveTags) -}}
   {{- fail "containerd.hosts.upstream and resolveTags are both false, so no tag could be resolved: set one of them to true" -}}
 {{- end -}}
-{{- if and $v.fixedTags (not $v.resolveTags) -}}
-  {{- fail "fixedTags has no effect if resolveTags is false: remove one of them" -}}
+{{- range $name := list "fixedTags" "fallbackTags" -}}
+  {{- if and (get $v $name) (not $v.resolveTags) -}}
+    {{- fail (printf "%s has no effect if resolveTags is false: remove one of them" $name) -}}
+  {{- end -}}
 {{- end -}}
 {{- if and (eq $v.bootstrap.kind "static") (not $v.bootstrap.peers) -}}
   {{- fail "bootstrap.kind static needs bootstrap.peers: a list of some members, as host or host:port" -}}
@@ -96,6 +98,7 @@
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
   (list "registryFilters" $v.registryFilters "^[^*+?\\s]\\S*$" "write a regular expression, such as .* instead of *")
   (list "fixedTags" (list ($v.fixedTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
+  (list "fallbackTags" (list ($v.fallbackTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
 -}}
   {{- $check := . -}}
   {{- range index $check 1 -}}

@@ -254,6 +254,7 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_RESOLVE_TAGS" $v.resolveTags) }}
 {{- /* Without upstream, only the mirrors can resolve tags. */}}
 {{- include "rykte.variable" (list "RYKTE_FIXED_TAGS" ($v.fixedTags | default (ternary "" "." $v.containerd.hosts.upstream))) }}
+{{- include "rykte.variable" (list "RYKTE_FALLBACK_TAGS" $v.fallbackTags) }}
 {{- include "rykte.variable" (list "RYKTE_DEFAULT_REGISTRY" $v.defaultRegistry) }}
 {{- include "rykte.variable" (list "RYKTE_MIRRORED_REGISTRY" (ternary "" (join " " $v.mirroredRegistries) (has "_default" $v.mirroredRegistries))) }}
 {{- include "rykte.variable" (list "RYKTE_PRIVATE_REGISTRY" (join " " $v.privateRegistries)) }}

@@ -38,6 +38,7 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--probe-deadline": ("resolve.deadline", "2s", "2s"),
     "--resolve-tags": ("resolveTags", False, "false"),
     "--fixed-tags": ("fixedTags", ":v", ":v"),
+    "--fallback-tags": ("fallbackTags", ":v", ":v"),
     "--default-registry": ("defaultRegistry", "reg.test:5000", "reg.test:5000"),
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),

@@ -97,7 +97,8 @@ function finishedTable(rollouts, now, end) {
   const row = (each) => html`
     <tr>
       <td class="main"><a href=${urlOf(each)}>${imageName(each.image)}</a>
-        ${each.failed.length ? html`<span class="tag error">${each.pulls.length > 1 ? number(each.failed.length) : ""} failed</span>` : nothing}</td>
+        ${each.failed.length ? html`<span class="tag error">${each.pulls.length > 1 ? number(each.failed.length) : ""} failed</span>` : nothing}
+        ${each.failed[0]?.problem ? html`<small>${sentence(each.failed[0].problem)}</small>` : nothing}</td>
       <td class="from-medium cut">${each.pulls.length > 1 ? count(each.pulls.length, "node") : shortNode(each.pulls[0].node)}</td>
       <td><span class="share">${split(each.from_peers, each.from_registry)}${percent(savedShare(each))}</span></td>
       <td class="figure from-medium">${bytes(each.from_peers + each.from_registry)}</td>
@@ -281,6 +282,7 @@ function story(pull) {
 
 /** Returns what has happened in a pull, as sentences. */
 function events(pull) {
+  if (pull.problem) return [`The tag was ${pull.problem}.`];
   const peers = [...new Set(pull.parts.flatMap((part) => part.peers))];
   const present = layersOf(pull).filter((part) => part.state === "present").length;
   const failovers = sum(pull.parts, (part) => part.failovers);

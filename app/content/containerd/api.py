@@ -6,13 +6,14 @@ client works with containerd 1.6 to 2.x.
 
 Any client of containerd can set names, media types and labels. An invalid value affects only its image or blob.
 
-Only `link`, `adopt`, `collect_garbage` and `pull` change something in containerd. Two calls do harm, so no method can
-make them: `Content/Update` without a field mask removes all labels, and with them an image's config and snapshots.
-`Images/Update` without a target crashes containerd.
+Only `link`, `adopt`, `save_confirmation`, `collect_garbage` and the pulls change something in containerd. Two calls do
+harm, so no method can make them: `Content/Update` without a field mask removes all labels, and with them an image's
+config and snapshots. `Images/Update` without a target crashes containerd.
 """
 
 import errno
 import json
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from gevent.lock import BoundedSemaphore
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
@@ -63,6 +65,10 @@ _LINK_LABEL = "containerd.io/gc.ref.content."
 _MIRROR_LINK_LABEL = _LINK_LABEL + "rykte."
 _DROPPED_LABEL = "rykte.dropped."
 _COMMIT = 2  # of containerd's WriteAction
+# This label of a manifest ends with the fingerprint of a tag, and its value is a Unix time.
+_CONFIRMED_LABEL = "rykte.confirmed."
+_CONFIRMATION = re.compile(rf"{re.escape(_CONFIRMED_LABEL)}([0-9a-f]{{16}})=([0-9]{{1,12}}\.[0-9]{{3}})")
+_PULL_IMAGE = "/runtime.v1.ImageService/PullImage"
 _LEASE = "rykte-collect-garbage"
 _SNAPSHOTTER = "io.containerd.snapshotter.v1"
 #: The snapshotters that only unpack the layers that containerd has downloaded.
@@ -216,6 +222,13 @@ class ContainerdApi:
             with suppress(NotFound):
                 self._call("content.v1.Content/Abort", StringValue(value=ref), Empty)
 
+    def save_confirmation(self, manifest: Digest, fingerprint: int, at: float) -> None:
+        """Set an entry of the manifest's `ContentInfo.confirmations`. Raises `NotFound`."""
+        name = f"{_CONFIRMED_LABEL}{fingerprint:016x}"
+        info = pb.Info(digest=str(manifest), labels=[pb.Label(key=name.encode(), value=f"{at:.3f}".encode())])
+        request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=[f"labels.{name}"]))
+        self._call("content.v1.Content/Update", request, Empty)
+
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
         with suppress(StoreUnavailable):  # the lease exists if an earlier call was interrupted
@@ -262,7 +275,31 @@ class ContainerdApi:
     def pull(self, name: str, timeout_s: float) -> None:
         """Pull an image as the kubelet does, over CRI."""
         request = pb.CriPullRequest(image=StringValue(value=name))
-        self._call("/runtime.v1.ImageService/PullImage", request, Empty, timeout_s)
+        self._call(_PULL_IMAGE, request, Empty, timeout_s)
+
+    def try_pull(self, name: str, timeout_s: float) -> str:
+        """Like `pull`, but return containerd's error, or "". Raises `StoreUnavailable` if it does not try the pull.
+
+        Any number of these calls may wait at once: as futures, they share one thread.
+        """
+        with self._translated():
+            call = self._channel.unary_unary(
+                _PULL_IMAGE,
+                request_serializer=pb.CriPullRequest.SerializeToString,
+                response_deserializer=Empty.FromString,
+            ).future(pb.CriPullRequest(image=StringValue(value=name)), timeout=timeout_s, metadata=self._metadata)
+            try:
+                call.result()
+            except grpc.RpcError:
+                if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
+                    raise
+                # Use Go's words for the time limit, whichever side notices it first.
+                return "context deadline exceeded" if call.code().name == "DEADLINE_EXCEEDED" else call.details()
+            except grpc.FutureCancelledError as error:
+                raise StoreUnavailable(f"the connection to containerd at {self._socket_path} is closed") from error
+            finally:
+                call.cancel()
+        return ""
 
     def _plugins(self, plugin_type: str) -> Sequence[pb.Plugin]:
         request = pb.Filters(filters=[f"type=={plugin_type}"])
@@ -405,7 +442,11 @@ def to_image(image: pb.Image) -> Image | None:
     if (digest := Digest.parse_or_none(image.target.digest)) is None:
         return None
     target = Descriptor(digest, image.target.size, to_text(image.target.media_type))
-    return Image(to_text(image.name), target, image.updated_at.seconds + image.updated_at.nanos / 1e9)
+    return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at))
+
+
+def _seconds(at: Timestamp) -> float:
+    return at.seconds + at.nanos / 1e9
 
 
 def to_content(info: pb.Info) -> ContentInfo:
@@ -417,9 +458,9 @@ def to_content(info: pb.Info) -> ContentInfo:
             host = name.removeprefix(_SOURCE_LABEL)
             host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
             sources |= {(host, repository) for repository in to_text(label.value).split(",") if repository}
-    created_at = info.created_at
-    committed_at = created_at.seconds + created_at.nanos / 1e9 if created_at.seconds else None
-    return ContentInfo(info.size, frozenset(sources), committed_at)
+    labels = (_CONFIRMATION.fullmatch(to_text(label.key + b"=" + label.value)) for label in info.labels)
+    confirmations = frozenset((int(each[1], 16), float(each[2])) for each in labels if each)
+    return ContentInfo(info.size, frozenset(sources), _seconds(info.created_at) or None, confirmations)
 
 
 def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:

@@ -32,7 +32,7 @@ from app.content.containerd.downloads import Downloads
 from app.content.store import ContentStore
 from app.content.values import ContentInfo, Disk, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
 from app.content.watch import DirectoryWatch
-from app.oci.key import ALGORITHMS, Digest
+from app.oci.key import ALGORITHMS, Digest, Key
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
@@ -140,6 +140,16 @@ class ContainerdStore(ContentStore):
                 usage = shutil.disk_usage(self._files.root)
                 return Disk(usage.total, usage.free)
         return None
+
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        def save() -> None:
+            for pause_s in _LABEL_PAUSES_S:  # containerd may still be downloading the manifest
+                with suppress(StoreError):
+                    self._api.save_confirmation(manifest, tag.fingerprint, at)
+                    return
+                gevent.sleep(pause_s)
+
+        self._greenlets.spawn(save)
 
     # -- connection -----------------------------------------------------------
 

@@ -13,13 +13,10 @@ from app.doctor.diagnosis import Diagnosis, Finding
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
-from app.upstream.health import Result
-from app.upstream.registries import Registries
 from gossip.membership import Member
 from tests.app.admin.scene import NAME, Scene
-from tests.fake_clock import FakeClock
 from tests.fake_peers import FakePeer, Request, dead_member, good, status
-from tests.fake_upstream import FakeCheck, make_tag_rule
+from tests.fake_upstream import FakeUpstream, make_tag_rule
 from tests.images import build_image, build_index
 
 OWN = build_image([b"a" * 3000, b"b" * 1000])
@@ -34,13 +31,12 @@ class Bench:
         self.peer = FakePeer(self._serve)
         self.obstacles = Diagnosis()
         self.asked: list[Key] = []
-        self.check, self.clock = FakeCheck(), FakeClock()
-        self.registries = Registries(self.check, self.clock, wait_s=1e6)
+        self.upstream = FakeUpstream()
         self.configure()
 
     def configure(self, **options: str) -> None:
         self.scene = Scene(**options)
-        self.rule = make_tag_rule(self.scene.store, fixed=options.get("fixed_tags", "(?!)"), registries=self.registries)
+        self.rule = make_tag_rule(self.scene.store, fixed=options.get("fixed_tags", "(?!)"), upstream=self.upstream)
         for claimed in (parse_image_name(NAME), *IMAGE.blobs):
             self.scene.directory.holders[claimed.fingerprint] = [dead_member(), self.peer.member]
 
@@ -64,7 +60,7 @@ def bench() -> Iterator[Bench]:
     bench = Bench()
     with bench.peer:
         yield bench
-    bench.registries.stop()
+    bench.upstream.stop()
 
 
 @pytest.mark.parametrize("typed", [NAME, "nginx:1.27", "docker.io/nginx:1.27", f"nginx@{IMAGE.digest}"])
@@ -120,10 +116,8 @@ def test_unknown_layers(bench: Bench, manifest: bytes | None) -> None:
 def test_resolver(bench: Bench, fixed: str, registry: str, name: str, resolver: str, why: str) -> None:
     """The cluster resolves a tag that a node has, if it is fixed or its registry is down."""
     bench.configure(fixed_tags=fixed)
-    assert bench.registries.is_reached(parse_image_name(NAME))
-    bench.clock.now += 10
-    bench.check.result = Result.UNREACHABLE if registry == "down" else Result.VERDICT
-    assert bench.registries.is_down(parse_image_name(NAME)) == (registry == "down")
+    if registry == "down":
+        bench.upstream.go_down(parse_image_name(NAME))
     explained = bench.explain(name)
     assert explained.resolver == resolver
     assert why in (explained.resolver_text or "")

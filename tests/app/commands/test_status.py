@@ -15,7 +15,7 @@ from tests.app.commands.node_api import NodeApi, run, without_colours, words
 _STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Checked(12, 165))
 _STATUS = Status(
     *("n1", "0.1.0", False, True, None, 3725.4, _STORE, Traffic.of(900 * MB, 100 * MB, 30 * MB, 5 * MB), {}, 2, 0),
-    *({"quay.io": "blind"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2, "blue"), {"registry": "0.0.0.0:5000"}),
+    *({"quay.io": "down"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2, "blue"), {"registry": "0.0.0.0:5000"}),
     from_peers_at=988,
 )
 
@@ -48,7 +48,7 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
         "last from peer 12s ago",
         "members 3 alive, 1 failed: see `rykte status --cluster`",
         "requests 2 running",
-        "upstream quay.io is blind",
+        "upstream quay.io is down",
         "store containerd, 40 images, 165 blobs",
         "checked 12 of 165 blobs",
         "access by credential",

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from app.content.values import Descriptor
-from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, is_complete, media_type_of, walk
+from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, has_config, media_type_of, walk
 from app.oci.key import ALGORITHMS, Digest
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
 from tests.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest
@@ -233,8 +233,8 @@ def holding(*images: TestImage, without: bytes = b"") -> dict[Digest, bytes]:
     return {blob.digest: blob.content for blob in blobs if not without or blob.content != without}
 
 
-def complete(contents: dict[Digest, bytes], digest: Digest, platform: str) -> bool:
-    return is_complete(digest, platform, contents.get, contents.__contains__)
+def is_usable(contents: dict[Digest, bytes], digest: Digest, platform: str) -> bool:
+    return has_config(digest, platform, contents.get, contents.__contains__)
 
 
 def index(*children: TestBlob, **more: object) -> TestBlob:
@@ -246,47 +246,47 @@ def index(*children: TestBlob, **more: object) -> TestBlob:
     ("without", "amd", "arm"),
     [
         (b"", True, True),
-        (b"a2", False, True),
-        (b"b1", True, False),
+        (b"a2", True, True),
+        (b"b1", True, True),
         (ARM.config.content, True, False),
         (AMD.manifest.content, False, True),
         (BOTH.top.content, False, False),
     ],
 )
 def test_an_image_for_two_platforms(without: bytes, amd: bool, arm: bool) -> None:
-    """An image is complete for a platform if its manifest, config and layers exist."""
+    """An image counts for a platform if its manifest and config exist, also without layers."""
     contents = holding(BOTH, without=without)
-    found = [complete(contents, BOTH.digest, platform) for platform in ("linux/amd64", "linux/arm64", "linux/s390x")]
+    found = [is_usable(contents, BOTH.digest, platform) for platform in ("linux/amd64", "linux/arm64", "linux/s390x")]
     assert found == [amd, arm, False]
 
 
 def test_manifest_without_an_index() -> None:
-    """A manifest outside an index names no platform. If it has all parts, it is complete for every platform."""
-    assert complete(holding(AMD), AMD.digest, "linux/arm64")
-    assert not complete(holding(AMD, without=b"a1"), AMD.digest, "linux/amd64")
+    """A manifest outside an index names no platform. With its config, it counts for every platform."""
+    assert is_usable(holding(AMD), AMD.digest, "linux/arm64")
+    assert not is_usable(holding(AMD, without=AMD.config.content), AMD.digest, "linux/amd64")
 
 
 def test_index_without_platforms() -> None:
-    """If an index names no platforms, one complete manifest is enough."""
-    contents = holding(AMD, ARM, without=b"a1")
+    """If an index names no platforms, one manifest with its config is enough."""
+    contents = holding(AMD, ARM, without=AMD.config.content)
     plain = index(AMD.manifest, ARM.manifest)
     nested = index(plain)
     for blob in (plain, nested):
         contents[blob.digest] = blob.content
-        assert complete(contents, blob.digest, "linux/amd64")
-        assert not complete(holding(AMD, without=b"a1"), blob.digest, "linux/amd64")
+        assert is_usable(contents, blob.digest, "linux/amd64")
+        assert not is_usable(holding(AMD, without=b"a1"), blob.digest, "linux/amd64")
 
 
-def test_invalid_manifest_is_not_complete() -> None:
-    """Content that is not a valid manifest is never complete."""
+def test_invalid_manifest_has_no_config() -> None:
+    """Content that is not a valid manifest never counts."""
     odd = index(AMD.config)
     contents = holding(AMD) | {odd.digest: odd.content}
-    assert not complete(contents, odd.digest, "linux/amd64")
-    assert not complete(contents, Digest.of(b"a1"), "linux/amd64")
+    assert not is_usable(contents, odd.digest, "linux/amd64")
+    assert not is_usable(contents, Digest.of(b"a1"), "linux/amd64")
 
 
 def test_the_number_of_manifests_to_read_is_limited() -> None:
-    """At most 64 manifests are read to find out whether an image is complete."""
+    """At most 64 manifests are read to find out whether an image has its config."""
     manifests = {Digest.of(str(number).encode()): None for number in range(500)}
     document = {"manifests": [{"digest": str(digest), "size": 1} for digest in manifests]}
     read: list[Digest] = []
@@ -295,5 +295,5 @@ def test_the_number_of_manifests_to_read_is_limited() -> None:
         read.append(digest)
         return json.dumps(document).encode()
 
-    assert not is_complete(Digest.of(b"top"), "linux/amd64", read_manifest, lambda _digest: True)
+    assert not has_config(Digest.of(b"top"), "linux/amd64", read_manifest, lambda _digest: True)
     assert len(read) < 100

@@ -319,7 +319,6 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "unknown": (_member(keys=None, age_s=None), "filters-stale", "n2", ()),
     "mirror killed": (_member(state="failed"), "peer-failed", "n2", ()),
     "open": (_status(open=True), "mirror-open", "n1 serves every client", ()),
-    "blind": (_status(registries={"docker.io": "blind", "quay.io": "up"}), "registry-blind", "outage of docker.io", ()),
     "not heard lately": (_member(age_s=900.0), "filters-stale", "n2", ()),
     "no socket": (_no_socket, "socket-missing", "nobody listens", ()),
     "another's socket": (_socket_of_another_group, "socket-refused", "mode 0660, this process is user", ()),

@@ -91,11 +91,14 @@ def test_a_digest_has_no_age() -> None:
 
 @pytest.mark.parametrize(("platform", "found"), [("", True), ("linux/amd64", True), ("linux/arm64", False)])
 def test_tag_for_an_incomplete_platform(platform: str, found: bool) -> None:
-    """For a mirror that sends its platform, a tag is resolved only if the image is complete for this platform."""
+    """For a mirror that sends its platform, a tag is resolved if that has its config, even without layers."""
     store = FakeStore()
-    image = build_index({"linux/amd64": build_image(), "linux/arm64": build_image([b"b"], "linux/arm64")})
-    store.put_image("docker.io/library/nginx:1.27", image)
-    store.drop_blob(Digest.of(b"b"))
+    arm = build_image([b"b"], "linux/arm64")
+    store.put_image(
+        "docker.io/library/nginx:1.27", build_index({"linux/amd64": build_image([b"a"]), "linux/arm64": arm})
+    )
+    store.drop_blob(Digest.of(b"a"))
+    store.drop_blob(arm.config.digest)
     asked = replace(query(Kind.MANIFEST, "1.27"), forwarded_by="node-2", platform=platform)
     assert (source_of(store).find(asked) is not None) is found
 

@@ -19,7 +19,7 @@ from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from tests.app.registry.iterable import iterable
 from tests.fake_store import FakeStore
-from tests.fake_upstream import make_tag_rule
+from tests.fake_upstream import FakeUpstream, make_tag_rule
 from tests.images import build_image
 
 IMAGE = build_image([b"layer one"])
@@ -80,13 +80,15 @@ def make_servers(**more: Any) -> tuple[Server, Server]:
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT"])
 def test_both_ways_give_the_same_answer(method: str) -> None:
     """With and without `FastLayer`, the responses are identical. This tests 400 of 7,672 combinations."""
-    fast, flask = make_servers()
+    upstream = FakeUpstream()
+    fast, flask = make_servers(tag_rule=make_tag_rule(FakeStore(), upstream=upstream))
     paths = [f"/v2/{n}/{kind}/{d}" for n, kind, d in product(NAMES, ("manifests", "blobs", "tags"), DIGESTS + ODD)]
     queries = ("", "?ns=docker.io", "?ns=private.io&x", "?ns=a&ns=b")
     requests = list(product([*paths, "/v2/", "/v2", "/", "/x"], queries, HEADERS))
     for path, query, headers in random.Random(method).sample(requests, 400):
         url = path + query
         assert fast.ask(method, url, headers) == flask.ask(method, url, headers), (url, headers)
+    upstream.stop()
 
 
 def test_a_bug_looks_the_same_both_ways() -> None:

@@ -2,18 +2,16 @@
 
 import json
 import re
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import gevent
 import pytest
 from flask.testing import FlaskClient
 from structlog.testing import capture_logs
 from werkzeug.test import TestResponse, create_environ
 
-from app.content.values import Descriptor, Image
+from app.content.values import Descriptor
 from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.admission import Admission
@@ -26,13 +24,10 @@ from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
-from app.upstream.health import Result
-from app.upstream.registries import Registries
 from app.upstream.rule import TagRule
 from tests.app.registry.iterable import iterable
-from tests.fake_clock import FakeClock
 from tests.fake_store import FakeStore
-from tests.fake_upstream import FakeCheck, make_tag_rule
+from tests.fake_upstream import FakeUpstream, make_tag_rule
 from tests.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:1.27"
@@ -135,7 +130,7 @@ class Registry:
         rule = self.tag_rule or make_tag_rule(self.store)
         verifier = Verifier(self.store, self.metrics)
         handler = ContentHandler(
-            [LocalSource(self.store, verifier, age_s=rule.age_s, admission=self.admission), self.peers],
+            [LocalSource(self.store, verifier, age_s=rule.confirmations.age_s, admission=self.admission), self.peers],
             recorder,
             default_registry,
             exclusion,
@@ -426,6 +421,8 @@ def test_damaged_content_is_not_served(registry: Registry) -> None:
 
 def test_only_mirrors_get_the_age_of_a_tag(registry: Registry) -> None:
     """Only other mirrors get the header that says how long ago the registry confirmed the tag."""
+    registry.tag_rule = make_tag_rule(registry.store)
+    registry.tag_rule.confirmations.add(parse_image_name(NAME), registry.image.digest, 5.0)
     client = registry.client()
     path = "/v2/library/nginx/manifests/1.27"
     assert float(client.head(path, headers=FORWARDED).headers["Rykte-Tag-Age"]) > 0
@@ -447,37 +444,58 @@ def test_tags_for_containerd(registry: Registry) -> None:
 @pytest.mark.parametrize(("age_s", "from_peer"), [(5.0, True), (9e9, False), (None, False)])
 def test_tag_in_an_outage(registry: Registry, age_s: float | None, from_peer: bool) -> None:
     """If the registry is down, the tag comes from the source whose digest the registry confirmed last."""
-    check, clock = FakeCheck(), FakeClock()
-    registries = Registries(check, clock)
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", registries=registries)
+    upstream = FakeUpstream()
+    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
     client, path = registry.client(), "/v2/library/nginx/manifests/1.27"
-    assert registries.is_reached(parse_image_name(NAME))
-    check.result, clock.now = Result.UNREACHABLE, clock.now + 10
+    upstream.go_down(parse_image_name(NAME))
+    registry.tag_rule.confirmations.add(parse_image_name(NAME), registry.image.digest, 100.0)
     registry.peers.contents["1.27"] = registry.peers.put(b"{}", OCI_MANIFEST, age_s=age_s)
     assert (client.get(path).data == b"{}") is from_peer
     assert [query.latest for query in registry.peers.asked] == [True]
-    registries.stop()
+    upstream.stop()
+
+
+@pytest.mark.parametrize(
+    ("method", "query", "headers", "has_failed"),
+    [
+        ("HEAD", "?ns=docker.io", {}, True),
+        ("HEAD", "?ns=docker.io", FORWARDED, False),
+        ("HEAD", "?ns=docker.io", {"User-Agent": "rykte/1"}, False),
+        ("HEAD", "", {}, False),
+        ("GET", "?ns=docker.io", {}, False),
+    ],
+)
+def test_who_begins_a_pull(
+    registry: Registry, method: str, query: str, headers: dict[str, str], has_failed: bool
+) -> None:
+    """Only containerd would come back with the digest. So only its request for a tag can count as a failed pull."""
+    upstream = FakeUpstream()
+    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
+    response = registry.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
+    upstream.stop()
+    upstream.clock.now += 10
+    assert response.status_code == 404
+    assert upstream.registries.has_failed_pull(parse_image_name("docker.io/library/nginx:absent")) is has_failed
 
 
 @pytest.mark.parametrize(("headers", "is_pull"), [({}, True), (FORWARDED, False)])
 def test_manifest_after_a_tag(registry: Registry, headers: dict[str, str], is_pull: bool) -> None:
-    """Only a manifest request of this node's containerd counts as a sign of a pull."""
-    registries = Registries(FakeCheck(Result.UNREACHABLE), lambda: 0.0, lambda _key: True)
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", registries=registries)
+    """Only a manifest request of this node's containerd shows that the registry has given a digest."""
+    upstream = FakeUpstream()
+    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
     client, path = registry.client(), "/v2/library/nginx/manifests/"
-    assert client.head(f"{path}1.27").status_code == 404
+    assert client.head(f"{path}1.27?ns=docker.io").status_code == 404
     client.get(f"{path}{registry.image.digest}", headers=headers)
-    gevent.sleep(0)  # let the health check run
-    registry.tag_rule.recorded(parse_image_name(NAME), Image(NAME, registry.image.target, time.time() + 1))
-    assert registries.is_down(parse_image_name(NAME), failed_s_ago=10) is not is_pull
-    registries.stop()
+    upstream.stop()
+    upstream.clock.now += 10
+    assert upstream.registries.has_failed_pull(parse_image_name(NAME)) is not is_pull
 
 
 @pytest.mark.parametrize("platform", ["linux/arm64", "a" * 1000, "linux/arm64, linux/amd64", ""])
 def test_invalid_platform(registry: Registry, platform: str) -> None:
-    """An invalid platform header is ignored. With a valid one, an image that lacks a layer is not found."""
+    """An invalid platform header is ignored. With a valid one, an image that lacks its config is not found."""
     client = registry.client()
-    registry.store.drop_blob(Digest.of(b"layer one"))
+    registry.store.drop_blob(registry.image.config.digest)
     answer = client.head("/v2/library/nginx/manifests/1.27", headers={**FORWARDED, "Rykte-Platform": platform})
     assert answer.status_code == (404 if platform == "linux/arm64" else 200)
 

@@ -1,306 +1,176 @@
-"""Whether the registry or the cluster resolves a tag."""
+"""Whether the registry or the cluster resolves a tag, and which changes of a record confirm a tag."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import gevent
 import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Image
-from app.oci.key import Digest, Key, parse_image_name
+from app.oci.key import Key, parse_image_name
 from app.source import Kind, Query
-from app.telemetry.metrics import Metrics
-from app.upstream.health import Result
-from app.upstream.registries import Registries
+from app.upstream.result import CheckResult
 from app.upstream.rule import Choice
-from tests.fake_clock import FakeClock
 from tests.fake_store import FakeStore
-from tests.fake_upstream import FakeCheck, make_tag_rule
-from tests.images import build_image
+from tests.fake_upstream import NO_TAG, FakeUpstream, make_tag_rule
+from tests.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:main"
-KEY = parse_image_name(NAME)
-IMAGE, OTHER = build_image([b"one"]), build_image([b"two"])
-DIGEST = OTHER.digest
-MANIFEST = Query(Kind.MANIFEST, Key(KEY.registry, KEY.repository, DIGEST))
+TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")
+OLD, NEW = build_image([b"one"]), build_image([b"two"])
 
 
 class Bench:
-    """The tag rule with one registry, which the test can make fail. The peers confirm each outage."""
+    """The tag rule of a node that has had `OLD` under the tag for long, with no confirmation."""
 
-    def __init__(self, fixed: str = "(?!)", *, held: bool = True, peer_has: bool = False) -> None:
-        self.clock = FakeClock()
-        self.check = FakeCheck()
-        self.store = FakeStore()
-        self.metrics = Metrics()
-        self.registries = Registries(self.check, self.clock, lambda _key: True)
-        self.asked: list[Query] = []
-        self.peer_may_have = self.peer_has = peer_has
-        if held:
-            self.store.put_image(NAME, IMAGE, updated_at=self.clock.now - 100)
-        self.rule = make_tag_rule(
-            self.store,
-            self.metrics,
-            fixed=fixed,
-            registries=self.registries,
-            peer_may_have=lambda _key: self.peer_may_have,
-            ask_peers=self._ask,
-            clock=self.clock,
-        )
+    def __init__(self, fixed: str = NO_TAG, fallback: str = NO_TAG, *, is_open: bool = False) -> None:
+        self.upstream, self.store = FakeUpstream(), FakeStore()
+        self.clock = self.upstream.clock
+        self.store.put_image(NAME, OLD)
+        self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
+        self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, is_open=is_open)
 
-    def _ask(self, query: Query) -> object | None:
-        self.asked.append(query)
-        return query if self.peer_has else None
+    def attempt(self, tag: Key = TAG) -> Choice:
+        """Request the tag, as containerd does."""
+        choice = self.rule.choose(tag)
+        if choice is Choice.REGISTRY:
+            self.rule.not_found(Query(Kind.MANIFEST, tag, begins_pull=True))
+        else:
+            self.rule.resolved(tag, choice, OLD.digest, 50.0)
+        return choice
 
-    def registry_fails(self, *, was_reached: bool = True) -> None:
-        if was_reached:
-            self.registries.is_reached(KEY)
-            self.clock.now += 10
-        self.check.result = Result.UNREACHABLE
+    def wait(self, seconds: float = 10.0) -> None:
+        self.clock.now += seconds
+        gevent.idle()
 
-    def choose_later(self, after_s: float) -> Choice:
-        """Let the health check run, and request the tag after this time."""
-        gevent.sleep(0)
-        self.clock.now += after_s
-        return self.rule.choose(KEY)
+    def download(self, image: TestImage) -> Query:
+        self.rule.requested(query := Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0))
+        return query
 
-    def pulled(self, image: Image) -> None:
-        """Simulate a pull: containerd requests the manifest, and then records the image."""
-        self.rule.requested(image.target.digest)
-        self.rule.recorded(KEY, image)
+    def record(self, image: TestImage) -> float | None:
+        """Let containerd store the tag, and return the age of its confirmation."""
+        self.rule.recorded(TAG, record := Image(NAME, image.target, self.clock.now))
+        return self.rule.confirmations.age_s(TAG, record)
+
+
+Make = Callable[..., Bench]
 
 
 @pytest.fixture
-def bench() -> Iterator[Bench]:
-    bench = Bench()
-    yield bench
-    bench.registries.stop()
-
-
-def record(at: float, image: object = IMAGE) -> Image:
-    return Image(NAME, getattr(image, "target"), at)  # noqa: B009
-
-
-def test_the_registry_resolves_tags(bench: Bench) -> None:
-    """The registry resolves tags, even if this node has them."""
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    assert bench.asked == []
+def make() -> Iterator[Make]:
+    benches: list[Bench] = []
+    yield lambda *args, **more: benches.append(Bench(*args, **more)) or benches[-1]
+    for each in benches:
+        each.upstream.stop()
 
 
 @pytest.mark.parametrize(
     ("fixed", "choice"), [(".", Choice.FIRST), ("nginx:m", Choice.FIRST), ("v[0-9]", Choice.REGISTRY)]
 )
-def test_fixed_tags_need_no_registry(fixed: str, choice: Choice) -> None:
-    """The cluster resolves fixed tags without checking their registry."""
-    bench = Bench(fixed)
-    assert bench.rule.choose(KEY) is choice
-    bench.pulled(record(1.0))
-    gevent.sleep(0)  # let the health check run
-    assert bool(bench.check.checked) is (choice is Choice.REGISTRY)
-    bench.registries.stop()
+def test_fixed_tags(make: Make, fixed: str, choice: Choice) -> None:
+    """The cluster resolves fixed tags, and the registry all others, even if this node has them."""
+    bench = make(fixed)
+    assert bench.rule.predict(TAG, is_held=True)[0] is bench.attempt() is choice
+    assert bench.upstream.checked == []
 
 
-@pytest.mark.parametrize(
-    ("held", "peer_has", "choice"),
-    [
-        (True, False, Choice.LATEST),
-        (False, True, Choice.LATEST),
-        (False, False, Choice.REGISTRY),
-    ],
-)
-def test_registry_is_down(held: bool, peer_has: bool, choice: Choice) -> None:
-    """While the registry is down, the cluster resolves the tags that it has. That is logged and counted."""
-    bench = Bench(held=held, peer_has=peer_has)
-    bench.registry_fails()
-    assert bench.rule.choose(KEY) is choice
+def test_an_outage(make: Make) -> None:
+    """While the registry is down, the cluster resolves the tags that it has. That is logged."""
+    bench = make()
+    bench.upstream.go_down(UNHELD)
     with capture_logs() as lines:
-        bench.rule.resolved(KEY, choice, DIGEST, 12.0)
-    assert [line["confirmed_s_ago"] for line in lines] == ([12] if choice is Choice.LATEST else [])
-    assert bench.metrics.registry.get_sample_value("rykte_outage_tags_total") == len(lines)
-    bench.registries.stop()
+        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [Choice.LATEST, Choice.REGISTRY]
+    assert [line["confirmed_s_ago"] for line in lines] == [50]
 
 
-def test_registries_without_images_are_not_checked() -> None:
-    """Registries of images that no node has are not checked, even if a peer's filter matches by chance."""
-    bench = Bench(held=False)
-    for number in range(1000):
-        bench.peer_may_have = bool(number % 2)
-        assert bench.rule.choose(Key.parse(f"r{number}.test", "a", "1")) is Choice.REGISTRY
-    assert bench.check.checked == []
+@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
+@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, Choice.REGISTRY), ("nginx", Choice.LATEST)])
+def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: Choice) -> None:
+    """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
+    bench, choices = make(fallback=fallback), []
+    bench.upstream.result = result
+    for _ in range(3):
+        predicted, _ = bench.rule.predict(TAG, is_held=True)
+        choices.append(bench.attempt())
+        assert predicted is choices[-1]
+        bench.wait()
+    assert choices == [Choice.REGISTRY, second, Choice.REGISTRY]
 
 
-@pytest.mark.parametrize(
-    ("after_s", "choice"), [(4, Choice.REGISTRY), (5, Choice.LATEST), (360, Choice.LATEST), (361, Choice.REGISTRY)]
-)
-def test_second_request_decides(bench: Bench, after_s: float, choice: Choice) -> None:
-    """If the registry was never reached, peers count only for a request that is repeated in 5 s to 6 min."""
-    bench.registry_fails(was_reached=False)
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    bench.clock.now += after_s - 4
-    bench.registries.is_down(KEY)  # keeps the checks going, as the real clock would
-    assert bench.choose_later(4) is choice
+@pytest.mark.parametrize("sign", ["download", "record"])
+def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
+    """As long as pulls get a digest, a fallback tag stays with the registry."""
+    bench = make(fallback=".")
+    for _ in range(3):
+        assert bench.attempt() is Choice.REGISTRY
+        bench.download(NEW) if sign == "download" else bench.record(OLD)
+        bench.wait()
 
 
-def test_completed_pull(bench: Bench) -> None:
-    """If containerd pulls from a registry that the mirror can't reach, the registry does not count as down."""
-    bench.registry_fails(was_reached=False)
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    bench.pulled(record(bench.clock.now + 1))
-    for _ in range(4):
-        assert bench.choose_later(10) is Choice.REGISTRY
-        bench.pulled(record(bench.clock.now + 1))
-    assert bench.registries.summary() == {"docker.io": "blind"}
+def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
+    """If no node has what a fixed tag has led to, the registry is asked first for a while."""
+    bench = make(".")
+    assert bench.attempt() is Choice.FIRST
+    bench.rule.not_found(bench.download(OLD))
+    assert bench.attempt() is Choice.REGISTRY
+    bench.wait()
+    assert [bench.attempt(), bench.attempt(UNHELD)] == [Choice.LATEST, Choice.FIRST]
+    bench.wait(600)
+    assert bench.attempt() is Choice.FIRST
 
 
-def test_no_node_has_the_tag(bench: Bench) -> None:
-    """If no node has the tag, containerd is sent to the registry. If it then completes the pull, the registry is not
-    down.
-    """
-    bench.registry_fails()
-    assert bench.rule.choose(KEY) is Choice.LATEST
-    bench.clock.now += 1
-    bench.rule.not_found(Query(Kind.MANIFEST, KEY))
-    bench.clock.now += 1
-    bench.pulled(record(bench.clock.now))
-    assert bench.choose_later(10) is Choice.REGISTRY
-    assert bench.registries.summary() == {"docker.io": "blind"}
+@pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
+def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
+    """A stranger can't make containerd send requests for a name that no node has."""
+    bench = make(is_open=is_open)
+    bench.attempt(TAG), bench.attempt(UNHELD)
+    bench.wait()
+    assert bench.upstream.checked == checked
 
 
-@pytest.mark.parametrize(
-    ("committed_s_ago", "choice"), [(None, Choice.LATEST), (1, Choice.LATEST), (50, Choice.REGISTRY)]
-)
-def test_imported_image(committed_s_ago: int | None, choice: Choice) -> None:
-    """An image that was imported by hand does not count as a pull from the registry."""
-    bench = Bench(held=False, peer_has=True)
-    bench.registry_fails(was_reached=False)
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    bench.clock.now += 2
-    at = None if committed_s_ago is None else bench.clock.now - committed_s_ago
-    bench.store.put_blob(OTHER.blobs[DIGEST].content, committed_at=at)
-    bench.rule.recorded(KEY, record(bench.clock.now, OTHER))
-    assert bench.choose_later(10) is choice
-    bench.registries.stop()
+def test_explain_names_the_last_failure(make: Make) -> None:
+    """The prediction says what the registry did with the last attempt."""
+    bench = make()
+    bench.upstream.result = CheckResult.DENIES
+    bench.attempt()
+    bench.wait()
+    assert "left to the registry, which demands a credential" in bench.rule.predict(TAG, is_held=True)[1]
 
 
-def test_image_from_before_the_request(bench: Bench) -> None:
-    """If containerd's record of an image is older than the request, it does not count as a pull from the registry."""
-    bench.registry_fails(was_reached=False)
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    bench.pulled(record(bench.clock.now - 1))
-    assert bench.choose_later(10) is Choice.LATEST
+def test_a_pull_confirms_from_its_start(make: Make) -> None:
+    """The registry resolved the tag when the pull began. An import during the download confirms nothing."""
+    bench = make()
+    bench.attempt()
+    bench.download(NEW)
+    bench.wait(100)
+    assert [bench.record(OLD), bench.record(NEW)] == [None, 100]
 
 
-def test_pull_with_a_tag_from_the_cluster(bench: Bench) -> None:
-    """If the cluster resolved a tag, the pull does not count as a confirmation of the tag by the registry."""
-    bench.registry_fails(was_reached=False)
-    bench.rule.choose(KEY)
-    bench.rule.resolved(KEY, Choice.LATEST, DIGEST, 50.0)
-    again = record(bench.clock.now + 1, OTHER)
-    bench.pulled(again)
-    bench.clock.now += 10
-    assert bench.rule.age_s(KEY, again) == 60.0
+def test_a_pull_of_the_same_image(make: Make) -> None:
+    """containerd requests nothing if it has the image, but the pull confirms the tag. A later import does not."""
+    bench = make()
+    bench.attempt()
+    bench.wait(1)
+    assert bench.record(OLD) == 1
+    bench.wait(100)
+    assert bench.record(OLD) == 101
 
 
-def test_the_age_of_a_record(bench: Bench) -> None:
-    """The age of a tag is the time since the registry last confirmed it."""
-    now = bench.clock.now
-    assert bench.rule.age_s(KEY, record(now - 5)) == 5.0
-    assert bench.rule.age_s(KEY, record(now + 5)) == 0.0
-    assert bench.rule.age_s(KEY, record(0.0)) is None
-    bench.rule.resolved(KEY, Choice.FIRST, IMAGE.digest, None)
-    assert bench.rule.age_s(KEY, record(now)) is None
-    bench.rule.choose(KEY)
-    bench.pulled(record(now))
-    assert bench.rule.age_s(KEY, record(now)) == 0.0
+@pytest.mark.parametrize("image", [OLD, NEW])
+def test_an_import_after_a_failed_pull(make: Make, image: TestImage) -> None:
+    """An operator who imports an image after its pull has failed does not confirm the tag."""
+    bench = make()
+    bench.upstream.result = CheckResult.FAILS
+    bench.attempt()
+    bench.wait()
+    assert bench.record(image) is None
 
 
-@pytest.mark.parametrize(
-    ("reached", "after_s", "choice"),
-    [
-        (True, 0, Choice.REGISTRY),
-        (True, 599, Choice.REGISTRY),
-        (True, 600, Choice.FIRST),
-        (False, 0, Choice.FIRST),
-    ],
-)
-def test_fixed_tag_without_content(reached: bool, after_s: float, choice: Choice) -> None:
-    """If no node has the manifest of a fixed tag, the registry resolves the repository's tags for ten minutes."""
-    bench = Bench(".")
-    if not reached:
-        bench.registry_fails(was_reached=False)
-    bench.rule.not_found(MANIFEST)  # has no effect, because no tag was resolved yet
-    assert bench.rule.choose(KEY) is Choice.FIRST
-    bench.rule.resolved(KEY, Choice.FIRST, DIGEST, None)
-    bench.clock.now += 59
-    bench.rule.not_found(Query(Kind.BLOB, MANIFEST.key))
-    assert bench.rule.choose(KEY) is Choice.FIRST
-    bench.rule.not_found(MANIFEST)
-    bench.clock.now += after_s
-    assert bench.rule.choose(KEY) is choice
-    assert bench.rule.choose(Key.parse("docker.io", "library/other", "1")) is Choice.FIRST
-    bench.registries.stop()
-
-
-def test_clock_that_was_set_back() -> None:
-    """After a missing manifest, the registry resolves fixed tags for some time. This ends if the clock is set back."""
-    bench = Bench(".")
-    bench.rule.resolved(KEY, Choice.FIRST, DIGEST, None)
-    bench.rule.not_found(MANIFEST)
-    assert bench.rule.choose(KEY) is Choice.REGISTRY
-    bench.rule.clock = lambda: bench.clock.now - 86_400
-    assert bench.rule.choose(KEY) is Choice.FIRST
-    bench.registries.stop()
-
-
-def test_limited_number_of_tags(bench: Bench) -> None:
-    """The oldest tags are forgotten first."""
-    for number in range(5000):
-        key = Key.parse("docker.io", f"a{number}", "1")
-        bench.rule.choose(key)
-        bench.rule.resolved(key, Choice.FIRST, Digest.of(b""), 1.0)
-        bench.rule.not_found(Query(Kind.MANIFEST, Key(key.registry, key.repository, DIGEST)))
-        bench.rule.requested(Digest.of(b"%d" % number))
-    tables = (
-        bench.rule._sent,
-        bench.rule._requested,
-        bench.rule._confirmed,
-        bench.rule._resolved,
-        bench.rule._dead_ends,
-    )
-    assert max(len(table) for table in tables) == 4096
-
-
-def test_prediction_has_no_effect(bench: Bench) -> None:
-    """A prediction does not make the mirror check a registry."""
-    assert bench.rule.predict(KEY, is_held=True)[0] is Choice.REGISTRY
-    gevent.idle()
-    assert (bench.check.checked, KEY.registry in bench.registries) == ([], False)
-
-
-def test_prediction_in_an_outage_of_one_tag(bench: Bench) -> None:
-    """If the registry fails only for one tag, the cluster is predicted only for that one."""
-    assert bench.registries.is_reached(KEY)
-    bench.check.results[KEY] = Result.FAILS
-    bench.choose_later(10)
-    assert bench.choose_later(0) is bench.rule.predict(KEY, is_held=True)[0] is Choice.LATEST
-    assert bench.rule.predict(Key.parse("docker.io", "library/other", "1"), is_held=True)[0] is Choice.REGISTRY
-
-
-@pytest.mark.parametrize(
-    ("fixed", "is_reached", "choice", "why"),
-    [
-        (".", True, Choice.REGISTRY, "a manifest that no node has"),
-        (".", False, Choice.FIRST, "matches --fixed-tags"),
-        ("(?!)", False, Choice.REGISTRY, "only a repeated pull"),
-    ],
-)
-def test_prediction_after_a_missing_manifest(fixed: str, is_reached: bool, choice: Choice, why: str) -> None:
-    """The prediction agrees with the choice if a tag has led to a missing manifest, or the registry was not reached."""
-    bench = Bench(fixed)
-    bench.check.result = Result.VERDICT if is_reached else Result.UNREACHABLE
-    assert bench.registries.is_reached(KEY) is is_reached
-    bench.rule.resolved(KEY, Choice.FIRST, DIGEST, None)
-    bench.rule.not_found(MANIFEST)
-    predicted, reason = bench.rule.predict(KEY, is_held=True)
-    assert (predicted, bench.rule.choose(KEY), why in reason) == (choice, choice, True)
-    bench.registries.stop()
+def test_the_cluster_passes_the_age_on(make: Make) -> None:
+    """A pull that the cluster resolves keeps the holder's confirmation."""
+    bench = make()
+    bench.upstream.go_down(TAG)
+    assert bench.attempt() is Choice.LATEST
+    bench.wait(5)
+    assert bench.record(OLD) == 55

@@ -24,7 +24,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from socket import SO_RCVLOWAT, SOL_SOCKET
+from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlsplit
 
 import gevent
 import grpc
@@ -35,6 +37,7 @@ from gevent.socket import socket, wait_read
 from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
+from app.oci.key import CHECK_REGISTRY
 from tests.clusters.pulls import registry
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import Machine
@@ -87,6 +90,10 @@ class Slots:
             self._line.popleft().set()
         else:
             self._free += 1
+
+
+def _now() -> dict[str, int]:
+    return {"seconds": int(time.time()), "nanos": int(time.time() % 1 * 1e9)}
 
 
 def _write(path: Path, text: str) -> None:
@@ -145,6 +152,7 @@ class Containerd:
         self._idle: defaultdict[tuple[str, int], list[socket]] = defaultdict(list)
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
+        self.checks = 0
         self.subscribers: list[Callable[[str], None]] = []
         for name in "ingest", "blobs/sha256":
             (root / name).mkdir(parents=True)
@@ -161,6 +169,7 @@ class Containerd:
         for address in MIRROR, registry.ADDRESS:
             if response := self._request(address, "HEAD", f"{result.pull.image}/manifests/{reference}"):
                 self._idle[address].append(response.connection)
+                result.is_resolved_by_mirror = address == MIRROR
                 break
         else:
             raise PullFailed("no host resolves the image")
@@ -176,9 +185,23 @@ class Containerd:
             self._fetch_all(result, layers, nullcontext() if self._is_new else Slots(_SLOTS))
         name = f"{registry.NAME}/{result.pull.image}{':' if result.pull.by_tag else '@'}{reference}"
         target = pb.Descriptor(media_type=top.media_type.encode(), digest=top.digest, size=top.size)
-        self.images[name] = pb.Image(name=name.encode(), target=target, updated_at={"seconds": int(time.time())})
+        self.images[name] = pb.Image(name=name.encode(), target=target, updated_at=_now())
         for notify in self.subscribers:
             notify(name)
+
+    def check(self, name: str) -> str:
+        """Pull a name of the mirror's check, and return the error. `tests/real/test_check.py` pins its meaning."""
+        repository, _, digest = name.removeprefix(f"{CHECK_REGISTRY}/").partition("@")
+        self.checks += repository != "control"
+        status, url = _head(f"http://{MIRROR[0]}:{MIRROR[1]}/v2/{repository}/manifests/{digest}?ns={CHECK_REGISTRY}")
+        if status == 307 and not url.startswith("http"):
+            return "failed to resolve reference: unsupported protocol scheme"
+        try:
+            status = _head(url)[0] if status == 307 else status
+        except OSError as error:
+            return f'failed to resolve reference: Head "{url}": dial tcp: {error}'
+        known = {200: "failed to copy: not found", 404: "failed to resolve reference: not found"}
+        return known.get(status, f"failed to resolve reference: unexpected status: {status} Fault")
 
     def collect_garbage(self) -> None:
         """Delete the files of cancelled downloads."""
@@ -222,7 +245,7 @@ class Containerd:
             self._record(blob, result.pull.image)
 
     def _record(self, blob: Blob, repository: str) -> None:
-        new = pb.Info(digest=blob.digest, size=blob.size, created_at={"seconds": int(time.time())})
+        new = pb.Info(digest=blob.digest, size=blob.size, created_at=_now())
         info = self.contents.setdefault(blob.digest, new)
         if not info.labels:
             info.labels.add(key=f"containerd.io/distribution.source.{registry.ADDRESS[0]}".encode())
@@ -292,6 +315,16 @@ class Containerd:
         return Response(connection, status, int(re.search(r"Content-Length: (\d+)", head, re.IGNORECASE)[1]))
 
 
+def _head(url: str) -> tuple[int, str]:
+    """Send a HEAD request without a credential. Return the status and `Location`. Raises `OSError`."""
+    parts = urlsplit(url)
+    with socket() as connection:
+        connection.connect((parts.hostname, parts.port))
+        connection.sendall(f"HEAD {url.partition(parts.netloc)[2]} HTTP/1.1\r\nHost: {parts.netloc}\r\n\r\n".encode())
+        head = read_head(connection)
+    return int(head.split()[1]), "".join(re.findall(r"Location: (\S+)", head))
+
+
 def _read(connection: socket, count: int, offset: int = 0) -> Iterator[list[memoryview]]:
     """Yield up to `count` bytes of a body, which begin at `offset` of their blob."""
     stop = offset + count
@@ -323,12 +356,27 @@ class Channel:
     containerd: Containerd
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
-        return lambda request, **_: self._respond(method.rpartition(".")[2], request)
+        def call(request: Any, **_: object) -> Any:
+            return self._respond(method.rpartition(".")[2], request)
+
+        call.future = self._check
+        return call
 
     unary_stream = unary_unary
 
     def close(self) -> None:
         pass
+
+    def _check(self, request: pb.CriPullRequest, timeout: float, **_: object) -> SimpleNamespace:
+        """Return the finished future of a pull, which has failed."""
+        refusal = _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
+        with gevent.Timeout(timeout, False):
+            refusal = _Refusal(grpc.StatusCode.UNKNOWN, self.containerd.check(request.image.value))
+
+        def result() -> None:
+            raise refusal
+
+        return SimpleNamespace(result=result, code=refusal.code, details=refusal.details, cancel=lambda: None)
 
     def _respond(self, method: str, request: Any) -> Any:
         containerd = self.containerd
@@ -350,6 +398,15 @@ class Channel:
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])
+            case "Content/Update" if request.info.digest in containerd.contents:
+                info = containerd.contents[request.info.digest]
+                kept = [each for each in info.labels if f"labels.{each.key.decode()}" not in request.update_mask.paths]
+                new = pb.Info(digest=info.digest, size=info.size, created_at=info.created_at)
+                new.labels.extend([*kept, *request.info.labels])
+                containerd.contents[info.digest] = new
+                return None
+            case "Content/Update":
+                raise _Refusal(grpc.StatusCode.NOT_FOUND, request.info.digest)
             case "Images/Get" | "Content/Info":
                 raise _Refusal(grpc.StatusCode.NOT_FOUND, request.value)
             case "Events/Subscribe":

@@ -13,7 +13,7 @@ from gevent.socket import socket
 
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import TAIL_BYTES, ZEROS, Machine
-from tests.clusters.pulls.scenario import PLATFORMS, Image
+from tests.clusters.pulls.scenario import PLATFORMS, Image, RegistryFault
 
 ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
@@ -106,6 +106,8 @@ class Registry:
     """Serves the images over HTTP. `uplink` is the speed that all nodes share."""
 
     def __init__(self, images: Sequence[Image], uplink: float) -> None:
+        #: The faults of the moment, each with the number of requests that have matched.
+        self.faults: dict[RegistryFault, int] = {}
         self.images = {image.name: build(image) for image in images}
         self._paths = {f"/v2/{name}/{each.path}": each for name, top in self.images.items() for each in top.walk()}
         self._paths |= {f"/v2/{name}/manifests/{TAG}": top for name, top in self.images.items()}
@@ -125,6 +127,13 @@ class Registry:
 
     def _respond(self, client: socket, request: str) -> None:
         method, path, _ = request.split(" ", 2)
+        for fault in [each for each in self.faults if re.search(each.path, path)]:
+            self.faults[fault] += 1
+            if (self.faults[fault] - 1) % fault.every == 0:
+                while fault.status is None and fault in self.faults:
+                    gevent.sleep(0.1)
+                client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
+                return
         if (blob := self._paths.get(path)) is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
             return

@@ -82,6 +82,17 @@ class Fault:
 
 
 @dataclass(frozen=True)
+class RegistryFault:
+    """For a time, each `every`th request whose path matches gets this status. With None, it gets no response."""
+
+    status: int | None
+    at_s: float
+    for_s: float
+    path: str = ""
+    every: int = 1
+
+
+@dataclass(frozen=True)
 class Scenario:
     hosts: Sequence[Host]
     images: Sequence[Image]
@@ -97,6 +108,7 @@ class Scenario:
     looks_s: Sequence[float] = ()
     #: Decides all random choices during the run.
     seed: int = 0
+    registry_faults: Sequence[RegistryFault] = ()
 
     @property
     def size(self) -> int:
@@ -135,6 +147,8 @@ class PullResult:
     registry_bytes: int = 0
     #: Why attempts have failed.
     failures: list[str] = field(default_factory=list)
+    #: Whether the mirror has resolved the name in the last attempt, and not the registry.
+    is_resolved_by_mirror: bool = False
 
 
 @dataclass
@@ -149,6 +163,8 @@ class Outcome:
     seen: dict[tuple[float, str], Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     crossed_bytes: int = 0
+    #: How often the mirrors have let containerd check the registry.
+    checks: int = 0
 
     @property
     def copies(self) -> float:

@@ -35,7 +35,7 @@ from tests.clusters.pulls.kernel import KERNEL, LOOP, Process, seed_randomness
 from tests.clusters.pulls.membership import ModelEngine
 from tests.clusters.pulls.network import NETWORK, Machine
 from tests.clusters.pulls.registry import Blob, Registry
-from tests.clusters.pulls.scenario import Fault, Host, Mishap, Outcome, PullResult, Scenario
+from tests.clusters.pulls.scenario import Fault, Host, Mishap, Outcome, PullResult, RegistryFault, Scenario
 
 _KEY = base64.b64encode(bytes(range(32)))
 _TOKEN = containerd_token(http_key(_KEY))
@@ -270,6 +270,8 @@ class World(logging.Handler):
             pulls.append(computer.containerd.process.spawn(computer.pull, result, image))
         for fault in scenario.faults:
             KERNEL.spawn(self._cause, fault)
+        for registry_fault in scenario.registry_faults:
+            KERNEL.spawn(self._break_registry, registry_fault)
         for at_s in scenario.looks_s:
             gevent.sleep(self._began + at_s - LOOP.time)
             for computer in self._computers:
@@ -282,7 +284,14 @@ class World(logging.Handler):
             if not greenlet.successful():
                 self.fail(f"n{pull.host}", f"the pull of {pull.image} does not finish")
         self.outcome.crossed_bytes = NETWORK.crossed_bytes
+        self.outcome.checks = sum(each.containerd.checks for each in self._computers)
         return self.outcome
+
+    def _break_registry(self, fault: RegistryFault) -> None:
+        gevent.sleep(fault.at_s)
+        self._registry.faults[fault] = 0
+        gevent.sleep(fault.for_s)
+        del self._registry.faults[fault]
 
     def served(self, application: Any) -> Any:
         """Return the WSGI application for a mirror's registry port."""

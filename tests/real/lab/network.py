@@ -148,23 +148,23 @@ class Namespace:
         output = run("ip", "netns", "exec", self.name, "cat", "/sys/class/net/eth0/statistics/tx_bytes")
         return int(output)
 
-    def connect(self, port: int, host: str = "127.0.0.1", timeout_s: float = 10.0) -> socket.socket:
-        """Open a TCP connection from inside this namespace.
-
-        A socket stays in the namespace in which it was created. So this thread enters the namespace only to create the
-        socket. No other greenlet may run during that time.
-        """
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Create sockets in this namespace, where they stay. No other greenlet may run in the `with` block."""
         own = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         other = os.open(self.path, os.O_RDONLY)
         try:
             _setns(other)
-            try:
-                connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-            finally:
-                _setns(own)
+            yield
         finally:
+            _setns(own)
             os.close(own)
             os.close(other)
+
+    def connect(self, port: int, host: str = "127.0.0.1", timeout_s: float = 10.0) -> socket.socket:
+        """Open a TCP connection from inside this namespace."""
+        with self.entered():
+            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         connection.settimeout(timeout_s)
         try:
             connection.connect((host, port))

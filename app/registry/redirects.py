@@ -1,0 +1,33 @@
+"""Responds to the requests of containerd's checks; see `app/upstream/check.py`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from app.access.access import Gate
+from app.oci.key import CHECK_REGISTRY
+from app.source import ADMITTED, ResponseBody
+from app.upstream.check import RegistryCheck
+
+
+@dataclass(frozen=True, slots=True)
+class RedirectLayer:
+    """Stands before the gate, since a check has no token: that would follow the redirect. It serves no content."""
+
+    check: RegistryCheck
+    gate: Gate
+
+    def admits(self, environ: Mapping[str, Any]) -> bool:
+        """See `Gate.admits`."""
+        return self.check.is_running(environ) or self.gate.admits(environ)
+
+    def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
+        if environ.get("QUERY_STRING") != f"ns={CHECK_REGISTRY}":
+            return self.gate(environ, start_response)
+        if self.check.is_running(environ):
+            environ[ADMITTED] = True
+        if (target := self.check.redirect(environ)) is None:
+            start_response("404 Not Found", [("Content-Length", "0")])
+        else:
+            start_response("307 Temporary Redirect", [("Content-Length", "0"), ("Location", target)])
+        return ()

@@ -1,0 +1,36 @@
+"""The layer that redirects containerd's checks."""
+
+import time
+from pathlib import Path
+from typing import Any
+
+from app.access.access import Access, Gate
+from app.oci.key import CHECK_REGISTRY, parse_image_name
+from app.registry.redirects import RedirectLayer
+from app.source import ADMITTED
+from app.telemetry.metrics import Metrics
+from app.upstream.check import RegistryCheck
+
+
+def test_only_a_running_check_is_admitted(tmp_path: Path) -> None:
+    """A running check gets a redirect without a token. Other requests without one get nothing."""
+    seen: list[tuple[bool, bool, str, str | None]] = []
+
+    def request(digest: str, ns: str) -> None:
+        path = f"/v2/app/manifests/{digest}"
+        environ: dict[str, Any] = {"REQUEST_METHOD": "HEAD", "PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1"}
+        environ["QUERY_STRING"], responses = f"ns={ns}", []
+        layer(environ, lambda status, headers: responses.append((status[:3], dict(headers).get("Location"))))
+        seen.append((layer.admits(environ), ADMITTED in environ, *responses[0]))
+
+    def pull(name: str, _timeout_s: float) -> str:
+        request(name.partition("@")[2], CHECK_REGISTRY)
+        request(f"sha256:{'0' * 64}", CHECK_REGISTRY)
+        request(name.partition("@")[2], "a.test")
+        return ""
+
+    gate = Gate(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
+    layer = RedirectLayer(RegistryCheck(pull, tmp_path, lambda _token: False), gate)
+    layer.check(parse_image_name("a.test/app:v1"), 1.0)
+    assert seen[:2] == [(True, True, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]
+    assert seen[2][1:] == (False, "401", None)

@@ -1,0 +1,41 @@
+"""When a tag counts as confirmed."""
+
+from dataclasses import replace
+
+import pytest
+
+from app.content.values import Image
+from app.oci.key import parse_image_name
+from app.upstream.confirmations import Confirmations
+from tests.fake_store import FakeStore
+from tests.images import build_image
+
+NAME = "a.test:5000/app:stable"
+TAG, IMAGE = parse_image_name(NAME), build_image([b"layer"])
+NOW, PULLED_AT = 1000.0, 100.0
+
+
+def store_with(source: str) -> FakeStore:
+    store = FakeStore()
+    store.put_image(NAME, IMAGE)
+    sources = frozenset({("a.test", source)} if source else ())
+    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], sources=sources, committed_at=PULLED_AT))
+    return store
+
+
+@pytest.mark.parametrize(("age_s", "expected"), [(30.0, 30.0), (None, None)])
+def test_a_restart(age_s: float | None, expected: float | None) -> None:
+    """A new mirror knows what the one before has recorded, whatever has happened to the image's record."""
+    store = store_with("app")
+    Confirmations(store, lambda: NOW).add(TAG, IMAGE.digest, age_s)
+    assert Confirmations(store, lambda: NOW).age_s(TAG, Image(NAME, IMAGE.target, updated_at=NOW)) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "created_at", "age_s"),
+    [("app", 0.0, NOW - PULLED_AT), ("", 0.0, None), ("other", 0.0, None), ("app", 500.0, None)],
+)
+def test_without_a_record(source: str, created_at: float, age_s: float | None) -> None:
+    """A pull that no mirror saw counts from its download. An import, or a name that was added later, never counts."""
+    image = Image(NAME, IMAGE.target, updated_at=NOW, created_at=created_at)
+    assert Confirmations(store_with(source), lambda: NOW).age_s(TAG, image) == age_s

@@ -1,0 +1,41 @@
+"""The meaning of containerd's errors. `tests/real/test_check.py` has those that the lab can cause."""
+
+import pytest
+
+from app.upstream.result import CheckResult, read_error
+
+_HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [
+        ("net/http: TLS handshake timeout", CheckResult.FAILS),
+        ("net/http: timeout awaiting response headers", CheckResult.FAILS),
+        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.FAILS),
+        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.FAILS),
+        ("Service Unavailable", CheckResult.FAILS),
+        ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.FAILS),
+        ("522 ", CheckResult.FAILS),
+        ("403 Forbidden - Server message: upstream: 502 Bad Gateway", CheckResult.DENIES),
+        ("Forbidden", CheckResult.WORKS),
+        ("remote error: tls: certificate required", CheckResult.WORKS),
+        ("http: server gave HTTP response to HTTPS client", CheckResult.WORKS),
+        ("words of a later release", CheckResult.WORKS),
+    ],
+)
+def test_errors(error: str, result: CheckResult) -> None:
+    """A failure of the way to the registry counts as an outage. An error that is not understood does not."""
+    assert read_error(f"{_HEAD.format('v1')}: {error}") is result
+
+
+@pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
+def test_a_tag_is_no_error(tag: str) -> None:
+    """A tenant can't choose the result by the name of an image."""
+    assert read_error(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.WORKS
+
+
+def test_a_host_that_wants_a_certificate() -> None:
+    """Such a host may drop a client without one, but a refused connection is still a failure."""
+    assert read_error(f"{_HEAD}: EOF", wants_certificate=True) is CheckResult.DENIES
+    assert read_error(f"{_HEAD}: dial tcp 10.0.0.1:443: refused", wants_certificate=True) is CheckResult.FAILS

@@ -1,0 +1,154 @@
+"""Real mirrors and a registry that fails in many ways: when does the cluster resolve a tag, and when must it not?"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from tests.clusters.pulls import Simulator
+from tests.clusters.pulls.scenario import (
+    MB,
+    NEW,
+    OLD,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Outcome,
+    Pull,
+    PullResult,
+    RegistryFault,
+    Scenario,
+)
+
+#: When the second host begins to pull. By then, the first one has all images.
+AT_S = 20.0
+FOREVER_S = 1000.0
+
+
+@pytest.fixture(scope="module")
+def simulator() -> Iterator[Simulator]:
+    with closing(Simulator()) as simulator:
+        yield simulator
+
+
+def run(
+    simulator: Simulator,
+    *registry_faults: RegistryFault,
+    starts_s: Sequence[float] = (AT_S,),
+    faults: Sequence[Fault] = (),
+    containerd: str = NEW,
+    options: Mapping[str, str | list[str]] = {},
+) -> tuple[list[PullResult], Outcome]:
+    """Let the second host pull one image by its tag at each of `starts_s`. Return these pulls."""
+    images = [Image(f"app{number}", [1000]) for number in range(len(starts_s))]
+    pulls = [Pull(0, image.name, by_tag=True) for image in images]
+    pulls += [Pull(1, image.name, at_s, by_tag=True) for image, at_s in zip(images, starts_s, strict=True)]
+    hosts = [Host(containerd, options=options)] * 2
+    outcome = simulator.run(Scenario(hosts, images, pulls, faults, patience_s=120, registry_faults=registry_faults))
+    print(*outcome.log, sep="\n")  # pytest shows it if the test fails
+    assert not outcome.errors
+    return outcome.pulls[len(images) :], outcome
+
+
+def attempts(pulls: Sequence[PullResult]) -> list[tuple[int, str]]:
+    """Return which attempt of each pull has worked, and who has resolved its tag."""
+    return [(len(each.failures) + 1, "cluster" if each.is_resolved_by_mirror else "registry") for each in pulls]
+
+
+def test_a_healthy_registry_is_never_checked(simulator: Simulator) -> None:
+    """Pulls of new and of held images, also of one that the node has, cause no check."""
+    images = [Image("app", [20 * MB] * 3), Image("other", [1000], has_index=True)]
+    pulls = [Pull(host, it.name, at_s, by_tag=True) for host in (0, 1) for it in images for at_s in (host, 3, 9, 30)]
+    outcome = simulator.run(Scenario([Host(OLD), Host(NEW)], images, [*pulls, Pull(0, "app", 60)], uplink=5 * MB))
+    assert (outcome.errors, outcome.checks) == ([], 0)
+
+
+@pytest.mark.parametrize("path", ["", "manifests"])
+@pytest.mark.parametrize("count", [1, 20])
+def test_the_second_attempt_works(simulator: Simulator, path: str, count: int) -> None:
+    """In an outage, the second attempt gets each image, although the node has never used the registry."""
+    pulls, _ = run(simulator, RegistryFault(503, 10, FOREVER_S, path), starts_s=[AT_S] * count)
+    assert attempts(pulls) == [(2, "cluster")] * count
+
+
+def test_a_long_outage(simulator: Simulator) -> None:
+    """Once an outage is known, first attempts work. After some minutes, a real pull must fail again."""
+    pulls, outcome = run(simulator, RegistryFault(502, 10, FOREVER_S), starts_s=[AT_S, 100, 300, 500])
+    assert attempts(pulls) == [(2, "cluster"), (1, "cluster"), (1, "cluster"), (2, "cluster")]
+    assert outcome.checks < 70
+
+
+def test_a_registry_that_hangs(simulator: Simulator) -> None:
+    """While a pull hangs, the checks prove the outage. The next pull does not wait as long as they did."""
+    pulls, _ = run(simulator, RegistryFault(None, 10, 70), starts_s=[AT_S, AT_S + 7, 60])
+    assert attempts(pulls[1:]) == [(1, "cluster")] * 2
+    assert pulls[2].seconds < 6
+
+
+def test_a_registry_that_drops_packets(simulator: Simulator) -> None:
+    """If no connection is made, the attempt after containerd's timeout works."""
+    pulls, _ = run(simulator, faults=[Fault(Mishap.BLOCK, 10, 100, host=1)])
+    assert attempts(pulls) == [(2, "cluster")]
+
+
+def test_all_mirrors_restart_in_the_outage(simulator: Simulator) -> None:
+    """A mirror needs no memory of the time before the outage, and no other mirror's word."""
+    restarts = [Fault(Mishap.CRASH, 12, 1, host) for host in (0, 1)]
+    pulls, _ = run(simulator, RegistryFault(503, 10, FOREVER_S), faults=restarts)
+    assert attempts(pulls) == [(2, "cluster")]
+
+
+@pytest.mark.parametrize("back_s", [1.0, 30.0])
+def test_the_outage_returns(simulator: Simulator, back_s: float) -> None:
+    """The registry resolves a tag as soon as it is back, and the next outage is noticed like the first."""
+    outages = RegistryFault(503, 10, 50), RegistryFault(503, 60 + back_s, FOREVER_S)
+    pulls, _ = run(simulator, *outages, starts_s=[AT_S, 60.5, 61 + back_s])
+    assert attempts(pulls) == [(2, "cluster"), (1, "registry"), (2, "cluster")]
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        [RegistryFault(502, AT_S, 0.5)],
+        [RegistryFault(503, AT_S, 14)],
+        [RegistryFault(None, AT_S, 14)],
+        [RegistryFault(500, AT_S, FOREVER_S, every=3)],
+        [RegistryFault(502, AT_S, 6), RegistryFault(502, AT_S + 15, 3), RegistryFault(502, AT_S + 59.9, 1)],
+        *([RegistryFault(status, 10, 80)] for status in (401, 403, 404, 429)),
+    ],
+)
+def test_no_outage(simulator: Simulator, faults: list[RegistryFault]) -> None:
+    """Short faults, single errors and verdicts leave every tag to the registry."""
+    pulls, _ = run(simulator, *faults, starts_s=[AT_S + 0.1, AT_S + 1.5, AT_S + 7, AT_S + 16, AT_S + 60])
+    assert not any(each.is_resolved_by_mirror for each in pulls)
+
+
+def test_a_broken_repository(simulator: Simulator) -> None:
+    """The cluster resolves the tag that fails, but not one that the registry refuses at the same time."""
+    faults = RegistryFault(500, 10, FOREVER_S, "app0/"), RegistryFault(401, 10, 80, "app1/")
+    pulls, _ = run(simulator, *faults, starts_s=[AT_S, AT_S + 3])
+    assert attempts(pulls)[0] == (2, "cluster")
+    assert not pulls[1].is_resolved_by_mirror
+
+
+@pytest.mark.parametrize(("status", "words"), [(401, "demands a credential"), (404, "lacks"), (429, "limits the rate")])
+@pytest.mark.parametrize("is_private", [False, True])
+def test_fallback_tags(simulator: Simulator, status: int, words: str, is_private: bool) -> None:
+    """The second attempt of a fallback tag works after any refusal, unless it is private. The log has the reason."""
+    options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
+    pulls, outcome = run(simulator, RegistryFault(status, 10, 35), options=options)
+    assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
+    assert any(f"problem=left to the registry, which {words}" in line for line in outcome.log)
+
+
+@pytest.mark.parametrize("status", [404, 429, 503])
+def test_no_pull_is_handed_back_to_nothing(simulator: Simulator, status: int) -> None:
+    """A slow holder keeps a late pull if the registry can't deliver this image."""
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S)]
+    slow, refusal = Fault(Mishap.SLOW, 10, 60, host=0), RegistryFault(status, 10, FOREVER_S)
+    scenario = Scenario([Host(NEW)] * 2, [Image("app", [20 * MB] * 4)], pulls, [slow], 125 * MB)
+    assert simulator.run(scenario).pulls[1].registry_bytes > 0
+    outcome = simulator.run(replace(scenario, registry_faults=[refusal]))
+    assert (outcome.errors, outcome.pulls[1].failures) == ([], [])

@@ -1,0 +1,144 @@
+"""What containerd's errors mean: the real check and registry port, a real containerd, and a scripted registry."""
+
+import ssl
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import gevent
+import pytest
+from gevent.pywsgi import WSGIServer
+
+from app.access.access import Access, Gate
+from app.content.containerd.api import ContainerdApi
+from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
+from app.registry.redirects import RedirectLayer
+from app.server.listener import Listener
+from app.server.plain_head import read_plain
+from app.telemetry.metrics import Metrics
+from app.upstream.check import RegistryCheck
+from app.upstream.result import CheckResult
+from tests.app.server.test_connection import settings
+from tests.real.lab.command import run
+from tests.real.lab.containerd import Release
+from tests.real.lab.lab import Lab
+from tests.real.lab.rykte import REGISTRY_PORT
+from tests.real.lab.waiting import eventually
+
+HOST, PLAIN, TLS, CLOSED = "registry.test", 5001, 5002, 5003
+BLOB = f"sha256:{'b' * 64}"
+#: By repository. Most have the name of the status with which the registry, or its token service, responds.
+EXPECTED = {
+    "200": CheckResult.WORKS,
+    "400": CheckResult.WORKS,
+    "token-200": CheckResult.WORKS,
+    "401": CheckResult.DENIES,
+    "403": CheckResult.DENIES,
+    "basic": CheckResult.DENIES,
+    "no-scope": CheckResult.DENIES,
+    "token-401": CheckResult.DENIES,
+    "token-403": CheckResult.DENIES,
+    "404": CheckResult.LACKS,
+    "429": CheckResult.LIMITS,
+    "token-429": CheckResult.LIMITS,
+    **dict.fromkeys(("500", "502", "503", "504", "522", "token-503", "closes"), CheckResult.FAILS),
+}
+
+
+class Registry:
+    """Responds by the name of the repository; see `EXPECTED`. Keeps the credentials that it gets."""
+
+    def __init__(self) -> None:
+        self.credentials: set[str] = set()
+
+    def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        _, kind, name, *rest = environ["PATH_INFO"].split("/")
+        self.credentials.add(given := environ.get("HTTP_AUTHORIZATION", ""))
+        status, headers, body = name[-3:], {"Content-Type": "application/vnd.oci.image.manifest.v1+json"}, b"{}"
+        realm = f"{environ['wsgi.url_scheme']}://{environ['HTTP_HOST']}/token/{name}"
+        if kind == "token":
+            status, body = status if status.isdigit() else "200", b'{"token": "guest"}'
+        elif name == "basic":
+            status, headers = "401", {"WWW-Authenticate": 'Basic realm="test"'}
+        elif name == "no-scope" or (name.startswith("token") and not given):
+            error = ',error="insufficient_scope"' * bool(given)
+            status, headers = "401", {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'}
+        elif name == "layer":
+            status, body = ("200", bytes(5_000_000)) if rest[0] == "blobs" else ("404", b"")
+        elif name in ("closes", "silent"):
+            gevent.sleep(60 * (name == "silent"))
+            raise gevent.GreenletExit
+        start_response(f"{status} Status", [*headers.items(), ("Content-Length", str(len(body)))])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
+
+
+class Scene:
+    """One node, whose registry port has only the check behind it. The registry has its own CA."""
+
+    def __init__(self, lab: Lab, ending: ExitStack) -> None:
+        self.node, self.registry = lab.nodes["n1"], Registry()
+        self.node.rykte.add_to_containerd()
+        api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
+        self.check = RegistryCheck(api.try_pull, self.node.containerd.certs, lambda _token: False)
+        gate = Gate(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
+        layer = RedirectLayer(self.check, gate)
+        with self.node.namespace.entered():
+            port = Listener(
+                ("127.0.0.1", REGISTRY_PORT),
+                layer,
+                settings(),
+                max_connections=1000,
+                admits=lambda head, environ: layer.admits(read_plain(head, environ)),
+                refused=gate.refused,
+            )
+        port.open()
+        ending.callback(port.cut)
+        pem = str(lab.directory / "registry.pem")
+        curve = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"
+        run("openssl", "req", "-x509", *curve, "-nodes", "-subj", "/CN=own", "-keyout", pem, "-out", f"{pem}.crt")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(f"{pem}.crt", pem)
+        for number, more in (PLAIN, {}), (TLS, {"ssl_context": context}):
+            with lab.upstream.namespace.entered():
+                server = WSGIServer(("0.0.0.0", number), self.registry, spawn=1000, log=None, error_log=None, **more)
+                server.start()
+            ending.callback(server.stop, 0)
+        (self.node.containerd.certs / f"{HOST}:{PLAIN}").mkdir()
+        (self.node.containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"')
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    with Lab(release, ("n1",)) as lab:
+        lab.start_containerds()
+        yield lab
+
+
+def tag(repository: str, port: int = PLAIN) -> Key:
+    return parse_image_name(f"{HOST}:{port}/{repository}:v1")
+
+
+def test_checks(shared_lab: Lab) -> None:
+    """Each response gets its meaning, also if all checks run at once. They send no secret, and leave nothing behind."""
+    with ExitStack() as ending:
+        scene = Scene(shared_lab, ending)
+        check, containerd = scene.check, scene.node.containerd
+        assert check.works(30)
+        expected = {tag(name, port): result for name, result in EXPECTED.items() for port in (PLAIN, TLS)}
+        expected |= {
+            tag("any", CLOSED): CheckResult.FAILS,
+            parse_image_name(f"{HOST}:{PLAIN}/layer@{BLOB}"): CheckResult.WORKS,
+            parse_image_name(f"{HOST}:{PLAIN}/404@{BLOB}"): CheckResult.LACKS,
+            parse_image_name(f"{HOST}:{PLAIN}/503@{BLOB}"): CheckResult.FAILS,
+        }
+        running = {key: gevent.spawn(check, key, 60) for key in expected}
+        assert {str(key): each.get() for key, each in running.items()} == {str(k): it for k, it in expected.items()}
+        eventually(lambda: check(tag("silent"), 1) is CheckResult.SILENT, 30, "a silent registry counts as silent")
+        assert scene.registry.credentials == {"", "Bearer guest"}
+        scene.node.collect_garbage()
+        assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
+
+        hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
+        hosts.write_text(hosts.read_text().replace("[host]", '[header]\nX-Key = "secret"\n[host]'))
+        assert (check(tag("503"), 60), check.works(30)) == (CheckResult.UNKNOWN, False)
