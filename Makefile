@@ -24,7 +24,8 @@ SIDE_BY_SIDE = @$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target
 SUITE = $(if $(ARGS),$(PYTEST) $(1) $(2) $(ARGS),$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(1)))
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
 SIMULATION := $(wildcard tests/clusters/test_*.py)
-LAB := $(wildcard tests/real/test_*.py)
+PULLS := tests/real/test_pull.py tests/real/test_check.py
+LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
 E2E := $(wildcard tests/e2e/test_*.py)
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
 LONGEST := tests/e2e/test_cluster.py tests/app $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
@@ -39,7 +40,7 @@ VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
 .PHONY: help setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
-.PHONY: $(UNIT) $(SIMULATION) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
+.PHONY: $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
 .PHONY: demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
 .DEFAULT_GOAL := help
@@ -59,8 +60,8 @@ screenshots: setup ## take the picture of the page in docs/images from a real ru
 setup: $(VENV)/.test ## install everything that the tests need
 	@tests/setup/parts.sh
 
-test: setup $(VENV)/.chart $(VENV)/.docs ## run lint, unit, simulation, lab, chart, docs and workflows
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(LAB) chart $(UNIT) $(SIMULATION) lint docs workflows)
+test: setup $(VENV)/.chart $(VENV)/.docs ## run lint, unit, simulation, chart, docs, workflows, and pulls with real containerds
+	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT) $(SIMULATION) lint docs workflows)
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" tests/setup/lint.sh
@@ -77,13 +78,13 @@ simulation: $(VENV)/.test ## run the tests with simulated clusters
 seeds: $(VENV)/.test ## run 1,000 seeds of the simulation of pulls
 	$(BIN)/python -m tests.clusters.pulls --count 1000 $(ARGS)
 
-lab: setup ## run the tests with real containerds, a registry and Serf agents
-	$(call SUITE,$(LAB))
+lab: setup ## run all other tests with real containerds, a registry and Serf agents
+	$(call SUITE,$(LAB) $(if $(ARGS),$(PULLS)))
 
 $(UNIT) $(SIMULATION): $(VENV)/.test
 	$(SECTION) "$@" $(PYTEST) -m "not helm" $@
 
-$(LAB):
+$(PULLS) $(LAB):
 	$(SECTION) "$@" $(PYTEST) $@
 
 chart: setup $(VENV)/.chart ## test the Helm chart
