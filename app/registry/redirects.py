@@ -6,7 +6,7 @@ from typing import Any
 
 from app.access.access import Gate
 from app.oci.key import CHECK_REGISTRY
-from app.source import ADMITTED, ResponseBody
+from app.source import ResponseBody
 from app.upstream.check import RegistryCheck
 
 
@@ -24,8 +24,7 @@ class RedirectLayer:
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
         if environ.get("QUERY_STRING") != f"ns={CHECK_REGISTRY}":
             return self.gate(environ, start_response)
-        if self.check.is_running(environ):
-            environ[ADMITTED] = True
+        # No request is marked as `ADMITTED`, or whoever knows the digest could keep all connections of the port busy.
         if (target := self.check.redirect(environ)) is None:
             start_response("404 Not Found", [("Content-Length", "0")])
         else:

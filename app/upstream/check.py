@@ -75,7 +75,7 @@ class RegistryCheck:
         return error is not None and read_error(error) is not CheckResult.SILENT
 
     def is_running(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether this request is of a running check. Its random digest is its credential."""
+        """Return whether this request is of a running check. The registry learns the digest too, from `Referer`."""
         return environ["PATH_INFO"].rpartition("/")[2] in self._errands
 
     def redirect(self, environ: Mapping[str, Any]) -> str | None:

@@ -12,8 +12,8 @@ from app.telemetry.metrics import Metrics
 from app.upstream.check import RegistryCheck
 
 
-def test_only_a_running_check_is_admitted(tmp_path: Path) -> None:
-    """A running check gets a redirect without a token. Other requests without one get nothing."""
+def test_only_a_running_check_is_redirected(tmp_path: Path) -> None:
+    """A running check gets a redirect without a token, but no claim to its connection. Other requests get nothing."""
     seen: list[tuple[bool, bool, str, str | None]] = []
 
     def request(digest: str, ns: str) -> None:
@@ -32,5 +32,5 @@ def test_only_a_running_check_is_admitted(tmp_path: Path) -> None:
     gate = Gate(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
     layer = RedirectLayer(RegistryCheck(pull, tmp_path, lambda _token: False), gate)
     layer.check(parse_image_name("a.test/app:v1"), 1.0)
-    assert seen[:2] == [(True, True, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]
+    assert seen[:2] == [(True, False, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]
     assert seen[2][1:] == (False, "401", None)
