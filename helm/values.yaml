@@ -65,8 +65,8 @@ containerd:
   minFreeDisk: 25
   hosts:
     # -- Whether the chart writes each node's hosts.toml files, and restores them at the uninstall. If not, you have to
-    # configure containerd yourself. Before you switch this off, run `rykte mirror remove` on the nodes, since existing
-    # files stay.
+    # configure containerd yourself (docs/how-to/other-mirrors.md). Before you switch this off, run `rykte mirror remove`
+    # on the nodes, since existing files stay.
     write: true
     # -- containerd's `config_path`. If that is a list with a colon, give its first directory.
     certsDir: /etc/containerd/certs.d

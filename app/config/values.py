@@ -135,9 +135,13 @@ def pattern(text: str) -> re.Pattern[str]:
         raise ValueError(f"is not a regular expression that Python understands ({error})") from None
 
 
+#: The regular expression that matches nothing.
+NO_PATTERN = "(?!)"
+
+
 def optional_pattern(text: str) -> re.Pattern[str]:
     """Compile a regular expression; an empty text matches nothing."""
-    return pattern(text or "(?!)")
+    return pattern(text or NO_PATTERN)
 
 
 #: A registry's host as in image names, with an optional port. `https://` in front is ignored.

@@ -21,6 +21,7 @@ from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network, attempt
 from app.doctor.node import ExaminedNode
 from app.mirrors.plan import later_directories
+from app.oci.key import CHECK_REGISTRY
 from app.registry.probes import PROBE_REGISTRY, PROBE_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
@@ -28,6 +29,7 @@ _PULLS_AFTER_START = 4
 _VERSION_S = 3.0
 #: Time limit for the test pull. containerd asks the mirror within some ms, and what it does after that does not matter.
 _PULL_S = 3.0
+CANNOT_CHECK = "outages-unnoticed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +50,8 @@ class Examination:
     `node` is the node's description of itself. Without it, only containerd and its files are examined.
 
     `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
-    process runs in a pod, whose loopback addresses are not those of the node.
+    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.works`, or
+    None to judge by the files alone.
     """
 
     places: Places
@@ -59,6 +62,7 @@ class Examination:
     node: ExaminedNode | None
     noted: Callable[[], Collection[str]]
     in_pod: bool
+    try_check: Callable[[float], bool] | None = None
     #: Whether containerd asked the mirror for the test image; None as long as that is not known.
     _was_asked: bool | None = field(default=None, init=False)
     #: containerd's version; (0, 0) as long as it does not respond.
@@ -105,6 +109,8 @@ class Examination:
             yield from settings.judge(self.places.containerd_socket, certs_dir)
             if self.node is not None:
                 yield from self._pull_test_image(self.node, self.docker.pull)
+        if self.node is not None and self.node.needs_check:
+            yield Finding("docker-outages-unnoticed", "--fallback-tags is not set")
         yield from self._examine_hosts(certs_dir, ())
 
     def _examine_cri(self) -> Iterator[Result]:
@@ -123,6 +129,19 @@ class Examination:
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
         yield from self._examine_hosts(certs_dir, later_directories(config_path, certs_dir))
+        if self.node is not None and self.node.needs_check and (problem := self._check_problem(certs_dir)):
+            yield Finding(CANNOT_CHECK, problem)
+
+    def _check_problem(self, certs_dir: Path) -> str | None:
+        """Return why containerd can't check registries. None also if it does not use the mirror at all."""
+        if not self._was_asked:
+            return None
+        with suppress(OSError):
+            if problem := HostsCheck(certs_dir, self.node, self.network, in_pod=self.in_pod).check_problem():
+                return problem
+        if self.try_check is None or self.try_check(_PULL_S):
+            return None
+        return f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end"
 
     def _examine_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):
@@ -150,6 +169,8 @@ class Examination:
             except NotServed as error:
                 hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
                 yield Unchecked(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")
+                if node.needs_check:
+                    yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
                 return
             except StoreError as error:
                 reason = _cause(error, digest)
@@ -193,11 +214,12 @@ def examine(
     rng: random.Random,
     node: ExaminedNode | None = None,
     noted: Callable[[], Collection[str]] = tuple,
+    try_check: Callable[[float], bool] | None = None,
 ) -> Diagnosis:
     """Run an `Examination` of this machine. `access` signs the requests to other mirrors."""
     in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)
     with closing(Containerd(places.containerd_socket, places.containerd_namespace)) as containerd:
-        return Examination(places, containerd, docker, Network(access), rng, node, noted, in_pod).run()
+        return Examination(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
 
 
 def _cause(error: StoreError, digest: str) -> str:

@@ -91,6 +91,18 @@ class HostsCheck:
         if names := list(self._cut_off(registries)):
             yield Finding("registry-cut-off", ", ".join(names))
 
+    def check_problem(self) -> str | None:
+        """Return why containerd can't check registries for the mirror, if the files show a reason."""
+        file = self._file_of(CHECK_REGISTRY)
+        if file.problem is not None:
+            return f"{file.path}: {file.problem}"
+        if file.unreadable is not None or not any(each.hosts for each in self._files):  # a pod may not see them
+            return None
+        if not file.hosts and not file.server:
+            return f"{file.path} names no mirror for {CHECK_REGISTRY}"
+        first = next(iter(file.document.get("host", {}).values()), file.document)
+        return f"{file.path} gives {CHECK_REGISTRY} a credential or another header" if first.get("header") else None
+
     def _address_faults(self, mirrors: Mapping[str, _File], was_asked: bool | None) -> Iterator[Finding]:
         """Yield the mirrors that do not answer, or that belong to another node."""
         for host, file in mirrors.items():

@@ -15,9 +15,10 @@ from gevent.lock import BoundedSemaphore, RLock
 from app.access.access import Access
 from app.background import BackgroundTask, in_turns
 from app.config.config import Config
+from app.config.values import NO_PATTERN
 from app.content.containerd.api import prepare_grpc
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, Unchecked
-from app.doctor.examination import Places, examine
+from app.doctor.examination import CANNOT_CHECK, Places, examine
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network
 from app.doctor.node import ExaminedNode, failed_nodes, peer_mirrors
@@ -57,18 +58,21 @@ class NodeDoctor:
 
     def __init__(
         self,
-        examine: Callable[[int], Diagnosis],
+        examine: Callable[[int, bool], Diagnosis],
         refused: Callable[[], Mapping[str, int]],
         metrics: Metrics,
         clock: Callable[[], float],
     ) -> None:
-        """`refused` counts refused gossip by reason. `examine` gets the number of recent packets of other clusters."""
+        """`refused` counts refused gossip by reason.
+
+        `examine` gets the number of recent packets of other clusters, and whether it may try a check of a registry.
+        """
         self._examine = examine
         self._refused = refused
         self._metrics = metrics
         self._clock = clock
         self._foreign = (0, 0)  # the count of foreign packets at each of the last two examinations
-        self._began_at = -inf  # when the last examination began, even if it failed
+        self._requested_at = -inf  # when the last requested examination began, even if it failed
         self._due_at = -inf
         self._urgent_since: float | None = None  # since when there are findings that shorten the period
         self._turn = RLock()
@@ -102,33 +106,38 @@ class NodeDoctor:
         due = self._clock() - max_age_s
         if not self._waiting.locked():
             with self._waiting, self._turn:
-                if self._began_at < due:
-                    self.run()
+                if self._requested_at < due:
+                    self._requested_at = self._clock()
+                    self.run(is_requested=True)
                     self._task.wake()  # the next examination may be due sooner now
         return self.diagnosis
 
     def _run_if_due(self) -> float:
         return self._due_at - self._clock() if self._clock() < self._due_at else self.run()
 
-    def run(self) -> float:
-        """Examine the node once. Returns the seconds until the next time."""
+    def run(self, *, is_requested: bool = False) -> float:
+        """Examine the node once. Returns the seconds until the next time.
+
+        Each check leaves an error in containerd's log. So one is tried only on request, or to see a fault end.
+        """
         with self._turn:
-            self._began_at = self._clock()
+            began_at = self._clock()
             before, foreign = self.diagnosis, self._refused().get("foreign", 0)
-            self.diagnosis = self._examine(foreign - self._foreign[0])
+            may_try = is_requested or any(each.check == CANNOT_CHECK for each in before.findings)
+            self.diagnosis = self._examine(foreign - self._foreign[0], may_try)
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
-        period_s = self._period_s(is_first=before is _NOT_YET)
+        period_s = self._period_s(began_at, is_first=before is _NOT_YET)
         self._due_at = self._clock() + period_s
         return period_s
 
-    def _period_s(self, *, is_first: bool) -> float:
+    def _period_s(self, began_at: float, *, is_first: bool) -> float:
         if not any(map(_is_urgent, self.diagnosis.findings)):
             self._urgent_since = None
             return _SHORT_PERIOD_S if is_first else _PERIOD_S
         if self._urgent_since is None:
-            self._urgent_since = self._began_at
-        return min(max((self._began_at - self._urgent_since) / 2, _SHORTEST_PERIOD_S), _SHORT_PERIOD_S)
+            self._urgent_since = began_at
+        return min(max((began_at - self._urgent_since) / 2, _SHORTEST_PERIOD_S), _SHORT_PERIOD_S)
 
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""
@@ -165,13 +174,21 @@ def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry:
 
 
 def node_doctor(
-    config: Config, api: NodeApi, probes: Probes, access: Access, membership: Engine, metrics: Metrics, rng: Random
+    config: Config,
+    api: NodeApi,
+    probes: Probes,
+    access: Access,
+    membership: Engine,
+    metrics: Metrics,
+    rng: Random,
+    try_check: Callable[[float], bool],
 ) -> NodeDoctor:
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
     places = Places(*containerd, config.certs_dir, config.docker_socket)
     throttling = Throttling()
+    has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
 
-    def examine_node(foreign: int) -> Diagnosis:
+    def examine_node(foreign: int, may_try: bool) -> Diagnosis:
         prepare_grpc()
         members = msgspec.to_builtins(api.members())
         node = ExaminedNode(
@@ -183,7 +200,8 @@ def node_doctor(
             config.private_registries,
             throttling.recent_s(time.monotonic(), read_throttled_s()),
             failed_nodes(membership.members(), membership.local()),
+            needs_check=config.resolve_tags and has_no_fallback,
         )
-        return examine(places, access, rng, node, lambda: probes.noted)
+        return examine(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 
     return NodeDoctor(examine_node, lambda: membership.refused, metrics, time.monotonic)

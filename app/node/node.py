@@ -117,7 +117,14 @@ class Node:
         self._status = self._make_status()
         self._probes = Probes(self._admission.exclusion)
         self._doctor = node_doctor(
-            config, self._status, self._probes, self._access, self.membership, self.metrics, self._rng
+            config,
+            self._status,
+            self._probes,
+            self._access,
+            self.membership,
+            self.metrics,
+            self._rng,
+            self._check.works,
         )
         self._logbooks = logbooks.Logbooks(self.membership, self.peers.post, time.time)
         self._reports = Reports(self._status, self.pulls, self._logbooks, time.monotonic, time.time)

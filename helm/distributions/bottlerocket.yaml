@@ -4,6 +4,13 @@
 #   registry = "*"
 #   endpoint = ["http://127.0.0.1:7950"]
 #
+#   [settings.network]
+#   hosts = [["127.0.0.2", ["check.rykte.invalid"]]]
+#
+# The last two lines are for outages. containerd checks a registry for the mirror by a pull from `check.rykte.invalid`. After
+# the mirror, it tries this name itself, which must fail at once, also while no name server responds. If you have set
+# `https-proxy`, add the name to `no-proxy`. A check can't reach a registry that has a CA of its own, unless the node trusts
+# this CA (`settings.pki`).
 containerd:
   hosts:
     write: false

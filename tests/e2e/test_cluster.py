@@ -168,7 +168,7 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
 
 
 def test_pods_start_from_another_nodes_copy_with_the_upstream_blocked(cluster: Cluster, mirrors: Release) -> None:
-    """Pods on n2 and n3 start with an image that only n1 has, while the registry is blocked.
+    """With the chart's defaults, the registry stops, and pods start on n2 and n3, which have never had their image.
 
     The nodes discard layers: they lack those of Rykte's image, which they pulled before their mirror ran.
     """

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
+from app.oci.key import CHECK_REGISTRY
 from tests.real.lab import clock_behind
 from tests.real.lab.containerd import releases
 from tests.real.lab.image import MEBIBYTE, Image
@@ -28,7 +29,7 @@ _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-al
 def shared_lab() -> Iterator[Lab]:
     """Two nodes, each with another containerd release, and a registry. Nothing is started."""
     first, *more = releases()
-    with Lab(first, ("n1", "n2"), more_releases=more) as lab:
+    with Lab(first, ("n1", "n2"), fixed_tags="^$", more_releases=more) as lab:
         yield lab
 
 
@@ -232,6 +233,19 @@ def test_hosts_toml_is_missing(node: Node):
     """The doctor reports that there is no hosts.toml, so that containerd does not use the mirror."""
     with _hosts(node, None):
         wait_for_faults(node.rykte.examine, "hosts-missing", "mirror-not-asked")
+
+
+@pytest.mark.parametrize("text", ['server = "http://127.0.0.1:1"\n[host]\n', ""], ids=["wrong port", "empty"])
+def test_the_node_can_not_check(node: Node, text: str):
+    """The doctor reports that a check does not reach the mirror, also if only a trial can show it."""
+    file = node.containerd.certs / CHECK_REGISTRY / "hosts.toml"
+    own = file.read_bytes()
+    try:
+        file.write_text(text)
+        wait_for_faults(node.rykte.examine, "outages-unnoticed")
+    finally:
+        file.write_bytes(own)
+    wait_for_faults(node.rykte.examine)
 
 
 def test_config_path_is_not_set(lab: Lab, node: Node):

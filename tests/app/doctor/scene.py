@@ -157,6 +157,7 @@ class Scene:
         self.by_stream_only: list[str] = []
         self.has_node = True
         self.in_pod = False
+        self.check_works = True
 
     def write_hosts(self, name: str, text: str) -> None:
         (self.certs / name).mkdir(parents=True, exist_ok=True)
@@ -176,6 +177,7 @@ class Scene:
             node=ExaminedNode(status=self.status, peers=peers, failed=failed, **self.more) if self.has_node else None,
             noted=lambda: self.noted,
             in_pod=self.in_pod,
+            try_check=lambda _timeout_s: self.check_works,
         ).run()
 
     def found(self) -> list[str]:

@@ -10,7 +10,7 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Topic, Unchecked
 from app.doctor.network import Identity
-from app.mirrors.plan import HEAD, INCLUDES
+from app.mirrors.plan import HEAD, INCLUDES, check_settings
 from tests.app.doctor.scene import MIRROR, Scene
 
 Plant = Callable[[Scene], None]
@@ -263,6 +263,7 @@ def _after_add(name: str, settings: str = "") -> Plant:
 def _not_mounted(scene: Scene) -> None:
     _after_add("README")(scene)
     (scene.certs / "_default").rename(scene.certs / "docker.io")
+    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR))
     scene.containerd.images_of, scene.in_pod = ["docker.io"], True
     scene.network.identities["10.0.0.1", 5000] = scene.network.identities["127.0.0.1", 5000]
 
@@ -275,8 +276,14 @@ def _docker(**info: object) -> Plant:
         scene.config.write_text('disabled_plugins = ["cri"]\n')
         scene.write_hosts("_default", f'{HEAD}[host."{MIRROR}"]\n')
         scene.docker.info.update(info)
+        scene.more["needs_check"] = False
 
     return plant
+
+
+def _docker_without_fallback(scene: Scene) -> None:
+    _docker()(scene)
+    scene.more["needs_check"] = True
 
 
 def _docker_does_not_ask(scene: Scene) -> None:
@@ -307,7 +314,24 @@ _LIST = _OLD.format("/etc/containerd/certs.d:/etc/docker/certs.d")
 _SYMPTOM = "mirror-not-asked"
 _EXPOSED = "private-tags-exposed"
 
+
 #: For each case: how to plant the fault, its name, a part of the finding's text, and the other faults that follow.
+def _check_file(text: str | None) -> Plant:
+    return _own_directory("check.rykte.invalid", text)
+
+
+def _check_fails(scene: Scene) -> None:
+    scene.check_works = False
+
+
+def _needs_no_check(scene: Scene) -> None:
+    _check_fails(scene)
+    _check_file(None)(scene)
+    scene.more["needs_check"] = False
+
+
+_UNNOTICED = "outages-unnoticed"
+_TOKEN = 'header = {Authorization = "Bearer a"}\n'
 PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "alone": (_status(ready=False, reason="looking for members"), "not-ready", "looking for members", ()),
     "no agent": (_status(addresses={"agent": "[::1]:7373"}), "agent-silent", "[::1]:7373: timed out", ()),
@@ -339,6 +363,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "own containerd": (_docker(Containerd={"Address": "/run/own.sock"}), "docker-containerd-differs", "own.sock", ()),
     "insecure": (_docker(RegistryConfig=_INSECURE), "docker-settings-ignored", "reg.test:5000 in insecure-", ()),
     "Docker's cache": (_docker(RegistryConfig=_CACHED), "docker-settings-ignored", "cache.test/ in registry-", ()),
+    "Docker can't check": (_docker_without_fallback, "docker-outages-unnoticed", "--fallback-tags", ()),
     "Docker does not ask": (_docker_does_not_ask, _SYMPTOM, "not found", ()),
     "SOCI": (_soci, "snapshotter-remote", "the snapshotter soci", ()),
     "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),
@@ -397,6 +422,11 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     ),
     "another node": (_elsewhere, "mirror-elsewhere", "answered by n2", ()),
     "mirror down": (_mirror_down, "mirror-silent", "Connection refused", (_SYMPTOM,)),
+    "no lines for checks": (_check_file(None), _UNNOTICED, "check.rykte.invalid/hosts.toml names no mirror", ()),
+    "broken lines for checks": (_check_file("server = 1"), _UNNOTICED, "`server` has to be a URL", ()),
+    "token in checks": (_check_file(f'server = "{MIRROR}"\n{_TOKEN}[host]\n'), _UNNOTICED, "a credential", ()),
+    "token of _default": (_hosts(f'[host."{MIRROR}"]\n{_TOKEN}'), _UNNOTICED, "_default/hosts.toml gives", ()),
+    "check fails": (_check_fails, _UNNOTICED, "did not reach the mirror", ()),
     "never asked": (_not_asked, "mirror-not-asked", "not found", ()),
     "port shut": (_member(http="5001"), "peer-registry-unreachable", "n2 (port 5001: Connection refused)", ()),
     "another program": (_other_program, "peer-registry-unreachable", "n2 (port 5000: another program responds)", ()),
@@ -545,6 +575,8 @@ def _not_to_be_mirrored(scene: Scene) -> None:
     [
         _own_directory("unused.test", None),
         _own_with_mirror,
+        _check_file(HEAD + check_settings(MIRROR)),
+        _needs_no_check,
         _private("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
         _after_add("_default/unused.crt", INCLUDES),
@@ -645,6 +677,7 @@ def test_other_program_on_the_nodes_loopback(scene: Scene) -> None:
     scene.network.credential = "Bearer new"
     ours = f'{HEAD}[host."http://127.0.0.1:7999".header]\nAuthorization = "Bearer new"\n'
     scene.write_hosts("_default", f'{ours}[host."http://127.0.0.1:65001"]\n')
+    scene.write_hosts("check.rykte.invalid", check_settings("http://127.0.0.1:7999"))
     scene.network.identities["10.0.0.1", 5000] = Identity("n1", "0.1.0", 0.0)
     assert scene.found() == []
 
@@ -685,9 +718,11 @@ def test_docker_is_stopped(scene: Scene) -> None:
 
 
 def test_containerd_without_cri(scene: Scene) -> None:
-    """Without its CRI plugin, containerd can't be tested. That is not a fault."""
+    """Without its CRI plugin, containerd can't be tested. That is a fault only if the node needs checks."""
     scene.containerd.pull_error = NotServed("unknown service runtime.v1.ImageService")
     _not_asked(scene)
+    assert scene.found() == [_UNNOTICED]
+    scene.more["needs_check"] = False
     diagnosis = scene.examine()
     assert diagnosis.findings == ()
     assert isinstance(diagnosis.unchecked[0], Unchecked)

@@ -29,8 +29,8 @@ class Bench:
         self.clock = FakeClock()
         self.doctor = NodeDoctor(self._examine, lambda: self.refused, self.metrics, self.clock)
 
-    def _examine(self, foreign: int) -> Diagnosis:
-        self.foreign = foreign
+    def _examine(self, foreign: int, may_try: bool) -> Diagnosis:
+        self.foreign, self.may_try = foreign, may_try
         return self.found
 
     def run(self, *found: Finding | Unchecked) -> float:
@@ -103,6 +103,19 @@ def test_only_recent_gossip_of_others_counts(bench: Bench) -> None:
     assert counts == [5, 5, 0, 1]
 
 
+def test_a_healthy_node_tries_a_check_only_on_request(bench: Bench) -> None:
+    """In the background, a check is tried only while the last one has failed. A request always gets a trial."""
+    bench.run()
+    assert not bench.may_try
+    bench.found = Diagnosis((Finding("outages-unnoticed", "no way"),))
+    bench.doctor.refresh(5)
+    assert bench.may_try
+    bench.run()
+    assert bench.may_try
+    bench.run()
+    assert not bench.may_try
+
+
 def test_an_examination_on_request(bench: Bench) -> None:
     """A request causes an examination, unless the last one is young enough."""
     ages = []
@@ -120,7 +133,7 @@ def test_few_requests_wait_for_an_examination(requests: int, fails: bool) -> Non
     """At most four requests wait for an examination. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def examine(_foreign: int) -> Diagnosis:
+    def examine(_foreign: int, _may_try: bool) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:
