@@ -128,9 +128,9 @@ class Api:
 
     def pull(self, asked: OnePull) -> Pull:
         """One pull of any node."""
-        for scope in (Scope(scope="node"), Scope(scope="cluster", wait=asked.wait)):
-            if (found := overview.find_pull(_collect(self._reports, scope), asked.id)) is not None:
-                return found
+        # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
+        if found := overview.find_pull(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
+            return found
         raise Refusal(
             404,
             f"no node reports a pull {asked.id!r}. Other nodes report only their latest pulls, so ask the node that has"

@@ -269,6 +269,20 @@ class Nodes(Document, frozen=True):
 # -- pulls --
 
 
+class Stretch(Document, frozen=True):
+    """Bytes of a part from one source. Its times count from the pull's `began_at`, and are exact to 0.2 s.
+
+    `peers` are the nodes that have sent them. `follows_failure`: a peer has failed since the stretch before.
+    """
+
+    source: Literal["peers", "registry"]
+    began_s: Amount
+    ended_s: Amount
+    bytes: Count
+    peers: list[str] = []
+    follows_failure: bool = False
+
+
 class Part(Document, frozen=True):
     """A manifest, config or layer of a pull.
 
@@ -279,6 +293,7 @@ class Part(Document, frozen=True):
     - `source` is where the latest bytes came from. `peers` are the nodes that have sent bytes, the latest last.
     - `why` says why it came from the registry, if it did: as a name, and in `why_text` as a sentence.
     - `wait_s` is the time from containerd's request to the first byte, and `bytes_per_s` the mean speed since then.
+    - `requested_s` is the time of that request, from the pull's `began_at`. `stretches` are in the order of time.
     """
 
     digest: str
@@ -295,6 +310,8 @@ class Part(Document, frozen=True):
     why_text: str | None = None
     wait_s: Amount | None = None
     bytes_per_s: Amount | None = None
+    requested_s: Amount | None = None
+    stretches: Annotated[list[Stretch], msgspec.Meta(max_length=16)] = []
 
 
 class Pull(Document, frozen=True):
@@ -305,6 +322,7 @@ class Pull(Document, frozen=True):
     - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the registry has resolved the tag in
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
+    - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `took_s` is their sum. It is null if the mirror has not seen the beginning of the pull.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
@@ -330,6 +348,7 @@ class Pull(Document, frozen=True):
     unpacking_s: Amount | None = None
     took_s: Amount | None = None
     problem: str | None = None
+    cause: str | None = None
 
 
 class Pulls(Document, frozen=True):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from app.admin.causes import cause
 from app.admin.collector import Collected
 from app.admin.documents import (
     MOST,
@@ -156,7 +157,9 @@ def pulls_of(collected: Sequence[Collected[Report]], now: float, limit: int) -> 
 
 
 def find_pull(collected: Sequence[Collected[Report]], pull_id: str) -> Pull | None:
-    return next((pull for pull in _pulls(collected) if pull.id == pull_id), None)
+    """Return a pull with its cause."""
+    pulls = list(_pulls(collected))
+    return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
 
 
 def _pulls(collected: Sequence[Collected[Report]]) -> Iterator[Pull]:

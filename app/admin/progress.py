@@ -85,7 +85,23 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         why_text=None if part.why is None else _WHY[part.why],
         wait_s=wait_s,
         bytes_per_s=speed,
+        requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
+        stretches=[
+            documents.Stretch(
+                source=_SOURCES[each.origin],
+                began_s=_since(pull, each.began_at),
+                ended_s=_since(pull, each.ended_at),
+                bytes=_count(each.received),
+                peers=sorted(each.peers),
+                follows_failure=number > 0 and each.failovers > part.stretches[number - 1].failovers,
+            )
+            for number, each in enumerate(part.stretches)
+        ],
     )
+
+
+def _since(pull: Pull, at: float) -> float:
+    return round(max(0.0, at - pull.began_at), 3)
 
 
 def _count(number: float) -> int:

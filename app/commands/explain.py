@@ -11,10 +11,11 @@ import click
 import msgspec
 
 from app.admin.documents import ExplainedPart, Explanation, Status
+from app.admin.units import duration, rate, size
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
-from app.commands.wording import PEERS, REGISTRY, counted, duration, rate, short_digest, size, some, with_advice
+from app.commands.wording import PEERS, REGISTRY, counted, short_digest, some, with_advice
 from app.doctor.diagnosis import join_names
 from app.net.address import host_port
 from app.oci.key import ALGORITHMS, Digest, InvalidName, Key, parse_typed_name

@@ -5,9 +5,10 @@ from collections.abc import Iterator
 import click
 
 from app.admin.documents import Image, Images
+from app.admin.units import size
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Paragraph, Styled, Table
-from app.commands.wording import counted, missing_reports, short_digest, short_name, size, some
+from app.commands.wording import counted, missing_reports, short_digest, short_name, some
 
 _COLUMNS = (
     Column("IMAGE", "name"),

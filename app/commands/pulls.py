@@ -4,33 +4,36 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 from urllib.parse import quote
 
 import click
 from msgspec.structs import replace
 
 from app.admin.documents import Part, Pull, Pulls
+from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, cluster_option, finish, json_text
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Line, Paragraph, Styled, Table, Terminal
-from app.commands.wording import (
-    PEERS,
-    REGISTRY,
-    counted,
-    duration,
-    missing_reports,
-    percent,
-    rate,
-    short_digest,
-    short_name,
-    size,
-    some,
-    span,
+from app.commands.waterfall import (
+    LEGEND,
+    Axis,
+    Step,
+    end_of,
+    part_steps,
+    pull_steps,
+    rollout_of,
+    start_of,
+    tag_step,
+    unpacking_step,
 )
+from app.commands.wording import PEERS, REGISTRY, counted, missing_reports, percent, short_digest, short_name, some
 
 #: Time between two requests of `--watch`. The node caches the reports of its peers for as long.
 _INTERVAL_S = 0.5
 #: Number of finished pulls on a terminal. A pipe gets all that the node sends.
 _LATEST = 10
+#: `--rollout` looks at this many running pulls, and as many finished ones.
+_MOST_OF_ROLLOUT = 1000
 _BAR_WIDTH = 12
 _STATE_STYLES = {"failed": "bold red", "running": "cyan", "waiting": "dim", "present": "dim"}
 
@@ -53,29 +56,21 @@ _FINISHED = (
     Column("SAVED", "number", optional=1),
     Column("AGO", "number", optional=2),
 )
-_PARTS = (
-    Column("PART"),
-    Column("DIGEST"),
-    Column("SIZE", "number"),
-    Column("STATE", optional=1),
-    Column("FROM", "name"),
-    Column("WAIT", "number"),
-    Column("RATE", "number"),
-    Column("FAILOVERS", "number"),
-    Column("WHY", optional=2),
-)
 
 
 @click.command(epilog=EXIT_CODES)
 @click.argument("pull_id", metavar="[ID]", required=False)
 @click.option("--watch", "-w", is_flag=True, help="Keep the view up to date, until Ctrl-C or the end of the pull ID.")
+@click.option("--rollout", is_flag=True, help="Show the pull ID beside those of the same image on other nodes.")
 @cluster_option
 @asks_node
-def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, pull_id: str | None) -> None:
+def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, rollout: bool, pull_id: str | None) -> None:
     """Show the running pulls of the node, and below them the latest finished ones.
 
-    With ID, show each layer of that pull: where it came from, how fast, and why. The pull may be of any node.
+    With ID, show where the time of that pull has gone, and each layer on a time axis. The pull may be of any node.
     """
+    if rollout:
+        _show_rollout(api, pull_id, watch=watch, as_json=as_json)
     cluster = cluster or api.is_any_node
 
     def ask() -> Pull | Pulls:
@@ -176,7 +171,11 @@ def _text(answer: Pull | Pulls, *, cluster: bool, latest: int | None) -> Iterato
     if answer.running:
         yield from (BLANK, _table(_RUNNING, [_running(each) for each in answer.running], cluster))
     if answer.finished:
-        yield from (BLANK, Paragraph("Finished, the latest first. `rykte pulls ID` shows the layers of a pull."), BLANK)
+        yield from (
+            BLANK,
+            Paragraph("Finished, the latest first. `rykte pulls ID` shows where the time went."),
+            BLANK,
+        )
         yield _table(_FINISHED, [_finished(each, answer.now_at) for each in answer.finished[:latest]], cluster)
     if problems := dict.fromkeys((each.image, each.problem) for each in answer.finished[:latest] if each.problem):
         yield from (BLANK, *(Paragraph(f"{short_name(image)}: {problem}", REGISTRY) for image, problem in problems))
@@ -200,7 +199,7 @@ def _finished(pull: Pull, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
     saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
     result, ago = Styled(pull.state, _STATE_STYLES.get(pull.state, "")), span(now_at - pull.began_at - pull.seconds)
-    times = [None if each is None else duration(each) for each in (pull.took_s, pull.unpacking_s)]
+    times = _optional(pull.took_s), _optional(pull.unpacking_s)
     return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
 
 
@@ -247,8 +246,10 @@ def _story(pull: Pull) -> Iterator[Block]:
             ("deadline", late if pull.handed_back else None),
         ]
     )
+    if pull.cause:
+        yield from (BLANK, Paragraph(pull.cause, "bold"))
     if pull.parts:
-        yield from (BLANK, Table(_PARTS, [_part(each) for each in pull.parts]))
+        yield from (BLANK, _waterfall(pull), LEGEND)
     reasons: dict[str, list[str]] = {}
     for each in pull.parts:
         if each.why_text:
@@ -257,7 +258,29 @@ def _story(pull: Pull) -> Iterator[Block]:
         yield from (BLANK, Paragraph(f"From the registry: {', '.join(digests)}", REGISTRY), Paragraph(text, indent=2))
 
 
-def _part(part: Part) -> list[Cell]:
+def _waterfall(pull: Pull) -> Table:
+    axis = Axis(start_of(pull), end_of(pull))
+    columns = (
+        Column("PART"),
+        Column("DIGEST", optional=4),
+        Column("SIZE", "number"),
+        Column("STATE", optional=3),
+        Column("FROM", "name"),
+        axis.column,
+        Column("WAIT", "number", optional=2),
+        Column("RATE", "number", optional=1),
+        Column("FAILOVERS", "number", optional=5),
+        Column("WHY", optional=6),
+    )
+
+    def row(name: str, step: Step) -> list[list[Cell]]:
+        return [[name, *[None] * 4, axis.draw([step]), *[None] * 4]] if step[2] > step[1] else []
+
+    parts = [_part(each, axis.draw(part_steps(pull, each))) for each in pull.parts]
+    return Table(columns, [*row("tag", tag_step(pull)), *parts, *row("unpacking", unpacking_step(pull))])
+
+
+def _part(part: Part, timeline: Line) -> list[Cell]:
     state = percent(part.received / part.size) if part.state == "running" and part.size else part.state
     return [
         part.kind,
@@ -265,8 +288,40 @@ def _part(part: Part) -> list[Cell]:
         size(part.size) if part.size else None,
         Styled(state, _STATE_STYLES.get(part.state, "")),
         _sources(part.peers, registry=bool(part.from_registry) or part.source == "registry", shown=3),
-        None if part.wait_s is None else duration(part.wait_s),
+        timeline,
+        _optional(part.wait_s),
         rate(part.bytes_per_s),
         Styled(str(part.failovers), "bold yellow") if part.failovers else None,
         part.why,
     ]
+
+
+# -- --rollout --
+
+
+def _show_rollout(api: Api, pull_id: str | None, *, watch: bool, as_json: bool) -> NoReturn:
+    if watch or not pull_id:
+        raise click.UsageError("--rollout needs the ID of one of its pulls, and can't be used with --watch")
+    known = api.collect("/api/v1/pulls", Pulls, cluster=True, limit=str(_MOST_OF_ROLLOUT))
+    if not (found := rollout_of(pull_id, [*known.running, *known.finished])):
+        raise ApiError(f"no node reports a pull {pull_id!r}: `rykte pulls --cluster` lists the latest ones")
+    axis = Axis(min(map(start_of, found)), max(map(end_of, found)))
+    columns = (
+        *_WHICH[:2],
+        axis.column,
+        Column("TOOK", "number"),
+        Column("REGISTRY", "number"),
+        Column("STATE", optional=1),
+    )
+    rows: list[list[Cell]] = [
+        [it.id, it.node, axis.draw(pull_steps(it)), _optional(it.took_s), size(it.from_registry), it.state]
+        for it in found
+    ]
+    copies = sum(each.from_registry for each in found) / max(1, *(each.size for each in found))
+    summary = f"{counted(len(found), 'pull')} of {short_name(found[0].image)}. The registry sent {copies:.1f} copies."
+    text = [Paragraph(summary, "bold"), *missing_reports(known.unknown_nodes), BLANK, Table(columns, rows), LEGEND]
+    finish({"copies": copies, "pulls": found}, text, _exit_code(known), as_json=as_json)
+
+
+def _optional(seconds: float | None) -> str | None:
+    return None if seconds is None else duration(seconds)

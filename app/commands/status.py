@@ -6,9 +6,10 @@ from collections.abc import Iterator, Sequence
 import click
 
 from app.admin.documents import Gossip, Node, Nodes, NodeState, Status
+from app.admin.units import size, span
 from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import at_fault, by_check, counted, headline, percent, size, span
+from app.commands.wording import at_fault, by_check, counted, headline, percent
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.

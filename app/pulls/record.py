@@ -9,6 +9,11 @@ from math import inf
 from app.oci.key import Digest, Key
 from app.source import SMALL_BYTES, Trace
 
+#: The mirror sees new bytes at most this long after they have arrived.
+_SEEN_S = 0.2
+#: If a part has this many stretches, the last one takes all further bytes.
+_MOST_STRETCHES = 16
+
 
 class Origin(StrEnum):
     """Where containerd gets a part from."""
@@ -39,6 +44,18 @@ class Ending(StrEnum):
 
 
 @dataclass(eq=False, slots=True)
+class Stretch:
+    """The bytes of a part between two changes of its origin, or failovers. `failovers` counts those before it."""
+
+    origin: Origin
+    failovers: int
+    began_at: float
+    ended_at: float
+    received: int = 0
+    peers: set[str] = field(default_factory=set)
+
+
+@dataclass(eq=False, slots=True)
 class Part(Trace):
     """A manifest, config or layer of a pull."""
 
@@ -56,6 +73,7 @@ class Part(Trace):
     left_at: float = 0.0  # when the mirror last left it to the registry
     first_byte_at: float | None = None
     complete_at: float | None = None
+    stretches: list[Stretch] = field(default_factory=list)
 
     @property
     def missing(self) -> int:
@@ -66,6 +84,22 @@ class Part(Trace):
     def peers(self) -> tuple[str, ...]:
         """The names of the nodes that have sent bytes. The latest sender is the last one."""
         return tuple(self.senders)
+
+    def add_bytes(self, count: int, now: float) -> None:
+        """Add bytes that have just arrived to the stretches."""
+        if self.origin is None or self.origin is Origin.LOCAL:
+            return
+        last = self.stretches[-1] if self.stretches else None
+        is_same = last is not None and (last.origin, last.failovers) == (self.origin, self.failovers)
+        if not is_same and len(self.stretches) < _MOST_STRETCHES:
+            began_at = max(now - _SEEN_S, last.ended_at if last else self.requested_at or now)
+            self.stretches.append(Stretch(self.origin, self.failovers, began_at, now))
+        stretch = self.stretches[-1]
+        stretch.ended_at, stretch.received = now, stretch.received + count
+        # The first bytes after a failover may still be those of the peer that has failed.
+        is_failed = last is not None and last is not stretch and last.peers.issuperset(self.peers[-1:])
+        if self.origin is Origin.PEERS and not is_failed:
+            stretch.peers.update(self.peers[-1:])
 
     @property
     def may_have_holder(self) -> bool:

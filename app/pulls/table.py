@@ -121,6 +121,7 @@ class Pulls:
         if more <= 0:
             return
         part.offset, part.first_byte_at = offset, part.first_byte_at or now
+        part.add_bytes(more, now)
         pull.active_at, pull.silent_s = now, 0.0
         self.received, self.received_at = self.received + more, now
         if part.origin is Origin.PEERS:

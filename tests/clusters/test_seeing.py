@@ -1,12 +1,14 @@
 """What an operator sees of a simulated cluster with one fault."""
 
+import re
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, Scenario
+from tests.clusters.pulls.scenario import MB, NO_DEADLINE, Fault, Host, Image, Mishap, Pull, Scenario
 
 _BEGIN_S = 10.0
 
@@ -73,3 +75,35 @@ def test_a_restart_during_a_pull(simulator: Simulator, mishap: Mishap) -> None:
     seen = simulator.run(scenario).seen[30, "n1"]
     assert seen["incomplete_nodes"] == 1
     assert [each["took_s"] for each in seen["finished"]] == [None]
+
+
+_PATIENT = Host(options=NO_DEADLINE)
+_SLOW = replace(_PATIENT, link=2 * MB)
+#: n0 has the image. Then n1 pulls it.
+_LATER = Scenario([_PATIENT] * 2, [Image("app", [20 * MB])], [Pull(0, "app"), Pull(1, "app", 15)], looks_s=[45])
+_TOGETHER = replace(_LATER, pulls=[Pull(0, "app"), Pull(1, "app", 0.05)], uplink=2 * MB)
+_CAUSES = {
+    "slow registry": (replace(_TOGETHER, pulls=[Pull(1, "app")]), r"the registry sent 20.0 MB at 2.\d MB/s \(no other"),
+    "slow holder": (
+        replace(_LATER, hosts=[_SLOW, _PATIENT]),
+        r"of 10.\ds went to the download: n0 sent 20.0 MB at 2.\d MB/s.$",
+    ),
+    "wait for the root": (_TOGETHER, r"n0 sent .* still on its way: the registry sent n0 20.0 MB at 2.\d MB/s"),
+    "killed holder": (
+        replace(_LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, 17, 60, host=0)], uplink=2 * MB),
+        r"n0 stopped sending after [23].\ds; the registry sent the layer's other 1[3-6].\d MB at 2.\d MB/s",
+    ),
+    "hand-back": (
+        replace(_LATER, hosts=[Host(link=20 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
+        r"the peers had sent too little, so the mirror left the rest to the registry",
+    ),
+}
+
+
+@pytest.mark.parametrize(("scenario", "sentence"), _CAUSES.values(), ids=_CAUSES)
+def test_the_sentence_names_the_true_cause(simulator: Simulator, scenario: Scenario, sentence: str) -> None:
+    """The pull of n1 is slow for one reason. Its sentence names that, and its time is the one that containerd took."""
+    outcome = simulator.run(scenario)
+    (pull,) = (each for each in outcome.seen[45, "n1"]["finished"] if each["node"] == "n1")
+    assert re.search(sentence, pull["cause"]), pull["cause"]
+    assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)

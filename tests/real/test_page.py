@@ -138,6 +138,8 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     pulling.get()
     page.wait_for("Done on node-2")
     page.wait_for("100% of the bytes came from peers: node-1")
+    page.wait_for("went to", ".cause")
+    page.wait_for("Layer", ".waterfall li:has(.peers)")
 
     page.open("nodes", "node-1")
     holder.kill()
@@ -240,6 +242,7 @@ def test_every_view_is_accessible(page: Page) -> None:
     fleet.mirrors[4].fail()
     page.serve(fleet)
     story = f"pulls/{fleet.mirrors[0].state.running[0].id}"
-    for path, text in {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Parts"}.items():
+    views = {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Timeline"}
+    for path, text in (views | {story.replace("pulls", "rollouts"): "copies to 3 nodes"}).items():
         page.open(path, text)
         assert page.barriers() == [], path

@@ -5,6 +5,7 @@ import { bytes, clock, count, duration, number, percent, rate, roughly, sentence
 import { REGISTRY, group, layOut, progress, suppliers } from "./rollouts.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
+import { pullWaterfall, rolloutWaterfall } from "./waterfall.js";
 import { back, dash, empty, fact, icon, imageName, imageUrl, key, more, nodeLink, prose, rows, segments, split, unknownNodes } from "./widgets.js";
 
 /** A finished rollout keeps its place for this many seconds. */
@@ -40,7 +41,7 @@ export const rollout = {
     const found = group(pulls).find((each) => each.ids.includes(route.id));
     return html`
       <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
-      ${found ? card(found, Infinity) : empty("This rollout is no longer known", "Each mirror keeps only its latest pulls.")}
+      ${found ? [card(found, Infinity), rolloutWaterfall(found, pullUrl, MOST_ROWS)] : empty("This rollout is no longer known", "Each mirror keeps only its latest pulls.")}
     `;
   },
 };
@@ -259,12 +260,15 @@ function story(pull) {
         </div>
         <dl class="facts">
           ${fact(key("peers", "Peers"), bytes(pull.from_peers))} ${fact(key("registry", "Registry"), bytes(pull.from_registry))}
-          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : duration(pull.took_s))}
-          ${pull.unpacking_s ? fact("Of that, unpacking", duration(pull.unpacking_s)) : nothing} ${left}
+          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : duration(pull.took_s))} ${left}
         </dl>
       </header>
-      <div class="body">${bar(pull)}<ul>${events(pull).map((text) => html`<li>${prose(text)}</li>`)}</ul></div>
+      <div class="body">
+        ${pull.cause ? html`<p class="cause">${pull.cause}</p>` : nothing}
+        ${bar(pull)}<ul>${events(pull).map((text) => html`<li>${prose(text)}</li>`)}</ul>
+      </div>
     </article>
+    ${pullWaterfall(pull, partName)}
     <section aria-labelledby="parts">
       <div class="heading"><h2 id="parts">Parts</h2><span class="muted">in the order of the image</span></div>
       <div class="card">
@@ -287,15 +291,13 @@ function events(pull) {
   const present = layersOf(pull).filter((part) => part.state === "present").length;
   const failovers = sum(pull.parts, (part) => part.failovers);
   const reasons = layersOf(pull).map((part) => part.why_text).filter(Boolean);
-  const wait = Math.max(0, ...pull.parts.map((part) => part.wait_s ?? 0));
   return [
     pull.state !== "done" && `${bytes(pull.received)} of ${bytes(pull.size)} have arrived.`,
     pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
     present && `${count(present, "layer was", "layers were")} on the node already.`,
     ...[...new Set(reasons)].map((why) => `The registry sent ${count(reasons.filter((each) => each === why).length, "layer")}: ${why}.`),
-    failovers && `${count(failovers, "failover")}: a peer broke off or was too slow.`,
+    failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,
     peers.length > 1 && pull.slowest_peer && `The slowest peer was ${pull.slowest_peer}.`,
-    wait >= 1 && `The longest wait for a first byte was ${duration(wait)}.`,
     pull.handed_back && "The pull was too slow, so the mirror left the rest to the registry.",
   ].filter(Boolean);
 }

@@ -9,6 +9,7 @@ const LEAST_SHARE = 0.05;
 /** Stands for the registry among the names of nodes, which are never empty. */
 export const REGISTRY = "";
 
+export const startOf = (pull) => pull.began_at - pull.resolving_s;
 export const endOf = (pull) => pull.began_at + pull.seconds + (pull.unpacking_s ?? 0);
 export const progress = (pull) => (pull.state === "done" ? 1 : Math.min(1, pull.received / pull.size || 0));
 
@@ -20,7 +21,7 @@ export function group({ running, finished, now_at }) {
     let rollout = latest.get(pull.image);
     const earlier = rollout?.byNode.get(pull.node);
     if (!rollout || pull.began_at > rollout.ended_at + GAP_S || (earlier && earlier.state !== "failed")) {
-      rollout = { id: pull.id, ids: [], image: pull.image, began_at: pull.began_at - pull.resolving_s, ended_at: 0, byNode: new Map() };
+      rollout = { id: pull.id, ids: [], image: pull.image, began_at: startOf(pull), ended_at: 0, byNode: new Map() };
       latest.set(pull.image, rollout);
       all.push(rollout);
     }

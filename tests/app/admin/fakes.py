@@ -10,7 +10,7 @@ from gevent.event import Event
 
 from app import __version__
 from app.admin.api import Api
-from app.admin.documents import Part, Pull, Sample, Traffic
+from app.admin.documents import Part, Pull, Sample, Stretch, Traffic
 from app.admin.explain import Explainer
 from app.admin.reports import STEP_S, HeldImage, Holdings, Report
 from app.admin.status import NodeStatus
@@ -152,11 +152,14 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
             continue
         peers, why = ([parent], None) if parent else ([], "first")
         text = why and "no other node had it, so this node downloaded it for all"
+        began_s = (received - left - got) / (20 * MB)
+        stretch = Stretch("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
         counts = (got, 0) if parent else (0, got)
         parts.append(
             Part(
                 *(digest, "layer", size, got, "complete" if got == size else "running"),
                 *("peers" if parent else "registry", *counts, peers, 0, why, text, 0.02, 20.0 * MB),
+                *(began_s, [stretch]),
             )
         )
     seconds = received / (20 * MB)

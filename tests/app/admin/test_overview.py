@@ -126,10 +126,10 @@ def test_pulls(fleet_of: FleetOf) -> None:
 
 
 def test_one_pull(fleet_of: FleetOf) -> None:
-    """A pull is found on any node. For an own one, no peer is asked."""
+    """A pull is found on any node, and has its cause."""
     fleet = fleet_of(2)
     own, other = (each.state.finished[0].id for each in fleet.mirrors)
-    assert (get(fleet, f"pulls/{own}")["node"], fleet.asked) == ("node-0", [])
+    assert "went to the download: the registry sent" in get(fleet, f"pulls/{own}")["cause"]
     assert get(fleet, f"pulls/{other}")["node"] == "node-1"
     assert "no node reports a pull 'nope'" in get(fleet, "pulls/nope")["error"]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Part, Pull, Pulls
+from app.admin.documents import Part, Pull, Pulls, Stretch
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
@@ -43,7 +43,7 @@ def test_list(node: NodeApi) -> None:
         "ID IMAGE DONE SIZE RATE FROM LEFT",
         "1a2b3c4d redis:7 50% 120.0 MB 6.0 MB/s registry 10s",
         "",
-        "Finished, the latest first. `rykte pulls ID` shows the layers of a pull.",
+        "Finished, the latest first. `rykte pulls ID` shows where the time went.",
         "",
         "ID IMAGE RESULT SIZE TOOK UNPACKING SAVED AGO",
         "5e6f7a8b redis:7 done 120.0 MB 10.0s - 75% 1m 30s",
@@ -73,14 +73,50 @@ def test_one_pull(node: NodeApi) -> None:
         "registry 15.0 MB",
         "deadline missed, so the rest was left to the registry (--max-slowdown)",
         "",
-        "PART DIGEST SIZE STATE FROM WAIT RATE FAILOVERS WHY",
+        "PART DIGEST SIZE STATE FROM 0s 10.0s WAIT RATE FAILOVERS WHY",
         "config aaaaaaaaaaaa 900 B present - - - - -",
         "layer bbbbbbbbbbbb 40.0 MB complete n2 20ms - - -",
         "layer cccccccccccc 80.0 MB 25% n2,n3,registry 1.5s 4.0 MB/s 2 peers_failed",
+        "· waiting █ peers ▒ registry ░ unpacking",
         "",
         "From the registry: cccccccccccc",
         "the nodes failed",
     ]
+
+
+def _timed(node: str, began_at: float, source: str, seconds: float) -> Pull:
+    """Return a pull that has 2 s for the tag, waits for 3 s, gets a layer, and unpacks it in 10 s."""
+    counts = {"from_peers": 0, "from_registry": 0, f"from_{source}": 120 * MB}
+    stretches = [Stretch(source, 3, seconds, 120 * MB)]
+    layer = replace(_PARTS[1], size=120 * MB, requested_s=0, stretches=stretches, **counts)
+    times = {"began_at": began_at, "resolving_s": 2, "seconds": seconds, "unpacking_s": 10, "took_s": seconds + 12}
+    return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause="That is why.", **times, **counts)
+
+
+def test_the_time_axis(node: NodeApi) -> None:
+    """Below the cause, the tag, the wait, the bytes and the unpacking have their places. That fits into 80 columns."""
+    node.answers(_timed("n1", 100, "peers", 18))
+    lines = without_colours(run(node.url, "pulls", "a", columns=80).stdout).splitlines()
+    start = next(each.index("0s") for each in lines if each.startswith("PART"))
+    rows = [each[start : start + 30].rstrip() for each in lines if each.startswith(("tag", "layer", "unpacking"))]
+    assert rows == ["▒▒", "  ···" + "█" * 15, " " * 20 + "░" * 10]
+    assert "That is why." in lines
+    assert max(map(len, lines)) <= 80
+
+
+def test_rollout(node: NodeApi) -> None:
+    """The pulls of the same image and time share an axis, the slowest first."""
+    others = [_timed("earlier", 10, "peers", 8), _timed("later", 200, "peers", 8)]
+    others.append(replace(_timed("other", 100, "peers", 8), image="nginx:1"))
+    node.answers(_pulls([], [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]))
+    assert words(run(node.url, "pulls", "of-n1", "--rollout"))[:5] == [
+        "2 pulls of redis:7. The registry sent 1.0 copies.",
+        "",
+        "ID NODE 0s 30.0s TOOK REGISTRY STATE",
+        "of-n2 n2 ·····██████████░░░░░░░░░░ 25.0s 0 B done",
+        "of-n1 n1 ·····▒▒▒▒▒░░░░░░░░░░ 20.0s 120.0 MB done",
+    ]
+    assert [run(node.url, "pulls", "--rollout", *more).exit_code for more in ([], ["unknown"])] == [2, 3]
 
 
 def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from app.commands.wording import duration, percent, short_name, size, span
+from app.admin.units import duration, size, span
+from app.commands.wording import percent, short_name
 from app.oci.key import parse_typed_name
 
 

@@ -80,7 +80,8 @@ class Mirror:
         """Pass on the state and the pulls of all nodes, and then run the doctor. Runs in the mirror's process."""
         client = Client(self._node.admin_app)
         get = partial(client.get, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
-        seen(get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json)
+        found = get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json
+        seen(found | {"finished": [get(f"/api/v1/pulls/{each['id']}").json for each in found["finished"]]})
         get("/api/v1/doctor")
 
     def stop(self) -> None:

@@ -1,0 +1,94 @@
+"""Draws the steps of a pull, or the pulls of a rollout, on a time axis."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from math import ceil
+
+from app.admin.documents import Part, Pull
+from app.admin.units import duration
+from app.commands.terminal import Column, Line, Paragraph, Styled
+from app.commands.wording import PEERS, REGISTRY
+
+#: Width of the axis. With the other columns, it fits into 80 characters.
+_WIDTH = 30
+#: Each kind of step has its own character, so that it needs no colour.
+_MARKS = {
+    "waiting": Styled("·", "dim"),
+    "peers": Styled("█", PEERS),
+    "registry": Styled("▒", REGISTRY),
+    "unpacking": Styled("░"),
+}
+LEGEND = Paragraph("   ".join(f"{mark.text} {kind}" for kind, mark in _MARKS.items()), "dim")
+#: A pull belongs to a rollout if it begins at most this many seconds after the pulls before it have ended.
+_GAP_S = 20
+
+#: A key of `_MARKS`, and the Unix times of a beginning and an end.
+Step = tuple[str, float, float]
+
+
+def start_of(pull: Pull) -> float:
+    return pull.began_at - pull.resolving_s
+
+
+def end_of(pull: Pull) -> float:
+    return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
+
+
+def tag_step(pull: Pull) -> Step:
+    return "registry", start_of(pull), pull.began_at
+
+
+def unpacking_step(pull: Pull) -> Step:
+    return "unpacking", pull.began_at + pull.seconds, end_of(pull)
+
+
+def part_steps(pull: Pull, part: Part) -> list[Step]:
+    if part.requested_s is None:
+        return []
+    end_s = part.stretches[-1].ended_s if part.stretches and part.state == "complete" else pull.seconds
+    steps = [("waiting", part.requested_s, end_s), *((it.source, it.began_s, it.ended_s) for it in part.stretches)]
+    return [] if part.state == "present" else [(kind, pull.began_at + a, pull.began_at + b) for kind, a, b in steps]
+
+
+def pull_steps(pull: Pull) -> list[Step]:
+    """Return the steps of a whole pull, in the order in which they cover each other."""
+    layers = [step for part in pull.parts if part.kind == "layer" for step in part_steps(pull, part)]
+    steps = [("waiting", start_of(pull), pull.began_at + pull.seconds), *layers]
+    return sorted(steps + [unpacking_step(pull)] * bool(pull.unpacking_s), key=lambda it: list(_MARKS).index(it[0]))
+
+
+def rollout_of(pull_id: str, pulls: Sequence[Pull]) -> list[Pull]:
+    """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown."""
+    images = {each.image for each in pulls if each.id == pull_id}
+    found: list[Pull] = []
+    ended_at = 0.0
+    for each in sorted((each for each in pulls if each.image in images), key=start_of):
+        if start_of(each) > ended_at + _GAP_S:
+            if any(it.id == pull_id for it in found):
+                break
+            found = []
+        found.append(each)
+        ended_at = max(ended_at, end_of(each))
+    return sorted(found, key=lambda each: start_of(each) - end_of(each))
+
+
+@dataclass(frozen=True, slots=True)
+class Axis:
+    """The time between two Unix times."""
+
+    start: float
+    end: float
+
+    @property
+    def column(self) -> Column:
+        return Column("0s" + duration(self.end - self.start).rjust(_WIDTH - 2))
+
+    def draw(self, steps: Iterable[Step]) -> Line:
+        """Return the steps as a line. Each takes at least one character, and covers those before it."""
+        cells, scale = [Styled(" ")] * _WIDTH, _WIDTH / max(self.end - self.start, 1e-3)
+        for kind, begin, end in steps:
+            first = min(max(0, round((begin - self.start) * scale)), _WIDTH - 1)
+            last = min(max(first + 1, ceil((end - self.start) * scale - 0.5)), _WIDTH)
+            cells[first:last] = [_MARKS[kind]] * (last - first)
+        return [Styled(mark.text * len(list(same)), mark.style) for mark, same in groupby(cells)]
