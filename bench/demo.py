@@ -52,7 +52,6 @@ def prepare(root: Path) -> list[LoopbackNode]:
     keys.touch(mode=0o600)
     keys.write_text(f"{new_key()}\n")
     nodes = [LoopbackNode.make(number, root) for number in (1, 2, 3)]
-    say(f"page     {nodes[1].metrics}/")
     for node in nodes:
         node.key_file = keys
         write_layout(node.layout, {IMAGE: image_of(LAYER_BYTES)} if node is nodes[0] else {})
@@ -71,6 +70,7 @@ def form(nodes: list[LoopbackNode]) -> None:
     for node in nodes:
         wait_for(f"{node.name} sees all {len(nodes)} nodes", partial(sees, node, nodes))
     say(f"gossip   all {len(nodes)} nodes see each other, {time.monotonic() - begun:.2f} s after the first was started")
+    say(f"page     {nodes[1].metrics}/")
 
 
 def demonstrate(nodes: list[LoopbackNode]) -> list[Pulled]:

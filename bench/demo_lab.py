@@ -62,13 +62,13 @@ def cluster(nodes: int, port: int) -> Iterator[tuple[Lab, str]]:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     names = [f"node-{number + 1}" for number in range(nodes)]
     with Lab(releases()[-1], names) as lab, forwarded(lab.nodes[names[0]].namespace, port) as url:
-        say(f"page     {url}")
         lab.heal()
         lab.start_mirrors()
         lab.upstream.namespace.slow_down(REGISTRY_LINK)
         for node in lab.nodes.values():
             node.namespace.slow_down(NODE_LINK, both_ways=True)
         say(f"start    {nodes} nodes with {lab.release.label} see each other")
+        say(f"page     {url}")
         yield lab, url
 
 

@@ -1,18 +1,7 @@
 # Comments that start with `--` document the value below them. README.md is generated from them. After a change, run:
 #   python -m tests.chart.readme > helm/README.md
 
-# -- Replaces the chart's name in the names of its objects. The release's name stays in front.
-nameOverride: ""
-# -- Replaces the complete name of the chart's objects, without the release's name.
-fullnameOverride: ""
-# -- Namespace of the objects. Empty: the release's.
-namespaceOverride: ""
-# -- Labels for all objects.
-commonLabels: {}
-# -- Annotations of the DaemonSet.
-daemonSetAnnotations: {}
-# -- Annotations of the mirrors' pods.
-podAnnotations: {}
+# === The values that most users set ===
 
 image:
   # -- Name of the image, with its registry. Only a released chart has a default (docs/how-to/build-image.md).
@@ -25,6 +14,23 @@ image:
   pullPolicy: IfNotPresent
 # -- Pull secrets: `[{name: …}]`.
 imagePullSecrets: []
+# -- Labels of the nodes that get a mirror.
+nodeSelector:
+  kubernetes.io/os: linux
+# -- Registries or repositories whose images need a pull secret, such as `registry.example` or `registry.example/team`. `*`
+# means all registries. The registry itself then checks the secret of each pod, and only layers come from other nodes. While
+# their registry is down, these images can't be pulled. Write a registry with its port, as the names of its images do.
+privateRegistries: []
+# -- Images that are pulled before they are needed, and stay on the nodes. Each entry has a list `images`, and can have
+# `nodeSelector`, `tolerations` and `imagePullSecrets`, as in a pod. The images go to all matching nodes that get a mirror,
+# also to those that join later. With `copies`, they go only to that many nodes, in different zones if possible. Example:
+# `[{images: ["redis:8"], nodeSelector: {pool: cache}}]`.
+prePull: []
+# -- Registries whose images are mirrored, as `host[:port]` or as a URL. Empty: all registries. The entry `_default`
+# adds all registries that are not in the list.
+mirroredRegistries: []
+
+# === The defaults below suit most clusters. The folder `distributions` has the paths of containerd for others. ===
 
 access:
   # -- How containerd reaches the mirror of its node. `hostPort` works on most clusters. While the pod is not running,
@@ -96,13 +102,6 @@ containerd:
     # 2 read in different forms.
     containerdVersion: 2
 
-# -- Registries whose images are mirrored, as `host[:port]` or as a URL. Empty: all registries. The entry `_default`
-# adds all registries that are not in the list.
-mirroredRegistries: []
-# -- Registries or repositories whose images need a pull secret, such as `registry.example` or `registry.example/team`. `*`
-# means all registries. The registry itself then checks the secret of each pod, and only layers come from other nodes. While
-# their registry is down, these images can't be pulled. Write a registry with its port, as the names of its images do.
-privateRegistries: []
 # -- Regular expressions. Images whose `registry/repository[:tag]` matches one are neither served nor advertised.
 registryFilters: []
 # -- The registry for requests that don't name one.
@@ -117,11 +116,6 @@ fixedTags: ""
 # -- Tags that the cluster resolves if the last attempt got no digest from the registry, for whatever reason: a rate limit, a
 # deleted tag, or a wrong credential. A regular expression like `fixedTags`. `privateRegistries` always wins.
 fallbackTags: ""
-# -- Images that are pulled before they are needed, and stay on the nodes. Each entry has a list `images`, and can have
-# `nodeSelector`, `tolerations` and `imagePullSecrets`, as in a pod. The images go to all matching nodes that get a mirror,
-# also to those that join later. With `copies`, they go only to that many nodes, in different zones if possible. Example:
-# `[{images: ["redis:8"], nodeSelector: {pool: cache}}]`.
-prePull: []
 
 ports:
   # -- Port of the registry in the pod.
@@ -249,9 +243,6 @@ minReadySeconds: 0
 
 # -- Priority class of the pods. Some managed clusters allow the default only in kube-system.
 priorityClassName: system-node-critical
-# -- Labels of the nodes that get a mirror.
-nodeSelector:
-  kubernetes.io/os: linux
 # -- Taints that the mirrors tolerate. By default they tolerate all.
 tolerations:
   - operator: Exists
@@ -380,6 +371,19 @@ test:
   # -- The image that `helm test` pulls through a mirror. Empty: the mirror's own image, which every node has, but
   # without its layers, which containerd may have discarded.
   image: ""
+
+# -- Replaces the chart's name in the names of its objects. The release's name stays in front.
+nameOverride: ""
+# -- Replaces the complete name of the chart's objects, without the release's name.
+fullnameOverride: ""
+# -- Namespace of the objects. Empty: the release's.
+namespaceOverride: ""
+# -- Labels for all objects.
+commonLabels: {}
+# -- Annotations of the DaemonSet.
+daemonSetAnnotations: {}
+# -- Annotations of the mirrors' pods.
+podAnnotations: {}
 
 # -- Values of parent charts. This chart does not use them.
 global: {}

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rykte")
 
+#: The options that most users set. `--help` shows them first.
+_USUAL = ("--key-file", "--bootstrap", "--bootstrap-peers", "--private-registry", "--mirrored-registry", "--zone")
+
 
 def serve_option(flag: str, **more: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return an option of `rykte serve` for another command.
@@ -43,21 +46,35 @@ def _click_option(each: Option) -> Callable[[Callable[..., None]], Callable[...,
     shown = f"{each.description}  [default: {each.shown_default}]".replace("`", "")
     if each.is_switch:
         positive = click.option(each.flag, is_flag=False, flag_value="true", metavar="[BOOL]", help=shown)
-        negative = click.option(f"--no-{each.flag[2:]}", is_flag=True, help=f"As {each.flag} false.")
+        negative = click.option(f"--no-{each.flag[2:]}", is_flag=True, hidden=True)
         return lambda command: positive(negative(command))
     if each.repeatable:
         return click.option(each.flag, multiple=True, metavar=each.metavar, help=f"{shown} May be given repeatedly.")
     return click.option(each.flag, metavar=each.metavar, help=shown)
 
 
-@click.command()
+class _Serve(click.Command):
+    def format_options(self, context: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the usual options, and then the others by topic. A switch is listed once, without its `--no-` form."""
+        records = {each.opts[0]: each.get_help_record(context) for each in self.params}
+        sections = {"Options that most users set": list(_USUAL)}
+        for flag, each in OPTIONS.items():
+            if flag not in _USUAL:
+                sections.setdefault(f"More options ({each.section.lower()})", []).append(flag)
+        for title, flags in sections.items():
+            with formatter.section(title):
+                formatter.write_dl([record for flag in flags if (record := records[flag])])
+
+
+@click.command(cls=_Serve)
 @_with_options
 @click.pass_context
 def serve(context: click.Context, /, **given: Any) -> None:
     """Run the mirror of this node.
 
     Each option may also be given by an environment variable: RYKTE_ and the option's name in capitals, such as
-    RYKTE_REGISTRY_ADDR. An option on the command line takes precedence.
+    RYKTE_REGISTRY_ADDR. An option on the command line takes precedence. A switch such as --herd is turned off by
+    --no-herd.
     """
     for each in OPTIONS.values():
         if each.is_switch and given.pop(f"no_{each.name}"):

@@ -53,9 +53,10 @@ def test_keygen() -> None:
 
 
 def test_options_of_serve() -> None:
-    """`serve` has all options of `Config`."""
+    """`serve` has all options of `Config`. Those that most users set come first."""
     shown = _run("serve", "--help").stdout.replace(",", " ")
     assert [flag for flag in OPTIONS if f"  {flag} " not in shown] == []
+    assert shown.index("\n  --key-file ") < shown.index("More options") < shown.index("\n  --node-name ")
 
 
 def test_serve_reports_all_mistakes_at_once() -> None:
