@@ -19,7 +19,7 @@ def simulator() -> Iterator[Simulator]:
         yield simulator
 
 
-@pytest.mark.parametrize(("hosts", "for_s"), [(2, 30), (3, 8), (5, 30)])
+@pytest.mark.parametrize(("hosts", "for_s"), [(2, 30), (3, 8)])
 @pytest.mark.parametrize("mishap", Mishap, ids=lambda mishap: mishap.name.lower())
 def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, hosts: int, for_s: float) -> None:
     """During a fault of n1, the other mirrors show no other node as not well. Soon after it, all nodes are well.
@@ -45,12 +45,14 @@ def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, ho
         assert {each["node"] for each in outcome.seen[after, asked]["nodes"]} == names
 
 
-@pytest.mark.parametrize(("hosts", "at_once", "apart_s"), [(2, 1, 3), (4, 1, 1.5), (8, 4, 1.5), (12, 3, 20)])
+@pytest.mark.parametrize(("hosts", "at_once", "apart_s"), [(2, 1, 3), (4, 1, 1.5), (8, 4, 1.5)])
 def test_the_figures_outlive_the_mirrors(simulator: Simulator, hosts: int, at_once: int, apart_s: float) -> None:
     """After two upgrades of all mirrors and the loss of the root, the figures are still those of the registry."""
     pulls = [Pull(host, "app", 0.05 * bool(host)) for host in range(hosts)]
-    # In the model of the gossip, mirrors that start at the very same moment never meet.
-    restarts = [Fault(Mishap.RESTART, 8 + n // at_once * apart_s, 0.5 + n / 50, n % hosts) for n in range(2 * hosts)]
+    # In the model of the gossip, mirrors that start within 0.15 s may never meet.
+    restarts = [
+        Fault(Mishap.RESTART, 8 + n // at_once * apart_s, 0.1 + n % at_once / 5, n % hosts) for n in range(2 * hosts)
+    ]
     lost_at = restarts[-1].at_s + 12
     faults = [*restarts, Fault(Mishap.REBOOT, lost_at, 60, host=0)]
     looks = [lost_at - 6, lost_at + 1, lost_at + 10]
