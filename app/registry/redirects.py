@@ -25,8 +25,10 @@ class RedirectLayer:
         if environ.get("QUERY_STRING") != f"ns={CHECK_REGISTRY}":
             return self.gate(environ, start_response)
         # No request is marked as `ADMITTED`, or whoever knows the digest could keep all connections of the port busy.
+        # containerd would leave the connection open, where it counts against the limit of its address.
+        headers = [("Content-Length", "0"), ("Connection", "close")]
         if (target := self.check.redirect(environ)) is None:
-            start_response("404 Not Found", [("Content-Length", "0")])
+            start_response("404 Not Found", headers)
         else:
-            start_response("307 Temporary Redirect", [("Content-Length", "0"), ("Location", target)])
+            start_response("307 Temporary Redirect", [*headers, ("Location", target)])
         return ()

@@ -53,6 +53,8 @@ _STATUS = re.compile(r"[0-9]{3} [\t\x20-\x7e]*", re.ASCII)
 _FIELDS = re.compile(r"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t\x20-\x7e\x80-\xff]*\r\n)*")
 #: Responses without a body (RFC 9112 §6.3).
 _BODILESS = ("1", "204", "304")
+#: With this header, the app ends the connection after its response.
+_CLOSE = ("Connection", "close")
 #: The first bytes of a TLS handshake (RFC 8446 §5.1).
 TLS_HANDSHAKE = b"\x16\x03"
 
@@ -90,6 +92,8 @@ class Reply:
 
     def start_response(self, status: str, headers: list[tuple[str, str]]) -> None:
         """Raises `ValueError` if the status or a header is not valid HTTP."""
+        if _CLOSE in headers:
+            self.closes, headers = True, [each for each in headers if each != _CLOSE]
         fields = "".join(f"{name}: {value}\r\n" for name, value in headers)
         one_line_each = fields.count("\r\n") == len(headers)
         if not (one_line_each and _FIELDS.fullmatch(fields) and _STATUS.fullmatch(status)):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import gevent
 import structlog
@@ -37,6 +38,7 @@ class _Errand:
 
     targets: Mapping[str, str]
     is_redirected: bool = False
+    is_circular: bool = False  # the target is this mirror itself. With `--open`, no token shows that in hosts.toml
     is_resolved: bool = False  # containerd has got a digest, and so requests the manifest
 
 
@@ -87,6 +89,9 @@ class RegistryCheck:
         if environ["REQUEST_METHOD"] != "HEAD":
             errand.is_resolved = True
             return None
+        if urlsplit(errand.targets["manifests"]).netloc == environ.get("HTTP_HOST"):
+            errand.is_circular = True
+            return None
         errand.is_redirected = True
         return errand.targets.get(rest.rpartition("/")[2])
 
@@ -96,6 +101,8 @@ class RegistryCheck:
         )
         errand = _Errand({"manifests": manifest, "blobs": blob if isinstance(key.reference, Digest) else _NOWHERE})
         error = self._run(errand, key.repository, timeout_s)
+        if errand.is_circular:
+            return CheckResult.LACKS  # so the other hosts decide
         if error is None:
             return CheckResult.UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)

@@ -142,3 +142,12 @@ def test_checks(shared_lab: Lab) -> None:
         hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
         hosts.write_text(hosts.read_text().replace("[host]", '[header]\nX-Key = "secret"\n[host]'))
         assert (check(tag("503"), 60), check.works(30)) == (CheckResult.UNKNOWN, False)
+
+        # As on Bottlerocket: the files have no token, and the name of the checks has a dead host behind the mirror.
+        mirror = f'[host."http://127.0.0.1:{REGISTRY_PORT}"]\n'
+        (containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n{mirror}')
+        hosts.write_text(f'server = "http://{HOST}:{CLOSED}"\n{mirror}')
+        failures = [name for name in ("200", "token-401", "404", "429", "502") if check(tag(name), 60).is_failure]
+        assert failures == ["502"]
+        hosts.write_text(f'server = "http://{HOST}:{PLAIN}/v2/silent"\noverride_path = true\n{mirror}')
+        assert not check(tag("token-401"), 1).is_failure

@@ -20,8 +20,10 @@ def test_only_a_running_check_is_redirected(tmp_path: Path) -> None:
         path = f"/v2/app/manifests/{digest}"
         environ: dict[str, Any] = {"REQUEST_METHOD": "HEAD", "PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1"}
         environ["QUERY_STRING"], responses = f"ns={ns}", []
-        layer(environ, lambda status, headers: responses.append((status[:3], dict(headers).get("Location"))))
-        seen.append((layer.admits(environ), ADMITTED in environ, *responses[0]))
+        layer(environ, lambda status, headers: responses.append((status[:3], dict(headers))))
+        status, headers = responses[0]
+        assert (headers.get("Connection") == "close") == (ns == CHECK_REGISTRY)
+        seen.append((layer.admits(environ), ADMITTED in environ, status, headers.get("Location")))
 
     def pull(name: str, _timeout_s: float) -> str:
         request(name.partition("@")[2], CHECK_REGISTRY)

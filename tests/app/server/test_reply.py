@@ -47,6 +47,14 @@ def test_small_body_is_in_the_same_packet() -> None:
     assert not reply.closes
 
 
+def test_the_app_ends_the_connection() -> None:
+    """An app can end the connection by a header. The head says so only once."""
+    reply, client = start([("Content-Length", "0"), ("Connection", "close")])
+    reply.finish()
+    assert reply.closes
+    assert [line for line in client.sent[0].splitlines() if b"Connection" in line] == [b"Connection: close"]
+
+
 def test_rest_is_sent_later() -> None:
     """If the socket accepts only a part, the rest is sent too."""
     reply, client = start([("Content-Length", "5")])

@@ -122,3 +122,13 @@ def test_a_cache_before_the_registry(tmp_path: Path, cache: str, registry: str, 
     (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://cache"]')
     containerd = Containerd(tmp_path, lambda url: ERRORS[cache if "cache" in url else registry])
     assert containerd.check(TAG, 1.0) is result
+
+
+@pytest.mark.parametrize(("registry", "result"), [("502", CheckResult.FAILS), ("200", CheckResult.WORKS)])
+def test_an_open_mirror_does_not_check_itself(tmp_path: Path, registry: str, result: CheckResult) -> None:
+    """Without a token, the mirror looks like any host of hosts.toml. Still, no check is redirected to it."""
+    (tmp_path / "a.test").mkdir()
+    (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://mirror"]')
+    containerd = Containerd(tmp_path, lambda url: ERRORS[registry if url else "404"])
+    assert containerd.check(TAG, 1.0) is result
+    assert set(containerd.targets) == {None, "https://a.test/v2/team/app/manifests/v1"}
