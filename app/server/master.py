@@ -4,6 +4,7 @@ There is one worker; docs/decisions/0003-one-worker.md says why. The master impo
 starts no thread and binds no port. Everything else is imported and started after the fork.
 """
 
+import gc
 import logging
 import math
 import resource
@@ -128,6 +129,7 @@ class _GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn i
 
 def _before_fork(_arbiter: Arbiter, worker: Worker) -> None:
     worker.watchdog = Watchdog()
+    gc.freeze()  # or the worker's first garbage collection would copy all pages with objects
 
 
 def _after_fork(_arbiter: Arbiter, _worker: Worker) -> None:

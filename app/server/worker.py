@@ -24,6 +24,7 @@ from gunicorn.config import Config as GunicornConfig
 from gunicorn.workers.ggevent import GeventWorker
 
 from app.net.address import Address, host_port
+from app.server import memory
 from app.server.listener import Listener
 from app.server.plain_head import read_plain
 from app.server.watchdog import Watchdog
@@ -136,6 +137,7 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
         """Build the node, and run it until its end. See `gunicorn.workers.base.Worker`."""
         # If the worker fails before the registry port opens, the master gives up instead of restarting it forever.
         self.booted = False
+        memory.share_one_arena()
         try:
             # Imports create many objects and hardly any garbage. Garbage collection took a tenth of the start.
             gc.disable()
@@ -168,6 +170,7 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             addresses = host_port(*service.registry_addr), host_port(*service.metrics_addr)
             log.info("serving on %s, metrics on %s", *addresses)
             while not self._stopping.wait(self.look_s):
+                memory.trim()
                 if (reason := service.not_alive()) is not None:
                     log.error("starting the node again: %s", reason)
                     break
