@@ -176,6 +176,18 @@ def test_nodes_that_copy_from_each_other(page: Page) -> None:
     assert page.browser.texts(".details > :first-child") == ["from node-1", "from node-0"]
 
 
+def test_an_attempt_without_a_digest(page: Page) -> None:
+    """The list and the pull's own view give the reason, and no figures of a download."""
+    fleet = fake_cluster(nodes=2)
+    problem, mirror = "left to the registry, which limits the rate", fleet.mirrors[0]
+    failed = replace(fake_pull(mirror.name, IMAGE, 0.0, "node-1"), state="failed", parts=[], problem=problem)
+    mirror.state = replace(mirror.state, running=[], finished=[failed])
+    page.serve(fleet)
+    page.open("pulls", "Left to the registry, which limits the rate")
+    page.open(f"pulls/{failed.id}", f"The tag was {problem}.")
+    assert page.browser.texts("article .facts") == []
+
+
 def test_the_search_finds_an_image(page: Page) -> None:
     """Typing finds an image beyond the first rows, and the URL keeps the search. Enter explains the typed name."""
     fleet = fake_cluster(images=150)

@@ -128,6 +128,7 @@ function finishedTable(rollouts, now, end) {
 
 function card(rollout, most, dead = new Set()) {
   const { pulls, running, done, failed } = rollout;
+  if (pulls.every((pull) => pull.problem)) return unresolved(pulls, html`<h3><a href=${urlOf(rollout)}>${imageName(rollout.image)}</a></h3>`);
   const left = running.map((pull) => pull.remaining_s).filter((seconds) => seconds !== null);
   const isMany = pulls.length > FEW;
   const nameOf = (pull) => shortNode(pull.node, pulls.length > COLUMN ? TINY : undefined);
@@ -163,11 +164,31 @@ function card(rollout, most, dead = new Set()) {
   `;
 }
 
+/** Shows attempts that have got no digest. They have no bytes and no parts, only a reason. */
+function unresolved(pulls, title) {
+  const nodes = pulls.map((pull) => shortNode(pull.node));
+  const reasons = [...new Set(pulls.map((pull) => pull.problem))];
+  return html`
+    <article class="card story">
+      <header>
+        <div>
+          ${title}
+          <p class="muted">
+            <span class="tag error">Failed</span> on ${pulls.length > 1 ? some(nodes, nodes.length, 5) : nodeLink(pulls[0].node)}
+            · began at ${clock(pulls[0].began_at)}
+          </p>
+        </div>
+      </header>
+      <div class="body"><ul>${reasons.map((reason) => html`<li>The tag was ${reason}.</li>`)}</ul></div>
+    </article>
+  `;
+}
+
 function row(pull, name, isShort) {
   const all = suppliers(pull);
   const live = all.filter((edge) => edge.isLive);
   const names = (live.length ? live : all).map(({ from }) => (from === REGISTRY ? "the registry" : shortNode(from, TINY)));
-  const from = names.length ? `from ${some(names, names.length, 2)}` : "waiting";
+  const from = names.length ? `from ${some(names, names.length, 2)}` : (pull.problem ?? "waiting");
   const failovers = sum(pull.parts, (part) => part.failovers);
   const state = {
     running: percent(progress(pull)),
@@ -248,6 +269,8 @@ function graph(pulls, dead) {
 const STATES = { running: ["Running", "active"], done: ["Done", "good"], failed: ["Failed or cancelled", "error"] };
 
 function story(pull) {
+  const title = html`<h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>`;
+  if (pull.problem) return html`<div class="heading">${back("pulls", "Pulls")}</div>${unresolved([pull], title)}`;
   const [state, kind] = STATES[pull.state];
   const left = pull.remaining_s === null ? nothing : fact("Time left", roughly(pull.remaining_s));
   return html`
@@ -255,7 +278,7 @@ function story(pull) {
     <article class="card story">
       <header>
         <div>
-          <h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>
+          ${title}
           <p class="muted"><span class="tag ${kind}">${state}</span> on ${nodeLink(pull.node)} · began at ${clock(pull.began_at)} · <code>${pull.id}</code></p>
         </div>
         <dl class="facts">
@@ -286,7 +309,6 @@ function story(pull) {
 
 /** Returns what has happened in a pull, as sentences. */
 function events(pull) {
-  if (pull.problem) return [`The tag was ${pull.problem}.`];
   const peers = [...new Set(pull.parts.flatMap((part) => part.peers))];
   const present = layersOf(pull).filter((part) => part.state === "present").length;
   const failovers = sum(pull.parts, (part) => part.failovers);
