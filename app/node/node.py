@@ -325,6 +325,8 @@ class Node:
             clock=time.time,
             is_open=config.open,
         )
+        if isinstance(self.store, ContainerdStore):
+            self.store.changed_elsewhere = self._tag_rule.recorded_elsewhere
         self._tracker = Tracker(
             self.store,
             self.directory,

@@ -79,8 +79,12 @@ class Pulls:
         return (pull for pull in self.running[:] if self._has(pull, digest))
 
     def is_pulling(self, tag: Key) -> bool:
-        """Return whether a pull of this tag is running."""
-        return any(pull.name == tag.image_name for pull in self.running)
+        """Return whether a pull of this tag is running, or has all its content and no image yet: it unpacks."""
+        store, since = self._store, self._clock() - _STALLED_S
+        done = (pull for pull in self.finished if pull.ending is Ending.DONE and pull.active_at > since)
+        tops = (pull.manifest for pull in done if pull.name == tag.image_name)
+        is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
+        return is_unpacking or any(pull.name == tag.image_name for pull in self.running)
 
     def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
         """Record an attempt that has got no digest. It replaces the one before, since the kubelet never gives up."""

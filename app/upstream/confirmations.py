@@ -25,25 +25,43 @@ class Confirmations:
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
     _latest: LimitedDict[tuple[Key, Digest], float] = field(default_factory=lambda: LimitedDict(_MOST), init=False)
+    _seen: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MOST), init=False)
+
+    def seen(self, digest: Digest) -> None:
+        """Record that a pull through the mirror names this manifest.
+
+        From now on, its source no longer shows that a tag was pulled. So save the times of the tags that it has.
+        """
+        inventory = self.store.inventory
+        times = {tag: self._at(tag, inventory.resolve(tag)) for tag in inventory.tags(digest)}
+        for tag in [tag for tag in times if (tag, digest) not in self._latest]:
+            self._latest[tag, digest] = times[tag]
+            self.save(tag, digest)
+        self._seen[digest] = None
 
     def add(self, tag: Key, digest: Digest, age_s: float | None) -> None:
         """Record a confirmation that this node or a peer got `age_s` ago; None if there was none."""
         at = _NEVER if age_s is None else self.clock() - age_s
         self._latest[tag, digest] = round(at, 3)  # as exact as the store
+        self.seen(digest)
         self.save(tag, digest)
 
     def save(self, tag: Key, digest: Digest) -> None:
         """Give the store what it lacks. It can't save a confirmation before it has the manifest."""
-        at = self._latest.get((tag, digest))
-        if at is not None and at != self._saved(tag, digest):
+        saved = self._saved(tag, digest)
+        at = self._latest.get((tag, digest), _NEVER if saved is None and digest in self._seen else saved)
+        if at is not None and at != saved:
             self.store.save_confirmation(tag, digest, at)
 
     def age_s(self, tag: Key, image: Image) -> float | None:
         """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
+        at = self._at(tag, image)
+        return None if at == _NEVER else max(0.0, self.clock() - at)
+
+    def _at(self, tag: Key, image: Image) -> float:
         digest = image.target.digest
         at = self._latest.get((tag, digest), self._saved(tag, digest))
-        at = self._unseen(tag, image) if at is None else at
-        return None if at == _NEVER else max(0.0, self.clock() - at)
+        return round(self._unseen(tag, image), 3) if at is None else at
 
     def _saved(self, tag: Key, digest: Digest) -> float | None:
         content = self.store.contents.get(digest)
@@ -55,7 +73,9 @@ class Confirmations:
         An imported manifest has no source. A tag that somebody has added by hand is not the image's first name.
         """
         content = self.store.contents.get(image.target.digest)
-        if content is None or (host_of(tag.registry), tag.repository) not in _places(content.sources):
+        if content is None or content.confirmations or image.target.digest in self._seen:
+            return _NEVER
+        if (host_of(tag.registry), tag.repository) not in _places(content.sources):
             return _NEVER
         is_first = all(image.created_at <= each.created_at for each in self.store.inventory.named(image.target.digest))
         return content.committed_at if is_first and content.committed_at else _NEVER

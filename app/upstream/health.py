@@ -9,7 +9,7 @@ The registry is down for a tag only if all three hold:
 `RegistryHealth` decides the first two, and `Registries` makes the checks.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 
 from app.limited_dict import LimitedDict
@@ -38,8 +38,10 @@ class Referral:
     """
 
     at: float
+    attempts: int = 1  # several pods may pull the tag at once
     is_answered: bool = False
     manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
+    awaited: frozenset[Digest] = frozenset()  # those of unfinished pulls of the repository, which it needs only once
     is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
@@ -69,6 +71,8 @@ class RegistryHealth:
 
     def __init__(self) -> None:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST)
+        # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
+        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MOST)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
@@ -78,32 +82,39 @@ class RegistryHealth:
     # -- real pulls --
 
     def referred(self, tag: Key, now: float) -> None:
-        """Record that containerd goes to the registry for this tag. Requests in quick succession count as one."""
+        """Record that containerd goes to the registry for this tag. Requests in quick succession share a referral."""
         self._settle(now)
         for each in self._of_repository(tag):
             each.is_overtaken |= now - each.at >= ANSWER_S
+        self._unrepeated.pop(tag, None)
         known = self.referrals.get(tag)
         if known is None or known.is_overtaken:
-            self.referrals[tag] = Referral(now)
+            unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
+            self.referrals[tag] = Referral(now, awaited=frozenset().union(*unfinished))
+        else:
+            known.attempts += 1
 
     def bypassed(self, key: Key, now: float) -> None:
         """Record a pull that needs no answer from the registry: it has a digest, or the cluster resolves its tag."""
         self._settle(now)
-        self.referrals.pop(key, None)
+        known = self.referrals.pop(key, None) or self._unrepeated.pop(key, None)
+        if known is not None and known.attempts > 1:
+            self._unrepeated[key] = replace(known, attempts=known.attempts - 1)
         for each in self._of_repository(key):
             each.is_overtaken = True
 
     def came_back(self, manifest: Key, digest: Digest, now: float) -> None:
         """Record that containerd downloads a manifest."""
         for tag, each in self.referrals.items():
-            if tag.repository == manifest.repository and not each.is_overtaken and len(each.manifests) < _MOST:
+            may_be_own = not each.is_overtaken or now - each.at < ANSWER_S
+            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MOST:
                 each.manifests.add(digest)
-                if not each.is_answered:
+                if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
 
     def pulled(self, tag: Key, now: float) -> None:
-        """Record that the registry has given a digest for this tag."""
-        self.referrals[tag].is_answered, self.pulled_at = True, now
+        """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""
+        self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
         self._responded(tag, now)
 
     def unanswered_at(self, now: float) -> float:
@@ -111,15 +122,16 @@ class RegistryHealth:
         self._settle(now)
         return self._unanswered_at
 
-    def has_failed_pull(self, tag: Key, now: float) -> bool:
-        """Return whether the last attempt to pull this tag has got no digest."""
-        return tag in self.referrals and self.referrals[tag].has_failed(now)
+    def failed_pull(self, tag: Key, now: float) -> Referral | None:
+        """Return the last attempt to pull this tag, if it has got no digest."""
+        known = self.referrals.get(tag) or self._unrepeated.get(tag)
+        return known if known and known.has_failed(now) else None
 
     # -- checks --
 
     def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
         """Record the result of a check that had the time limit `SILENCE_S`, or has ended within a shorter one."""
-        if result is CheckResult.UNKNOWN:
+        if result is CheckResult.UNKNOWN or began_at < self.pulled_at:  # a slow registry may outlast the check
             return
         if not result.is_failure:
             self._responded(key, now)

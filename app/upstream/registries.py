@@ -38,7 +38,7 @@ class PullRecords(Protocol):
     """What `Registries` needs of the table of pulls."""
 
     def is_pulling(self, tag: Key) -> bool:
-        """Return whether containerd is downloading the image of this tag."""
+        """Return whether containerd is downloading or unpacking the image of this tag."""
 
     def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
         """Record an attempt that has got no digest, and why."""
@@ -89,18 +89,25 @@ class Registries:
         referral = health.referrals.get(tag)
         if referral is None or changed_s_ago > now - referral.at:
             return None
-        if not _explains(referral, digest, was_here=committed_s_ago > now - referral.at):
+        if not _explains(referral, digest, now, was_here=committed_s_ago > now - referral.at):
+            self.may_have_ended(tag)
             return None
         if not referral.is_answered:
             health.pulled(tag, now)
         del health.referrals[tag]
         return now - referral.at
 
+    def may_have_ended(self, tag: Key) -> None:
+        """Record that a pull of this tag may have worked without a request. It then does not count as failed."""
+        referrals = self._of(tag).referrals
+        if (known := referrals.get(tag)) and not known.is_answered and not (known.result and known.result.is_refusal):
+            del referrals[tag]
+
     # -- decisions --
 
     def has_failed_pull(self, tag: Key) -> bool:
         """Return whether the last attempt to pull this tag has got no digest from the registry."""
-        return self._of(tag).has_failed_pull(tag, self.clock())
+        return self._of(tag).failed_pull(tag, self.clock()) is not None
 
     def is_suspect(self, tag: Key) -> bool:
         """Return at once whether `is_down` could be true."""
@@ -114,8 +121,10 @@ class Registries:
         while (left_s := ends - self.clock()) >= ANSWER_S:
             was_down = health.is_down(tag, self.clock())
             result = self._check(health, tag, min(left_s, health.patience_s(tag, self.clock())))
-            if not result.is_failure or was_down:
-                return result.is_failure and health.is_down(tag, self.clock())
+            if not (result.is_failure and self.is_suspect(tag)):  # the pull that looked failed may have been slow
+                return False
+            if was_down:
+                return health.is_down(tag, self.clock())
             gevent.sleep(0.0 if health.is_down(tag, self.clock()) else PAUSE_S)
         return False
 
@@ -139,7 +148,8 @@ class Registries:
 
     def last_failure(self, tag: Key) -> str | None:
         """Return why the last attempt to pull this tag has got no digest, if that is known."""
-        return _problem(self._of(tag).referrals[tag]) if self.has_failed_pull(tag) else None
+        failed = self._of(tag).failed_pull(tag, self.clock())
+        return _problem(failed) if failed else None
 
     def summary(self) -> Mapping[str, str]:
         """Return `up` or `down` for each registry that has responded to this node, or is down now."""
@@ -208,7 +218,7 @@ class Registries:
     def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
         """Find out why a pull has got no digest, and record that for the operator."""
         referral = health.referrals[tag]
-        if not referral.is_overtaken and self.pulls.is_pulling(tag):  # it waits for the downloads of another pull
+        if not referral.is_overtaken and self.pulls.is_pulling(tag):  # it waits for another pull
             referral.is_answered = True
             return CheckResult.UNKNOWN
         referral.result = self._check(health, tag)
@@ -223,11 +233,12 @@ def _next_referral(health: RegistryHealth) -> tuple[Key | None, float]:
     return next(((tag, each.at + ANSWER_S) for tag, each in waiting), (None, inf))
 
 
-def _explains(referral: Referral, digest: Digest, *, was_here: bool) -> bool:
+def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool) -> bool:
     """Return whether the referral can have led to this manifest. containerd does not request one that `was_here`."""
-    if referral.manifests:
-        return digest in referral.manifests
-    return (was_here or referral.is_overtaken) and not (referral.result and referral.result.is_refusal)
+    if digest in referral.manifests or digest in referral.awaited:
+        return referral.is_answered or not (referral.result and referral.result.is_refusal)
+    # Such a pull is quick. The requested manifests may be those of other tags of the repository.
+    return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_S)
 
 
 def _problem(referral: Referral) -> str | None:

@@ -20,7 +20,7 @@ import structlog
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key, Tag
+from app.oci.key import Digest, InvalidName, Key, Tag, parse_image_name
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
@@ -89,7 +89,7 @@ class TagRule:
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
         elif failure := self.registries.last_failure(tag):
-            why = f"the last attempt failed: it was {failure}"
+            why = f"the last attempt was {failure}"
         elif is_held and self.fixed.search(tag.image_name):
             why = "the tag matches --fixed-tags, but it has lately led to content that no node has"
         else:
@@ -103,6 +103,7 @@ class TagRule:
             return
         if query.begins_pull:
             self.registries.bypassed(key)
+            self.confirmations.seen(key.reference)
         elif query.is_download:
             self.registries.came_back(key, key.reference)
 
@@ -136,6 +137,11 @@ class TagRule:
             self.confirmations.add(tag, digest, age_s)
         else:
             self.confirmations.save(tag, digest)
+
+    def recorded_elsewhere(self, name: str) -> None:
+        """Call this when an image has changed in another namespace. A pull into it needs no manifest that we have."""
+        with suppress(InvalidName):
+            self.registries.may_have_ended(parse_image_name(name))
 
     def _is_fixed(self, tag: Key) -> bool:
         is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _NOT_FIXED_S  # the clock may be set back

@@ -111,6 +111,10 @@ class Scene:
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1",)) as lab:
+        config = lab.nodes["n1"].containerd.config
+        plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
+        login = f'[plugins."{plugin}".registry.configs."{HOST}:{PLAIN}".auth]\nusername = "node"\npassword = "secret"'
+        config.write_text(f"{config.read_text()}\n{login}\n")  # no check may use it
         lab.start_containerds()
         yield lab
 

@@ -14,7 +14,7 @@ config and snapshots. `Images/Update` without a target crashes containerd.
 import errno
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -242,20 +242,21 @@ class ContainerdApi:
         return b"".join(reply.data for reply in replies)
 
     @contextmanager
-    def changed_images(self) -> Iterator[Iterator[str]]:
+    def changed_images(self, elsewhere: Callable[[str], None] = lambda _name: None) -> Iterator[Iterator[str]]:
         """Subscribe to the names of images that are created, changed or deleted.
 
         The iterator raises `StoreUnavailable` when the stream ends. containerd does not repeat old events, and does not
-        say when the subscription begins. So list all images after subscribing.
+        say when the subscription begins. So list all images after subscribing. Names of other namespaces go to
+        `elsewhere`.
         """
-        request = pb.Filters(filters=[f'topic~="^/images/",namespace=="{self.namespace}"'])
+        request = pb.Filters(filters=['topic~="^/images/"'])
         call = self._channel.unary_stream(
             _SERVICES + "events.v1.Events/Subscribe",
             request_serializer=pb.Filters.SerializeToString,
             response_deserializer=pb.Envelope.FromString,
         )(request, metadata=self._metadata)
         try:
-            yield self._names(call)
+            yield self._names(call, elsewhere)
         finally:
             call.cancel()
 
@@ -280,14 +281,16 @@ class ContainerdApi:
     def try_pull(self, name: str, timeout_s: float) -> str:
         """Like `pull`, but return containerd's error, or "". Raises `StoreUnavailable` if it does not try the pull.
 
-        Any number of these calls may wait at once: as futures, they share one thread.
+        The pull has no credential, not even one of containerd's configuration. Any number of these calls may wait at
+        once: as futures, they share one thread.
         """
+        request = pb.CriPullRequest(image=StringValue(value=name), auth=StringValue())
         with self._translated():
             call = self._channel.unary_unary(
                 _PULL_IMAGE,
                 request_serializer=pb.CriPullRequest.SerializeToString,
                 response_deserializer=Empty.FromString,
-            ).future(pb.CriPullRequest(image=StringValue(value=name)), timeout=timeout_s, metadata=self._metadata)
+            ).future(request, timeout=timeout_s, metadata=self._metadata)
             try:
                 call.result()
             except grpc.RpcError:
@@ -308,11 +311,13 @@ class ContainerdApi:
     def _info(self, digest: Digest) -> pb.Info:
         return self._call("content.v1.Content/Info", StringValue(value=str(digest)), pb.ListContentResponse).info[0]
 
-    def _names(self, envelopes: Iterator[pb.Envelope]) -> Iterator[str]:
+    def _names(self, envelopes: Iterator[pb.Envelope], elsewhere: Callable[[str], None]) -> Iterator[str]:
         with self._translated():
             for envelope in envelopes:
                 name = to_text(BytesValue.FromString(envelope.event.value).value)
-                if not is_image_id(name):
+                if envelope.namespace != self.namespace:
+                    elsewhere(name)
+                elif not is_image_id(name):
                     yield name
         raise StoreUnavailable(f"containerd at {self._socket_path} ended the event stream")
 

@@ -279,3 +279,16 @@ def test_memory_is_bounded(scene: PullScene) -> None:
     scene.wait(3)
     assert len(scene.pulls.finished) == 64
     assert len(scene.begin(build_image([b"%d" % number for number in range(1100)])).parts) < 1010
+
+
+def test_a_pull_that_unpacks(scene: PullScene) -> None:
+    """A tag counts as being pulled until containerd has stored its image."""
+    scene.requested(request := query(Kind.MANIFEST, Tag("v1"), None))
+    scene.begin()
+    for layer in IMAGE.layers:
+        scene.request(layer)
+        scene.commit(layer)
+    scene.wait(20)
+    assert (scene.pulls.running, scene.pulls.is_pulling(request.key)) == ([], True)
+    scene.store.put_image(request.key.image_name, IMAGE)
+    assert not scene.pulls.is_pulling(request.key)

@@ -39,3 +39,20 @@ def test_without_a_record(source: str, created_at: float, age_s: float | None) -
     """A pull that no mirror saw counts from its download. An import, or a name that was added later, never counts."""
     image = Image(NAME, IMAGE.target, updated_at=NOW, created_at=created_at)
     assert Confirmations(store_with(source), lambda: NOW).age_s(TAG, image) == age_s
+
+
+def test_a_pull_by_digest() -> None:
+    """It gives an imported manifest a source, but does not confirm the tag, not even after a restart."""
+    store = store_with("")
+    Confirmations(store, lambda: NOW).seen(IMAGE.digest)
+    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], sources=frozenset({("a.test", "app")})))
+    assert Confirmations(store, lambda: NOW).age_s(TAG, Image(NAME, IMAGE.target, NOW)) is None
+
+
+def test_an_old_tag_that_is_moved_by_hand() -> None:
+    """Its record is the image's oldest, but the image was pulled under another tag. Earlier tags keep their time."""
+    store, other = store_with("app"), parse_image_name("a.test:5000/app:v1")
+    Confirmations(store, lambda: NOW).add(other, IMAGE.digest, 0.0)
+    restarted, moved = Confirmations(store, lambda: NOW), Image("a.test:5000/app:moved", IMAGE.target, NOW)
+    assert restarted.age_s(parse_image_name(moved.name), moved) is None
+    assert restarted.age_s(TAG, Image(NAME, IMAGE.target, NOW)) == NOW - PULLED_AT

@@ -107,9 +107,9 @@ def test_a_pull_that_comes_back() -> None:
     health = RegistryHealth()
     for tag in TAG, SIBLING, OTHER:
         health.referred(tag, 0.0)
-    assert not health.has_failed_pull(TAG, ANSWER_S - 0.1)
+    assert not health.failed_pull(TAG, ANSWER_S - 0.1)
     health.came_back(MANIFEST, DIGEST, 20.0)
-    assert [health.has_failed_pull(tag, 20.0) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
+    assert [bool(health.failed_pull(tag, 20.0)) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
 
 
 @pytest.mark.parametrize("other", ["by digest", "resolved by the cluster", "a later tag"])
@@ -121,4 +121,15 @@ def test_another_pull_of_the_repository(other: str) -> None:
     else:
         health.bypassed(MANIFEST if other == "by digest" else SIBLING, 1.0)
     health.came_back(MANIFEST, DIGEST, 7.0)
-    assert health.has_failed_pull(TAG, 10.0)
+    assert health.failed_pull(TAG, 10.0)
+
+
+def test_a_slow_pull_has_not_failed() -> None:
+    """If the digest arrives late, the pull no longer counts as failed, and the check that it has caused is void."""
+    health = failing()
+    assert health.unanswered_at(6) == 0
+    health.came_back(MANIFEST, DIGEST, 18)
+    health.checked(TAG, SILENT, 5, 20)
+    assert not health.is_down(TAG, 20)
+    health.checked(TAG, SILENT, 20, 35)
+    assert not health.is_suspect(TAG, 35)

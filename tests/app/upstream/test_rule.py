@@ -174,3 +174,65 @@ def test_the_cluster_passes_the_age_on(make: Make) -> None:
     assert bench.attempt() is Choice.LATEST
     bench.wait(5)
     assert bench.record(OLD) == 55
+
+
+@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.WORKS])
+def test_a_change_long_after_a_failed_pull(make: Make, result: CheckResult) -> None:
+    """A wrong password or a single error does not turn a later import or label into a confirmation."""
+    bench = make()
+    bench.upstream.result = result
+    bench.attempt()
+    bench.wait()
+    assert bench.record(OLD) is None
+
+
+def test_other_tags_of_the_repository(make: Make) -> None:
+    """A pull of the same image confirms its tag, although another tag's manifest is requested at that moment."""
+    bench = make()
+    bench.attempt(), bench.attempt(UNHELD)
+    bench.download(NEW)
+    bench.wait(1)
+    assert bench.record(OLD) == 1
+
+
+def test_a_pull_that_waits_for_another_tag(make: Make) -> None:
+    """If the image is on its way under another tag, the pull requests nothing and is slow. It still confirms."""
+    bench = make()
+    bench.attempt(UNHELD)
+    bench.download(NEW)
+    bench.wait()
+    bench.attempt()
+    bench.wait(60)
+    assert bench.record(NEW) == 60
+
+
+def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
+    """It does not keep the pull of the tag from being a confirmation."""
+    bench = make()
+    bench.attempt()
+    bench.rule.requested(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
+    bench.download(NEW)
+    bench.wait()
+    assert bench.record(NEW) == 10
+
+
+def test_a_fallback_tag_of_many_pods(make: Make) -> None:
+    """Each attempt that has failed is repeated by the cluster, and no further one."""
+    bench = make(fallback=".")
+    bench.upstream.result = CheckResult.LIMITS
+    assert [bench.attempt() for _ in range(3)] == [Choice.REGISTRY] * 3
+    bench.wait()
+    for _ in range(3):
+        assert bench.attempt() is Choice.LATEST
+        assert bench.record(OLD) == 50
+    assert bench.attempt() is Choice.REGISTRY
+
+
+def test_a_pull_into_another_namespace(make: Make) -> None:
+    """Such a pull needs no manifest that the node has. It has not failed, so there is no check and no fallback."""
+    bench = make(fallback=".")
+    bench.attempt()
+    for name in NAME, "no name":
+        bench.rule.recorded_elsewhere(name)
+    bench.wait()
+    assert (bench.attempt(), bench.upstream.checked) == (Choice.REGISTRY, [])

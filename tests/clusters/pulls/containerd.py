@@ -424,7 +424,7 @@ class _Events:
 
     def __iter__(self) -> Iterator[pb.Envelope]:
         for name in self._names:
-            yield pb.Envelope(event={"value": BytesValue(value=name.encode()).SerializeToString()})
+            yield pb.Envelope(namespace="k8s.io", event={"value": BytesValue(value=name.encode()).SerializeToString()})
 
     def cancel(self) -> None:
         pass

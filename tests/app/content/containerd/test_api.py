@@ -40,8 +40,10 @@ def test_changed_images(api: ContainerdApi) -> None:
     """Each event about an image gives the image's name. The names that CRI creates for image ids are ignored."""
     names = [b"r.test/x:1", str(DIGEST).encode(), b"r.test/y:1"]
     events = [Any(type_url="whatever", value=BytesValue(value=name).SerializeToString()) for name in names]
-    changed = api._names(iter([pb.Envelope(event=event) for event in events]))
-    assert [next(changed), next(changed)] == ["r.test/x:1", "r.test/y:1"]
+    envelopes = [pb.Envelope(namespace=api.namespace, event=event) for event in events]
+    elsewhere: list[str] = []
+    changed = api._names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]), elsewhere.append)
+    assert ([next(changed), next(changed)], elsewhere) == (["r.test/x:1", "r.test/y:1"], ["r.test/y:1"])
     with pytest.raises(StoreUnavailable, match="ended"):
         next(changed)
 
