@@ -15,6 +15,7 @@ from typing import Annotated
 from weakref import WeakKeyDictionary
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from app import __version__
 from app.admin.documents import MOST, Amount, Count, Document, Finding, Pull, Sample, Traffic
@@ -111,7 +112,10 @@ class Reports:
 
     def save(self, *, is_stopping: bool = False) -> float:
         """Write the logbook, and send it if it has changed. Return the seconds until the next call."""
-        details = Details(self._whole_history(), self._finished_pulls(_SAVED_PULLS, for_peer=True))
+        # A pull still counts as running for some seconds after its last byte, and the mirror may end before.
+        whole = (each for each in reversed(self.pulls.running) if each.config and each.received and not each.missing)
+        done = [replace(self._describe(each), state="done") for each in whole if self._is_told(each.key, True)]
+        details = Details(self._whole_history(), done + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
         self.logbooks.write(
             self._started_at, hours, details, is_pulling=any(each.missing for each in self.pulls.running)
@@ -158,7 +162,7 @@ class Reports:
     def _whole_history(self) -> list[Sample]:
         samples = {*self._history, *(each for run in self.logbooks.earlier_details() for each in run.history)}
         since = self.wall_clock() - HISTORY_S
-        latest = sorted((each for each in samples if each.at > since), key=msgspec.structs.astuple)
+        latest = sorted((each for each in samples if each.at > since), key=astuple)
         return latest[-HISTORY_S // STEP_S :]
 
     def _finished_pulls(self, most: int, for_peer: bool) -> list[Pull]:

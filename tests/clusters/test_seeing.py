@@ -69,6 +69,13 @@ def test_the_figures_outlive_the_mirrors(simulator: Simulator, hosts: int, at_on
     assert silent["incomplete_nodes"] == 1
 
 
+def test_a_restart_right_after_a_pull(simulator: Simulator) -> None:
+    """The pull is kept, although the mirror has stopped before it was sure that no further request would come."""
+    faults = [Fault(Mishap.RESTART, 1, 1, host=0)]
+    seen = simulator.run(Scenario([Host()] * 2, [Image("app", [MB])], [Pull(0, "app")], faults, looks_s=[15])).seen
+    assert [(each["node"], each["state"]) for each in seen[15, "n1"]["finished"]] == [("n0", "done")]
+
+
 @pytest.mark.parametrize("mishap", [Mishap.RESTART, Mishap.CRASH])
 def test_a_restart_during_a_pull(simulator: Simulator, mishap: Mishap) -> None:
     """The figures say that they are incomplete, and the pull has no time, since the mirror has seen only its end."""
