@@ -1,4 +1,4 @@
-"""The mirror: composes membership, directory, resolver and relay around a content store."""
+"""The mirror: composes membership, directory and the search for peers around a content store."""
 
 import sys
 

@@ -1,7 +1,7 @@
 """The contract between the registry and its sources: this node's store, downloads in progress, and the peers."""
 
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -30,20 +30,6 @@ class Client:
     is_measuring: bool = False  # it is one of Rykte's commands, so its requests belong to no pull
 
 
-@dataclass(eq=False, slots=True, kw_only=True)
-class Trace:
-    """What has happened at the peers to the requests for some content. The parts that decide it write it here."""
-
-    #: By node name: the bytes from each peer, the latest sender last, and the seconds spent waiting for them.
-    senders: dict[str, int] = field(default_factory=dict)
-    waited_s: dict[str, float] = field(default_factory=dict)
-    failovers: int = 0
-    was_busy: bool = False  # a holder was at its upload limit
-    was_unreachable: bool = False  # a peer that may have the content did not respond
-    is_first: bool = False  # this node downloads the content for the others
-    is_given_up: bool = False  # another node should have shared its download, but did not
-
-
 @dataclass(frozen=True, slots=True)
 class Query:
     """A parsed request."""
@@ -58,23 +44,13 @@ class Query:
     platform: str = ""  # the tag's image must have a manifest for this platform; empty if the request names none
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
-    is_patient: bool = False  # the registry has failed, so even a silent holder is worth a wait; see `PATIENCE`
-    trace: Trace = field(default_factory=Trace, compare=False, repr=False)
 
     @property
     def is_download(self) -> bool:
         """Whether a client on this node wants all bytes that it does not have yet."""
         return self.start is not None or self.skips > 0
 
-    @property
-    def waits_for_slow_peers(self) -> bool:
-        """False for the HEAD request of a manifest: no deadline would end its wait, and it saves no traffic."""
-        return self.is_download or self.kind is Kind.BLOB
 
-
-#: If no other holder is left, a slow one gets time limits that are this many times as long. It must be delivering
-#: something (see `PeerHealth`), unless the query is patient.
-PATIENCE = 10
 #: containerd downloads this many blobs at a time: for each pull, and from version 2.1 on for all pulls together.
 DOWNLOAD_SLOTS = 3
 #: containerd writes files in pieces of this size, so a file may show that much less than has arrived.

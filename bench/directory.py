@@ -34,10 +34,10 @@ from itertools import islice
 
 from app.directory.bloom import Bloom, log2_for
 from app.directory.index import FilterIndex
-from app.directory.protocol import DirectoryProtocol, Fetch
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.service import PIECES_A_TURN
 from app.directory.versions import FilterSnapshot, Version, origin_of
-from app.resolver.resolver import MAX_RANKED
+from app.fetch.settings import MOST_RANKED
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from tests.clusters.directory_on_swim import SwimDirectories
@@ -94,7 +94,7 @@ def lookups(size: int) -> tuple[float, float, float]:
         index.add(owner, everybody)
         if owner % (size // 3) == 0 and owner < size - size % 3:
             index.add(owner, three)
-    return tuple(_fastest(partial(index.sample, key, MAX_RANKED, rng)) for key in (nobody, three, everybody))  # type: ignore[return-value]
+    return tuple(_fastest(partial(index.sample, key, MOST_RANKED, rng)) for key in (nobody, three, everybody))  # type: ignore[return-value]
 
 
 def _fastest(act: Callable[[], object]) -> float:
@@ -131,7 +131,7 @@ def _conversation(
     name: str, asking: DirectoryProtocol, asked: DirectoryProtocol, now: float
 ) -> Iterator[tuple[str, float]]:
     yield f"{name}: request", _longest(_once(partial(asking.tick, now)))
-    question = next(effect for effect in asking.effects() if isinstance(effect, Fetch))
+    question = next(effect for effect in asking.effects() if isinstance(effect, DirectoryRequest))
     pieces: list[bytes] = []
     answer = partial(asked.answer, question.what, question.body, now)
     yield f"{name}: response", _longest(_collected(answer, pieces))

@@ -181,17 +181,13 @@ startupTaint: ""
 resolve:
   # -- If no candidate has responded after this time, the mirror also asks the next three.
   timeout: 20ms
-  # -- Maximum number of times that the mirror asks the next three candidates.
-  retries: 3
-  # -- Maximum time to search for a holder. After it, the mirror responds 404, and containerd asks the registry.
-  deadline: 1s
 
 verify:
   # -- How many bytes per second are hashed in the background, to find content that was damaged before the mirror
   # started. 0: content is only hashed when it is first requested.
   rate: 25MB
-  # -- Whether layers from peers are hashed while they are relayed: `always`, `never`, or only from `suspects`, which
-  # are peers that sent wrong bytes or broke off a download in the last ten minutes.
+  # -- Whether layers from peers are hashed while they are relayed: `always`, or only from `suspects`, which are
+  # peers that sent wrong bytes or broke off a download in the last ten minutes.
   relayed: suspects
 
 herd:

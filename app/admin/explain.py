@@ -19,8 +19,8 @@ from app.oci.key import ALGORITHMS, Digest, Key, Tag, parse_typed_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
+from app.peers.probe import Hit, read_answer, request_of
 from app.peers.tags import node_name
-from app.resolver.probe import Hit, read_answer, request_of
 from app.source import Kind, Query
 from app.upstream.rule import Choice
 from gossip.membership import Member

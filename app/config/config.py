@@ -5,7 +5,6 @@ The command line, the environment variables (`RYKTE_` and the flag's name in cap
 are made from these declarations; `option.py` explains their arguments. The tests compare the chart with them.
 """
 
-import math
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -190,22 +189,11 @@ class Config:
     )
 
     resolve_timeout_s: float = Option(
-        "--resolve-timeout DURATION", values.duration("1ms", "10s"), section="Requests", default="20ms"
+        "--resolve-timeout DURATION", values.duration("1ms", "1s"), section="Requests", default="20ms"
     ).help(
         "The first three peers are asked for content at the same time. If none has confirmed after this time that it"
         " has the content, the next three are asked too. A smaller value finds a way around slow peers earlier, and"
         " sends more requests. Late responses still count."
-    )
-    resolve_retries: int = Option("--resolve-retries N", values.count(0, 10), default="3").help(
-        "A search asks three peers at first. If none has the content, it asks the next three, up to this many times. A"
-        " larger value helps when many peers are down or have deleted the content, and sends more requests for content"
-        " that no peer has."
-    )
-    probe_deadline_s: float = Option("--probe-deadline DURATION", values.duration("10ms", "30s"), default="1s").help(
-        "After this time the search for content ends with 404, and containerd asks the next host. With a"
-        " larger value, content on very busy peers is found. If peers hang, a pull is delayed by at most this time,"
-        " unless the registry has failed too. A peer that is sending other content to this node gets ten times as long,"
-        " except for the HEAD request of a manifest."
     )
     resolve_tags: bool = Option("--resolve-tags BOOL", default="true").help(
         "Whether this mirror resolves tags at all. If not, only the registries do, and no tag can be pulled while its"
@@ -257,15 +245,13 @@ class Config:
     max_slowdown: float = Option("--max-slowdown FACTOR", values.slowdown, default="2").help(
         "A pull takes at most this many times as long as without the mirror, plus 2 s. If the peers are too slow for"
         " that, containerd gets the rest from the registry. If more than eight nodes pull, the limit is higher."
-        " `1.2` prefers speed to saved traffic. With `off`, a"
-        " peer stays in use while it sends 16 KiB in every 2 s, unless its link delays packets by more than 0.3 s."
+        " `1.2` prefers speed to saved traffic. With `off`, the last peer stays in use until it has sent nothing for"
+        " 20 s, or can't be connected to."
     )
-    verify_relayed: str = Option(
-        "--verify-relayed WHOM", values.choice("suspects", "always", "never"), default="suspects"
-    ).help(
+    verify_relayed: str = Option("--verify-relayed WHOM", values.choice("suspects", "always"), default="suspects").help(
         "Which layers from peers are verified on their way to containerd. `suspects`: those from peers that sent wrong"
         " bytes or broke off a download in the last ten minutes, and those that are requested again within ten minutes."
-        " `always`: all. `never`: none. Verifying takes 0.6 CPU seconds per GB. A wrong layer is cut off, and that peer"
+        " `always`: all. Verifying takes 0.6 CPU seconds per GB. A wrong layer is cut off, and that peer"
         " is not asked for it again. Content up to 4 MiB is verified in any case, and containerd verifies everything."
     )
     upload_slots: int = Option("--upload-slots COUNT", values.count(0, 100_000), default="0").help(
@@ -363,12 +349,6 @@ def _contradictions(found: _Found) -> Iterator[str]:
         yield (
             "--key-file is not given: make a key with `rykte keygen > FILE` and give all nodes the same file,"
             " or give --open to serve every client that reaches the registry port"
-        )
-    timeout_s, deadline_s = found.get("resolve_timeout_s", 0.0), found.get("probe_deadline_s", math.inf)
-    if timeout_s > deadline_s:
-        yield (
-            f"--resolve-timeout ({timeout_s:g} s) is longer than --probe-deadline ({deadline_s:g} s), so no more than"
-            " three peers would ever be asked: make it shorter, or the deadline longer"
         )
     ports = [field for field in ("registry_addr", "metrics_addr", "gossip_addr") if field in found]
     for first, second in combinations(ports, 2):

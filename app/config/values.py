@@ -1,6 +1,6 @@
 """Parsers of the options' texts. Each returns the value, or raises ValueError with what is wrong and what to write.
 
-The error continues the flag and the text, as in "--probe-deadline '20' has no unit: write 20ms or 20s". Pure.
+The error continues the flag and the text, as in "--drain-timeout '20' has no unit: write 20ms or 20s". Pure.
 """
 
 import ipaddress

@@ -32,7 +32,7 @@ _SLICE = 8  # filters loaded before other work may run; takes about 2 ms
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class DirectoryRequest:
     """An effect: the caller sends this request to `member` by HTTP, then calls `fetched` or `fetch_failed`."""
 
     member: Member
@@ -54,9 +54,9 @@ class DirectoryProtocol:
         self.schedule = SyncSchedule(rng)
         self._expire_at = now + _EXPIRY_CHECK_S
         self._metrics = metrics
-        self._effects: list[Delta | Fetch] = []
+        self._effects: list[Delta | DirectoryRequest] = []
 
-    def effects(self) -> list[Delta | Fetch]:
+    def effects(self) -> list[Delta | DirectoryRequest]:
         """Return the deltas to broadcast and the requests to send, in order. Each is returned once."""
         effects, self._effects = self._effects, []
         return effects
@@ -131,7 +131,7 @@ class DirectoryProtocol:
         return antientropy.answer_filters(body, self._vector(), self._snapshot)
 
     def fetched(self, member: Member, what: str, answer: bytes, now: float) -> Iterator[None]:
-        """Process the response to a `Fetch`. Exhaust the iterator; other inputs may be processed between its steps."""
+        """Process a request's response. Exhaust the iterator; other inputs may be processed between its steps."""
         origin = origin_of(member.name)
         try:
             if what == COMPARE:
@@ -184,7 +184,7 @@ class DirectoryProtocol:
             # filter as if there were no copy.
             known[peer] = Version() if peers[peer].replica.gap else peers[peer].replica.version
             body = antientropy.encode_wanted(known, everything=False)
-        self._effects.append(Fetch(peers[peer].member, what, body))
+        self._effects.append(DirectoryRequest(peers[peer].member, what, body))
 
     def _compared(self, member: Member, origin: Origin, theirs: dict[Origin, Version] | None, now: float) -> None:
         wanted = {}
@@ -199,7 +199,7 @@ class DirectoryProtocol:
                 self.schedule.gap(owner, self.directory.members, now)
         if wanted:
             body = antientropy.encode_wanted(wanted, everything=False)
-            self._effects.append(Fetch(member, FILTERS, body))
+            self._effects.append(DirectoryRequest(member, FILTERS, body))
         else:
             self._metrics.directory_syncs.labels("equal").inc()  # the other node had nothing newer
             self.schedule.done(origin, differs=theirs is not None, now=now)

@@ -18,7 +18,7 @@ from gevent.pool import Group
 from app.background import BackgroundTask, in_turns
 from app.directory import DirectoryError
 from app.directory.directory import Directory, FilterRow
-from app.directory.protocol import DirectoryProtocol, Fetch
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import TOPICS, Delta, encode_delta
 from app.net.address import host_port
 from app.peers.errors import PeerError
@@ -112,6 +112,10 @@ class DirectoryService:
         """Record a candidate's 404 response for a key. A metric later shows if its filter was stale. Never blocks."""
         self._directory.missed(member, fingerprint, self.clock())
 
+    def has_filter(self, member: Member) -> bool:
+        """Return whether `sample` can name this member."""
+        return (row := self.filter_row(member)) is not None and row.keys is not None
+
     def filter_row(self, member: Member) -> FilterRow | None:
         return self._directory.row(member, self.clock())
 
@@ -195,7 +199,7 @@ class DirectoryService:
             self._next_tick_at = float("-inf")
             self._task.wake()
 
-    def _request(self, protocol: DirectoryProtocol, fetch: Fetch) -> None:
+    def _request(self, protocol: DirectoryProtocol, fetch: DirectoryRequest) -> None:
         member, what = fetch.member, fetch.what
         try:
             answer = self.fetch(member, what, fetch.body)

@@ -6,11 +6,11 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 
 | File | What it does |
 | --- | --- |
-| `herd.py` | the only face to other packages |
-| `settings.py` | all limits |
+| `herd.py` | builds and runs the parts |
+| `settings.py` | the limits |
 | `messages.py` | the requests to a coordinator or a root, and their replies |
 | `coordinator.py` | the coordinator's rules (pure); `server.py` runs them, and `client.py` reaches the right node |
-| `wait.py` | the states of a request that waits for a parent (pure); `finder.py` does what they say |
+| `share.py` | what one request of containerd asks and tells its coordinator; `app/fetch/plan.py` decides when |
 | `roots.py` | which node is the root of each image that this node pulls |
 | `reporter.py` | tells coordinators how far this node's downloads are |
 | `parent.py` | sends growing files to children |

@@ -9,7 +9,7 @@ import structlog
 from app.herd.members import Sharers
 from app.herd.messages import Advice, Noted, ParentRequest, ReplaceRoot, Report, RootIs, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import CALL_S, CONNECT_S, DEAD_S, IDLE_S, MEMORY_S, MOST_TRIED
+from app.herd.settings import CALL_S, CONNECT_S, IDLE_S, MEMORY_S, MOST_TRIED
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 
@@ -24,7 +24,6 @@ class CoordinatorClient:
         self._peers = peers
         self._own = own
         self._clock = clock
-        self._dead: dict[str, float] = {}
         self._alone_until = -inf
 
     def ask(self, request: ParentRequest) -> Advice | None:
@@ -43,21 +42,22 @@ class CoordinatorClient:
         now, sharers = self._clock(), self._sharers
         if now < self._alone_until:
             return None
-        self._dead = {name: until for name, until in self._dead.items() if until > now or sharers.is_suspected(name)}
-        able = [member for member in sharers.coordinators(message.digest) if member.name not in self._dead]
+        everyone = sharers.coordinators(message.digest)
+        able = list(filter(self._peers.health.responds, everyone))
+        is_quick = isinstance(message, ParentRequest) and len(able) == len(everyone)
         for member in able[:MOST_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if hold_s:
                 self._peers.forget(member, IDLE_S)
             try:
-                connect_s = CONNECT_S if isinstance(message, ParentRequest) and not self._dead else inf
+                connect_s = CONNECT_S if is_quick else inf
                 return post(self._peers, member, message, expected, hold_s + CALL_S, connect_s)
             except Declined as error:
                 log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None
             except PeerError as error:
                 log.info("coordinator does not respond, asking the next", peer=member.name, reason=str(error))
-                self._dead[member.name] = self._clock() + DEAD_S
+                is_quick = False
         self._alone_until = self._clock() + MEMORY_S
         return None

@@ -1,13 +1,12 @@
 """What other packages see of shared downloads."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 
 from app.background import BackgroundTask
 from app.content.growth import Growth
 from app.content.store import ContentStore
 from app.herd.client import CoordinatorClient
-from app.herd.finder import HerdFinder
 from app.herd.members import Sharers
 from app.herd.messages import PREFIX
 from app.herd.parent import GrowingSource
@@ -15,31 +14,35 @@ from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.herd.server import CoordinatorServer
 from app.herd.settings import ANNOUNCE_S
+from app.herd.share import Share, Sharing
 from app.oci.key import Digest
-from app.peers.messages import MAX_BYTES, MessageHandler
+from app.peers.client import Peers
+from app.peers.messages import MAX_BYTES
 from app.peers.tags import node_name
 from app.pulls.table import Pulls
-from app.resolver.resolver import Finder, Resolver
-from app.source import Query, Source
+from app.source import Query
 from app.telemetry.metrics import Metrics
 from gossip.membership import Membership
 
 
 class Herd:
-    """A node that shares downloads."""
+    """The parts with which a node shares downloads. Without `is_on` (`--no-herd`), they do nothing."""
 
     def __init__(
         self,
-        resolver: Resolver,
+        peers: Peers,
         membership: Membership,
         store: ContentStore,
         pulls: Pulls,
         may_serve: Callable[[Digest], bool],
         clock: Callable[[], float],
         metrics: Metrics,
+        *,
+        is_on: bool,
     ) -> None:
         """See `LocalSource` for `may_serve`."""
-        peers, roots = resolver.peers, Roots(pulls, clock)
+        self._is_on = is_on
+        self._roots = roots = Roots(pulls, clock)
         self._membership, self._store, self._growth = membership, store, Growth()
         self._sharers = sharers = Sharers(membership, clock)
         self._parent = GrowingSource(store, self._growth, may_serve)
@@ -49,20 +52,18 @@ class Herd:
         self._reporter: Reporter = Reporter(
             store, pulls, roots, self._growth, sharers, client, self._parent.children, clock
         )
-        #: Finds the content that containerd requests.
-        self.finder = self._finder = HerdFinder(
-            resolver, sharers, client, roots, self._reporter, peers, store, resolver.health, clock, metrics
-        )
+        self._sharing = Sharing(sharers, client, roots, self._reporter, clock, metrics)
         #: Where other mirrors get content from, besides the store.
-        self.sources = (self._parent,)
+        self.sources = (self._parent,) if is_on else ()
         #: Responds to other mirrors; see `MessageLayer`.
-        self.services = {PREFIX: (server.answer, MAX_BYTES)}
+        self.services = {PREFIX: (server.answer, MAX_BYTES)} if is_on else {}
         self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_S)
 
     def start(self) -> None:
         """Call this when the store has listed its content."""
-        self._announcing.start(self._announce())
-        self._reporter.resume(self._may_serve)
+        if self._is_on:
+            self._announcing.start(self._announce())
+            self._reporter.resume(self._may_serve)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -70,13 +71,22 @@ class Herd:
         self._reporter.stop()
         self._growth.stop()
 
-    def handed_back(self, query: Query) -> None:
-        """Record that the deadline has left this request to the registry. Never blocks."""
-        self._finder.handed_back(query)
+    def share(self, query: Query) -> Share | None:
+        """Return None if this node will not serve the download, so that nobody may wait for it."""
+        digest, store = query.key.reference, self._store
+        if not self._is_on or query.start is None or not isinstance(digest, Digest):
+            return None
+        if store.files_problem or store.problem or store.is_unshared(digest):
+            return None
+        pull = self._roots.pull_of(digest, query.key.registry)
+        # A remote snapshotter may get the layers itself. So only a request for a layer can make this node a root.
+        if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
+            return None
+        return Share(self._sharing, query, digest, pull)
 
     def can_share(self, node: str, /) -> bool:
         """Return whether the node with this name asks coordinators, so that this one may refuse it when it is busy."""
-        return bool(self._sharers.member_name(node))
+        return self._is_on and bool(self._sharers.member_name(node))
 
     def caught_up(self) -> int:
         """Return how many children have got all bytes that this node has of their content."""
@@ -87,11 +97,13 @@ class Herd:
 
         `waits_for`: the roots that this node waits for. `awaited_by`: some nodes that wait for this one.
         """
+        if not self._is_on:
+            return {}
         names = {member.name: node_name(member) for member in self._membership.members()}
         downloads = self._reporter.downloads.values()
         members = {
             "parents": {each.parent for each in downloads} - {""},
-            "waits_for": self._finder.awaited_roots(),
+            "waits_for": {self._roots.root(each.pull) for each in self._sharing.waiting} - {"", self._sharers.own},
             "awaited_by": {name for each in downloads for name in each.awaited_by},
         }
         nodes = {key: sorted({names.get(name, name) for name in each}) for key, each in members.items()}
@@ -106,30 +118,3 @@ class Herd:
         if can_share is not bool(tags.get("herd")):
             self._membership.set_tags({**tags, "herd": str(int(time.time())) if can_share else ""})
         return ANNOUNCE_S
-
-
-class NoHerd:
-    """Stands in for `Herd` on a node that shares no downloads (`--no-herd`). It finds only complete content."""
-
-    def __init__(self, resolver: Resolver) -> None:
-        self.finder: Finder = resolver
-        self.sources: Sequence[Source] = ()
-        self.services: Mapping[str, tuple[MessageHandler, int]] = {}
-
-    def start(self) -> None:
-        pass
-
-    def stop(self) -> None:
-        pass
-
-    def handed_back(self, query: Query) -> None:
-        pass
-
-    def can_share(self, _node: str, /) -> bool:
-        return False
-
-    def caught_up(self) -> int:
-        return 0
-
-    def status(self) -> dict[str, list[str]]:
-        return {}

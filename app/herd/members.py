@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from app.herd.settings import COORDINATORS
 from app.oci.key import Digest
 from app.peers.tags import node_name, sharing_since, zone
-from gossip.membership import Member, Membership, MemberState
+from gossip.membership import Member, Membership
 
 
 class Sharers:
@@ -40,14 +40,6 @@ class Sharers:
         """Return a member's zone, as of the last call of another method."""
         member = self._live.get(name)
         return "" if member is None else zone(member)
-
-    def is_far(self, member: Member) -> bool:
-        """Return whether the member is in another zone than this node."""
-        own, other = zone(self._membership.local()), zone(member)
-        return bool(own and other) and own != other
-
-    def is_suspected(self, name: str) -> bool:
-        return (member := self.member(name)) is not None and member.state is MemberState.SUSPECT
 
     def coordinators(self, digest: Digest) -> list[Member]:
         """Return the coordinators for a digest by rendezvous hashing, so that all nodes have the same order."""

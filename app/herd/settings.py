@@ -5,17 +5,6 @@ from app.source import PIECE_BYTES
 
 # -- what containerd does --
 
-#: containerd fails a pull after four responses in a row without a byte, or after three at a later offset than 0. So a
-#: layer may free its download slot this often. It must be able to do so twice: a download that this node takes over
-#: passes containerd's queue first to the mirror, and then to the registry.
-MOST_EMPTY = 2
-#: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request that has waited for this long
-#: gets the head, and goes on waiting for the body.
-HEAD_S = 15.0
-#: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
-#: minutes (`image_pull_progress_timeout`). containerd 2.1 and later request layers in random order, so all download
-#: slots of a child often wait for layers that the root downloads much later.
-GIVE_UP_S = 180.0
 #: containerd writes 1 MiB at once: with an uplink of 2 Mbit/s, three large downloads show nothing for 13 s. If no
 #: download of a node grows for this long, it probably can't reach the registry, and others stop waiting for it.
 SILENT_S = 15.0
@@ -86,39 +75,5 @@ CONNECT_S = 0.2
 #: A request that may be held uses no connection that was idle for this long. If the coordinator's machine has crashed,
 #: a new connection fails after `CONNECT_S`, but a request on an old one waits for `HOLD_S` and `CALL_S`.
 IDLE_S = 1.0
-#: A coordinator that did not respond is not asked again for `DEAD_S`, nor while the gossip suspects it. If `MOST_TRIED`
-#: don't respond, the cause is probably this node's network. Then it asks none for `MEMORY_S`.
-DEAD_S, MOST_TRIED = 5.0, 3
-
-# -- waiting for a parent --
-
-#: While containerd needs one of its download slots for something from the registry, a waiting request gets an empty
-#: response after this time. That frees its slot.
-SHORT_HOLD_S = 0.1
-#: With layers in random order, all download slots of a child may wait for layers that the root downloads last. So a
-#: layer that has waited for this long gets one empty response, which moves it to the end of containerd's queue.
-REQUEUE_S = 0.6
-#: A request that should end, but can't get another empty response, waits this long: a parent may have its layer.
-LAST_CHANCE_S = 5.0
-#: Time limit for a wait with a reason for doubt: a parent has failed or refuses, or the content is no known layer.
-DOUBT_S = 20.0
-#: Time limit for the head of a parent's response.
-PARENT_HEAD_S = 2.0
-#: A child asks the coordinator again if its parent pauses for this many times the registry's longest pause so far. The
-#: result is at least `LEASE_S`, and at most `SILENT_S`.
-PAUSES = 3.0
-#: The pause before a parent that has refused a request is asked again. It is short, because a parent refuses new
-#: content until containerd has recorded its repository. It doubles, up to `HOLD_S`, if the parent refuses an insisting
-#: node.
-FIRST_PAUSE_S = 0.02
-#: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
-#: private one. A holder without a free upload slot is left to the relay after the second number.
-MOST_MANIFEST_REFUSALS, MOST_BUSY_REFUSALS = 4, 7
-#: Use the registry if this node can't reach a parent for this long, and the coordinator still names it. Then probably
-#: only this node can't reach it.
-OUT_OF_REACH_S = 2 * LEASE_S
-
-# The search before the wait is not included. It is long only if a peer does not respond; see `app.source.PATIENCE`.
-assert max(HEAD_S + MOST_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
-assert GIVE_UP_S + MOST_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
-assert SHORT_HOLD_S < REQUEUE_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"
+#: If this many coordinators don't respond, the cause is probably this node's network. Then it asks none for `MEMORY_S`.
+MOST_TRIED = 3

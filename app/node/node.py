@@ -40,7 +40,16 @@ from app.directory.service import DirectoryService
 from app.doctor.containerd import ContainerdSettings, Unreadable
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.regular import node_doctor, obstacles
-from app.herd.herd import Herd, NoHerd
+from app.fetch.attempts import Attempts
+from app.fetch.bodies import Bodies
+from app.fetch.fetch import Means
+from app.fetch.history import History
+from app.fetch.race import RaceRules
+from app.fetch.rechecks import RECHECK_PREFIX, Rechecks
+from app.fetch.resolver import Resolver
+from app.fetch.settings import MOST_PARALLEL
+from app.fetch.source import PeerSource
+from app.herd.herd import Herd
 from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.net.address import host_port
@@ -53,20 +62,12 @@ from app.peers.tags import zone
 from app.pulls.exchange import SPEEDS_PREFIX, SpeedExchange
 from app.pulls.keeper import Keeper
 from app.pulls.room import spareness
-from app.pulls.source import PullSource
 from app.pulls.table import Pulls
 from app.registry.content import ContentHandler
 from app.registry.probes import PROBE_REGISTRY, Probes
 from app.registry.record import Later, Recorder
 from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
-from app.relay.download import Downloader
-from app.relay.history import History
-from app.relay.rechecks import RECHECK_PREFIX, Rechecks
-from app.relay.source import MOST_HOLDERS, PeerSource
-from app.resolver.health import PeerHealth
-from app.resolver.race import RaceRules
-from app.resolver.resolver import Resolver
 from app.server.worker import StartError
 from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
@@ -162,7 +163,7 @@ class Node:
         if self._keeper is not None:  # only now it can tell which layers are last copies
             self._keeper.start()
         self._herd.start()
-        self._peer_source.start()
+        self._attempts.start()
         self._verifier.start()
         self._doctor.start()
         self._reports.start()
@@ -199,7 +200,7 @@ class Node:
         self._registries.stop()
         self._resolver.stop()
         self._rechecks.stop()
-        self._peer_source.stop()
+        self._attempts.stop()
         self._herd.stop()
         self.peers.close()
         self.membership.stop()
@@ -276,7 +277,6 @@ class Node:
         self._keys = KeyFile(config.key_file, self._access, encrypts_gossip=config.encrypts_gossip)
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
         self.peers = Peers(config.node_name, self._access)
-        self.health = PeerHealth(time.monotonic)
         self._rechecks = Rechecks(self.store, self._history, self.membership, self.peers)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone
@@ -305,15 +305,15 @@ class Node:
         self._resolver = Resolver(
             directory=self.directory,
             peers=self.peers,
-            health=self.health,
-            rules=RaceRules(config.resolve_timeout_s, config.resolve_retries, config.probe_deadline_s),
+            rules=RaceRules(config.resolve_timeout_s),
             metrics=self.metrics,
             rng=self._rng,
             clock=time.monotonic,
-            zone=self._zone,
         )
-        self._herd = self._make_herd()
+        parts = self.peers, self.membership, self.store, self.pulls
+        self._herd = Herd(*parts, self._may_serve, time.monotonic, self.metrics, is_on=config.shares_downloads)
         self._speeds = SpeedExchange(self.membership, self.peers, time.monotonic)
+        self._attempts = Attempts(self.pulls, self._speeds, self._registries, time.monotonic, config.max_slowdown)
         self._peer_source = self._make_peer_source()
         self._tag_rule = TagRule(
             config.fixed_tags,
@@ -345,12 +345,6 @@ class Node:
             found = ContainerdSettings.from_file(self._config.containerd_config).certs_dir
         return self._config.certs_dir or found or DEFAULT_CERTS_DIR
 
-    def _make_herd(self) -> Herd | NoHerd:
-        if not self._config.shares_downloads:
-            return NoHerd(self._resolver)
-        parts = self._resolver, self.membership, self.store, self.pulls
-        return Herd(*parts, self._may_serve, time.monotonic, self.metrics)
-
     def _may_serve(self, digest: Digest) -> bool:
         """Return whether this node has the content from an admitted repository. A request can name any repository.
 
@@ -361,37 +355,25 @@ class Node:
             return True
         return any(pull.manifest and admits(repositories(pull.manifest)) for pull in self.pulls.with_part(digest))
 
-    def _make_peer_source(self) -> PullSource:
-        network = Downloader(
-            finder=self._herd.finder,
-            candidates=self._resolver.candidates,
+    def _make_peer_source(self) -> PeerSource:
+        config = self._config
+        means = Means(
+            resolver=self._resolver,
             peers=self.peers,
-            health=self.health,
+            store=self.store,
+            registries=self._registries,
             rechecks=self._rechecks,
             metrics=self.metrics,
             rng=self._rng,
-            zone=self._zone,
         )
-        config, exclusion = self._config, self._admission.exclusion
-        most_holders = 1 if config.upload_slots or config.upload_rate else MOST_HOLDERS
-        peers = PeerSource(
-            network, self._history, self.store, config.verify_relayed, exclusion=exclusion, most_holders=most_holders
-        )
-        return PullSource(
-            peers,
-            self.pulls,
-            self._speeds,
-            time.monotonic,
-            config.max_slowdown,
-            can_deliver=self._registries.can_deliver,
-            has_failed=self._registries.has_failed,
-            handed_back=self._herd.handed_back,
-        )
+        most_parallel = 1 if config.upload_slots or config.upload_rate else MOST_PARALLEL
+        bodies = Bodies(self._history, config.verify_relayed == "always", most_parallel)
+        return PeerSource(means, self._attempts, self._herd, bodies, self._admission)
 
     def _requested(self, query: Query) -> None:
         if query.key.registry == PROBE_REGISTRY:
             return
-        self._peer_source.requested(query)
+        self._attempts.requested(query)
         if self._keeper is not None:
             self._keeper.requested(query)
 
@@ -507,7 +489,7 @@ class Node:
 
     def _member_gone(self, member: Member) -> None:
         self.peers.forget(member)
-        self.health.forget(member.name)
+        self.peers.health.forget(member.name)
         self._bootstrap.wake()  # this node may be alone now
 
     def _recheck(self, what: str, body: bytes, sender: str) -> bytes:

@@ -14,10 +14,14 @@ from math import inf
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
 from app.net.address import Address, host_port
 from app.peers.connection import PeerConnection, PeerStream
-from app.peers.errors import Declined, PeerError
+from app.peers.errors import Declined, NoConnection, PeerError
+from app.peers.health import PeerHealth
 from app.peers.http_message import MessageError, ResponseHead, write_request
 from app.peers.tags import registry_port
 from gossip.membership import Member
+
+#: A healthy peer misses shorter time limits on a busy machine.
+_TELLING_S = 1.0
 
 
 def address_of(member: Member) -> Address:
@@ -28,12 +32,24 @@ def address_of(member: Member) -> Address:
     return member.host, port
 
 
+def _is_telling(error: PeerError, method: str, timeout_s: float) -> bool:
+    """Return whether a request without a response says something about the peer's health.
+
+    A refused message does not: a mirror joins the gossip, and so gets messages, before it opens its port.
+    """
+    if error.reason != "timeout":
+        return method != "POST"
+    return isinstance(error, NoConnection) or timeout_s >= _TELLING_S
+
+
 @dataclass(eq=False)
 class Peers:
     """The client side of HTTP between mirrors. Used from one hub; methods switch greenlets and raise `PeerError`."""
 
     node_name: str
     access: Access
+    #: Gets the outcome of each request.
+    health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
     #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
     #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
     source: str = field(default="", init=False)
@@ -49,21 +65,18 @@ class Peers:
     _closed: bool = field(default=False, init=False)
 
     def head(
-        self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, patience: int = 1
+        self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> ResponseHead:
-        """Send a HEAD request. This takes at most `timeout_s`, including the time to connect.
-
-        `patience` is a factor for `connect_timeout_s`.
-        """
-        stream = self._request("HEAD", member, path, headers, b"", timeout_s, patience * self.connect_timeout_s)
+        """Send a HEAD request. This takes at most `timeout_s`. `connect_s` replaces `connect_timeout_s`."""
+        stream = self._request("HEAD", member, path, headers, b"", timeout_s, connect_s or self.connect_timeout_s)
         stream.close()
         return stream.head
 
     def get(
-        self, member: Member, path: str, headers: Mapping[str, str], first_byte_timeout_s: float, patience: int = 1
+        self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> PeerStream:
-        """Send a GET request. Return when the head of a response has arrived. The caller must close the stream."""
-        return self._request("GET", member, path, headers, b"", first_byte_timeout_s, patience * self.connect_timeout_s)
+        """Like `head`, but with GET. Return when the head has arrived. The caller must close the stream."""
+        return self._request("GET", member, path, headers, b"", timeout_s, connect_s or self.connect_timeout_s)
 
     def post(
         self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0, connect_s: float = inf
@@ -119,12 +132,12 @@ class Peers:
             raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
         asked_at = time.monotonic()
         try:
-            connection, head, early = self._send(member.name, address, message, timeout_s, connect_s)
+            connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
-            # If this took 0.2 s longer than the limit, this process stood still, and the peer had no time to respond.
-            if error.reason != "timeout" or time.monotonic() < asked_at + timeout_s + 0.2:
-                raise
-            connection, head, early = self._send(member.name, address, message, timeout_s, connect_s)
+            if _is_telling(error, method, timeout_s):
+                self.health.unanswered(member.name, asked_at, is_connected=not isinstance(error, NoConnection))
+            raise
+        self.health.answered(member.name, None if method == "POST" else time.monotonic() - asked_at)
         length = 0 if method == "HEAD" else head.content_length
         try:
             self._check(member.name, authorization, head)
@@ -132,6 +145,7 @@ class Peers:
                 raise PeerError("protocol", member.name, "sent a body without a length, or a longer one than it said")
         except PeerError:
             connection.close()
+            self.health.failed(member.name)
             raise
         return PeerStream(member, head, connection, early, length, self._settle)
 
@@ -147,6 +161,19 @@ class Peers:
         if head.status < 400 and not self.access.is_genuine(authorization, head.status, head.headers):
             problem = "can't prove that it has a key of this cluster: is another program at its address?"
             raise PeerError("denied", peer, problem)
+
+    def _send_twice(
+        self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float
+    ) -> tuple[PeerConnection, ResponseHead, bytes]:
+        """Like `_send`, but sends the request again if this process has stood still during a timeout."""
+        asked_at = time.monotonic()
+        try:
+            return self._send(peer, address, message, timeout_s, connect_s)
+        except PeerError as error:
+            # If this took 0.2 s longer than the limit, this process stood still, and the peer had no time to respond.
+            if error.reason != "timeout" or time.monotonic() < asked_at + timeout_s + 0.2:
+                raise
+        return self._send(peer, address, message, timeout_s, connect_s)
 
     def _send(
         self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from gevent import socket
 
-from app.peers.errors import PeerError, Reason
+from app.peers.errors import NoConnection, PeerError, Reason
 from app.peers.http_message import MessageError, ResponseHead, read_head
 from app.transfer.sockets import send_all, splice
 from gossip.membership import Member
@@ -32,11 +32,11 @@ class PeerConnection:
     """Carries one request at a time."""
 
     def __init__(self, peer: str, host: str, port: int, timeout_s: float, source: str) -> None:
-        """Connect, if possible from `source`. Both are IP addresses, so no name is looked up. Raises `PeerError`."""
+        """Connect, if possible from `source`. Both are IP addresses, so no name is looked up. Raises `NoConnection`."""
         self.peer = peer
         self.idle_since = 0.0  # monotonic
         self._wakes_at = 1
-        with _mapped(peer):
+        with _mapped(peer, NoConnection):
             self.socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
             try:
                 if source and _scope(source) == _scope(host):
@@ -187,7 +187,7 @@ def _left_until(deadline: float) -> float:
 
 
 @contextmanager
-def _mapped(peer: str) -> Iterator[None]:
+def _mapped(peer: str, kind: type[PeerError] = PeerError) -> Iterator[None]:
     """Turn network errors, and invalid response heads, into `PeerError`."""
     try:
         yield
@@ -196,7 +196,7 @@ def _mapped(peer: str) -> Iterator[None]:
     except BlockingIOError:
         raise
     except TimeoutError as error:
-        raise PeerError("timeout", peer, "did not answer in time") from error
+        raise kind("timeout", peer, "did not answer in time") from error
     except OSError as error:
         reason: Reason = "refused" if error.errno in _REFUSALS else "closed"
-        raise PeerError(reason, peer, error.strerror or "broke the connection") from error
+        raise kind(reason, peer, error.strerror or "broke the connection") from error

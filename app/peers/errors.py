@@ -24,3 +24,7 @@ class Declined(PeerError):
     def __init__(self, peer: str, status: int, detail: str) -> None:
         super().__init__("refused", peer, f"{detail} (HTTP {status})")
         self.status = status
+
+
+class NoConnection(PeerError):
+    """The peer can't be connected to."""

@@ -6,5 +6,4 @@
 - `speeds.py` and `exchange.py`: how fast a registry is, and how the nodes tell each other
 - `keeper.py`: keeps the layers of a pull that containerd would discard
 - `room.py`: how much room the disk has for them, and which go first
-- `source.py`: stands between containerd and the peers, records the requests, and ends those of a late pull
 """

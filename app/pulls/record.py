@@ -7,7 +7,7 @@ from enum import StrEnum
 from math import inf
 
 from app.oci.key import Digest, Key
-from app.source import SMALL_BYTES, Trace
+from app.source import SMALL_BYTES
 
 #: The mirror sees new bytes at most this long after they have arrived.
 _SEEN_S = 0.2
@@ -43,6 +43,16 @@ class Ending(StrEnum):
     FAILED = "failed"  # or cancelled: the mirror can't tell
 
 
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """A peer that was given up, at this time and byte. `reason` is a `Reason` of `app/peers/errors.py`."""
+
+    node: str
+    at: float
+    offset: int
+    reason: str
+
+
 @dataclass(eq=False, slots=True)
 class Stretch:
     """The bytes of a part between two changes of its origin, or failovers. `failovers` counts those before it."""
@@ -56,7 +66,7 @@ class Stretch:
 
 
 @dataclass(eq=False, slots=True)
-class Part(Trace):
+class Part:
     """A manifest, config or layer of a pull."""
 
     size: int = 0  # 0 while it is unknown
@@ -65,15 +75,22 @@ class Part(Trace):
     is_layer: bool = False
     is_complete: bool = False
     is_skipped: bool = False  # containerd has it unpacked, and so does not request it
-    is_handed_back: bool = False  # the deadline has left it to the registry
     from_peers: int = 0
     from_registry: int = 0
     why: Why | None = None  # None unless the origin is the registry
+    #: A body has ended early for this reason. So containerd's next request goes to the registry at once.
+    leaves: Why | None = None
     requested_at: float | None = None
     left_at: float = 0.0  # when the mirror last left it to the registry
     first_byte_at: float | None = None
     complete_at: float | None = None
     stretches: list[Stretch] = field(default_factory=list)
+    #: By node name: the bytes from each peer, the latest sender last, and the seconds spent waiting for them.
+    senders: dict[str, int] = field(default_factory=dict)
+    waited_s: dict[str, float] = field(default_factory=dict)
+    #: How often a peer was given up, and the latest of these times.
+    failovers: int = 0
+    losses: tuple[Loss, ...] = ()
 
     @property
     def missing(self) -> int:
@@ -104,18 +121,7 @@ class Part(Trace):
     @property
     def may_have_holder(self) -> bool:
         """Whether the mirror has left the part to the registry although a peer may have it."""
-        return self.is_handed_back or self.why in (Why.PEERS_FAILED, Why.BUSY)
-
-    def why_left(self) -> Why:
-        """Return why the mirror has left the part to the registry, after it has asked the peers."""
-        reasons = {
-            Why.DEADLINE: self.is_handed_back,
-            Why.PEERS_FAILED: self.failovers > 0 or self.was_unreachable,
-            Why.BUSY: self.was_busy,
-            Why.FIRST: self.is_first,
-        }
-        otherwise = Why.PEERS_FAILED if self.is_given_up else Why.NO_HOLDER
-        return next((why for why, applies in reasons.items() if applies), otherwise)
+        return self.why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY)
 
 
 @dataclass(eq=False)
@@ -151,8 +157,8 @@ class Pull:
     #: Whether requests are left to the registry now, and whether any was; see `deadline.py`.
     is_late: bool = False
     was_late: bool = False
-    #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and its
-    #: queries are patient.
+    #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and
+    #: waits even for silent peers.
     needs_peers: bool = False
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False

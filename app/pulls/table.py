@@ -111,7 +111,7 @@ class Pulls:
         start = min(start, part.size or start)  # a client can ask for any range
         if part.origin is not None:
             self.advance(pull, part, start)
-        pull.needs_peers = pull.needs_peers or part.is_handed_back
+        pull.needs_peers = pull.needs_peers or part.why is Why.DEADLINE
         pull.active_at, part.requested_at = now, part.requested_at or now
         pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
@@ -400,6 +400,7 @@ class Pulls:
             "problem": pull.problem,
             "slowest_peer": pull.slowest_peer,
             "failovers": sum(part.failovers for part in parts),
+            "lost_peers": ",".join(sorted({f"{each.node}:{each.reason}" for part in parts for each in part.losses})),
             "why_registry": ",".join(sorted({part.why for part in parts if part.why and part.from_registry})),
         }
         log.info(

@@ -157,7 +157,7 @@ class Record:
         if self.found is None:
             return "miss"
         source, content = self.found
-        # After an empty response, containerd repeats its request; see `LateBody`.
+        # After an empty response, containerd repeats its request; see `app/fetch/source.py`.
         return "refused" if source == "peer" and problem and not content.peers() else "hit"
 
 

@@ -46,7 +46,7 @@ class Uploads:
     slots: int = 0
     bytes_per_s: int = 0  # limits the slots too, so that each body gets `LEAST_SHARE_BYTES_PER_S`
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
-    #: counts this node as unresponsive; one that is refused looks for other holders and asks again.
+    #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
     #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they insist. The coordinator
     #: may know another node that has the content, or that is just downloading it.

@@ -22,7 +22,7 @@ class Context(NamedTuple):
     security: Security = PLAIN
 
 
-class Part:
+class Component:
     """Base class for the parts of the protocol. Gives them the objects of the context."""
 
     def __init__(self, context: Context) -> None:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.effects import Address, SendDatagram
 from gossip.swim.queue import BroadcastQueue
 from gossip.swim.timers import Timer
@@ -28,7 +28,7 @@ COMPOUND_OVERHEAD = 2
 MESSAGE_OVERHEAD = 2
 
 
-class Dissemination(Part):
+class Dissemination(Component):
     """The gossip queues of one node."""
 
     def __init__(self, context: Context) -> None:

@@ -7,7 +7,7 @@ Source: SWIM paper §3.1 and §4.3, Lifeguard's nacks, memberlist `state.go` (`p
 
 from dataclasses import dataclass
 
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.effects import Address
 from gossip.swim.members import MemberRecord
@@ -32,7 +32,7 @@ class _Probe:
     missing_nacks: int = 1  # number of requested nacks that have not arrived; 1 if no member could be asked
 
 
-class Prober(Part):
+class Prober(Component):
     """Probes one member per interval. Suspects members that do not respond."""
 
     def __init__(self, context: Context, dissemination: Dissemination, streams: Streams, view: View) -> None:

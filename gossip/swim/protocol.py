@@ -14,7 +14,7 @@ from random import Random
 
 from gossip.errors import UsageError, WireError
 from gossip.membership import Member
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.effects import Address, Effect, Finished, Outbox
 from gossip.swim.members import MemberRecord, MemberTable, host_bytes
@@ -41,7 +41,7 @@ class LocalNode:
     tags: Mapping[str, str] = field(default_factory=dict)
 
 
-class Swim(Part):
+class Swim(Component):
     """A protocol node. Deterministic: the same calls with the same `rng` have the same effects."""
 
     def __init__(self, settings: Settings, local: LocalNode, rng: Random, security: Security = PLAIN) -> None:

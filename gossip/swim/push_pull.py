@@ -9,7 +9,7 @@ from functools import partial
 
 from gossip.errors import WireError
 from gossip.membership import MemberState
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.effects import Address, Finished, Notice
 from gossip.swim.serf import Serf
 from gossip.swim.streams import Streams
@@ -20,7 +20,7 @@ from gossip.wire.messages import SERF_VERSIONS, Alive, Dead, Message, NodeEntry,
 from gossip.wire.stream import encode_push_pull
 
 
-class PushPulls(Part):
+class PushPulls(Component):
     """Joins a cluster, responds to push/pulls, and starts push/pulls with random members at regular intervals."""
 
     def __init__(self, context: Context, view: View, serf: Serf, streams: Streams) -> None:

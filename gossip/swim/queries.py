@@ -11,7 +11,7 @@ Source: Serf `serf.go` (`handleQuery`), `query.go`, `internal_query.go`. Differe
 """
 
 from gossip.errors import WireError
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.events import EventWindow
 from gossip.wire import messages
@@ -27,7 +27,7 @@ RESPONSE_ACK = 1
 _KEY_QUERIES = frozenset({"_serf_list-keys", "_serf_install-key", "_serf_use-key", "_serf_remove-key"})
 
 
-class Queries(Part):
+class Queries(Component):
     """Forwards queries and responds to them. `clock` is Serf's Lamport clock for queries."""
 
     def __init__(self, context: Context, dissemination: Dissemination) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from gossip.errors import UsageError, WireError
 from gossip.membership import MAX_PAYLOAD_BYTES, MemberState
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.effects import Received
 from gossip.swim.events import EventWindow, LamportClock
@@ -22,7 +22,7 @@ from gossip.wire.messages import JoinIntent, LeaveIntent, SerfQuery, SerfState, 
 from gossip.wire.serf import RELAY, decode_serf, encode_serf
 
 
-class Serf(Part):
+class Serf(Component):
     """Handles Serf's messages for one node."""
 
     def __init__(self, context: Context, view: View, dissemination: Dissemination) -> None:

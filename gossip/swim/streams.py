@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from gossip.errors import WireError
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.effects import Address, CloseStream, OpenStream, WriteStream
 from gossip.swim.timers import Timer
 from gossip.wire import codec
@@ -32,7 +32,7 @@ class _Exchange:
     done: Done | None = None  # None for accepted streams
 
 
-class Streams(Part):
+class Streams(Component):
     """All open streams. Streams that this node opened have positive numbers, accepted streams negative ones."""
 
     def __init__(self, context: Context, respond: Respond, is_known: IsKnown) -> None:

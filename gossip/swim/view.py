@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from gossip.errors import WireError
 from gossip.membership import Member, MemberState
-from gossip.swim.context import Context, Part
+from gossip.swim.context import Component, Context
 from gossip.swim.dissemination import Dissemination
 from gossip.swim.effects import member_report
 from gossip.swim.members import Liveness, MemberRecord, stronger
@@ -45,7 +45,7 @@ def compatible(versions: Versions) -> bool:
     )
 
 
-class View(Part):
+class View(Component):
     """Applies messages about members to the member table.
 
     A node gossips about itself only after its first successful push/pull (`announcing`), since a cluster that refuses

@@ -15,14 +15,11 @@
     {{- fail "with access.kind nodePort, containerd may use another node's mirror, but the NetworkPolicy would block that: set networkPolicy.nodeCIDRs to the addresses of the nodes, or set networkPolicy.enabled to false" -}}
   {{- end -}}
 {{- end -}}
-{{- range list (list "resolve.timeout" $v.resolve.timeout "1ms" "10s") (list "resolve.deadline" $v.resolve.deadline "10ms" "30s") (list "drainTimeout" $v.drainTimeout "0s" "1h") (list "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "1ms" "5m") -}}
+{{- range list (list "resolve.timeout" $v.resolve.timeout "1ms" "1s") (list "drainTimeout" $v.drainTimeout "0s" "1h") (list "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "1ms" "5m") -}}
   {{- $value := include "rykte.milliseconds" (index . 1 | default (index . 2)) | int64 -}}
   {{- if or (lt $value (include "rykte.milliseconds" (index . 2) | int64)) (gt $value (include "rykte.milliseconds" (index . 3) | int64)) -}}
     {{- fail (printf "%s %s is out of range: set it to %s to %s" (index . 0) (index . 1) (index . 2) (index . 3)) -}}
   {{- end -}}
-{{- end -}}
-{{- if and $v.resolve.timeout $v.resolve.deadline (gt (include "rykte.milliseconds" $v.resolve.timeout | int64) (include "rykte.milliseconds" $v.resolve.deadline | int64)) -}}
-  {{- fail (printf "resolve.timeout %s is longer than resolve.deadline %s: make it shorter, or the deadline longer" $v.resolve.timeout $v.resolve.deadline) -}}
 {{- end -}}
 {{- $ports := list $v.ports.registry $v.ports.metrics $v.ports.gossip -}}
 {{- if ne (len (uniq $ports)) 3 -}}
@@ -81,7 +78,7 @@
 {{- if contains ":" $v.containerd.hosts.certsDir -}}
   {{- fail (printf "containerd.hosts.certsDir %s must be one directory, not a list: give the first directory of containerd's config_path" $v.containerd.hosts.certsDir) -}}
 {{- end -}}
-{{- range $name, $value := dict "resolve.timeout" $v.resolve.timeout "resolve.deadline" $v.resolve.deadline "drainTimeout" $v.drainTimeout "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "uninstall.timeout" $v.uninstall.timeout -}}
+{{- range $name, $value := dict "resolve.timeout" $v.resolve.timeout "drainTimeout" $v.drainTimeout "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "uninstall.timeout" $v.uninstall.timeout -}}
   {{- if not (or (kindIs "invalid" $value) (regexMatch "^([0-9]+(\\.[0-9]+)?(ms|s|m|h))+$" (toString $value))) -}}
     {{- fail (printf "%s %v is not a duration: write a number and ms, s, m or h, such as 20ms or 1m30s" $name $value) -}}
   {{- end -}}

@@ -249,8 +249,6 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_BOOTSTRAP_LEASE_NAME" (include "rykte.name" .)) }}
 {{- end }}
 {{- include "rykte.variable" (list "RYKTE_RESOLVE_TIMEOUT" $v.resolve.timeout) }}
-{{- include "rykte.variable" (list "RYKTE_RESOLVE_RETRIES" (int $v.resolve.retries)) }}
-{{- include "rykte.variable" (list "RYKTE_PROBE_DEADLINE" $v.resolve.deadline) }}
 {{- include "rykte.variable" (list "RYKTE_RESOLVE_TAGS" $v.resolveTags) }}
 {{- /* Without upstream, only the mirrors can resolve tags. */}}
 {{- include "rykte.variable" (list "RYKTE_FIXED_TAGS" ($v.fixedTags | default (ternary "" "." $v.containerd.hosts.upstream))) }}

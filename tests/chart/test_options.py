@@ -34,8 +34,6 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--encrypt-gossip": ("gossip.encrypt", False, "false"),
     "--gossip-label": ("gossip.label", "blue", "blue"),
     "--resolve-timeout": ("resolve.timeout", "30ms", "30ms"),
-    "--resolve-retries": ("resolve.retries", 10, "10"),
-    "--probe-deadline": ("resolve.deadline", "2s", "2s"),
     "--resolve-tags": ("resolveTags", False, "false"),
     "--fixed-tags": ("fixedTags", ":v", ":v"),
     "--fallback-tags": ("fallbackTags", ":v", ":v"),
@@ -189,7 +187,7 @@ def test_numbers_in_the_schema_are_accepted():
     numbers = {flag: schema_at(path) for flag, (path, value, text) in VALUES.items() if text == str(value)}
     limited = {flag: found for flag, found in numbers.items() if "maximum" in found}
     rates = {"--verify-rate", "--upload-rate"}
-    assert {"--resolve-retries", "--upload-slots", "--min-free-disk"} | rates == limited.keys()
+    assert {"--upload-slots", "--min-free-disk"} | rates == limited.keys()
     for flag, found in limited.items():
         for number in (found["minimum"], found["maximum"]):
             OPTIONS[flag].parse(str(number))

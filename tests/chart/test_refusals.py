@@ -93,14 +93,10 @@ REFUSED = {
         "serviceMonitor.scrapeTimeout 30s is longer than the interval 15s, .*set it to 15s or less",
     ),
     "a timeout that the program refuses": (
-        {"resolve.timeout": "11s", "resolve.deadline": "20s"},
-        "resolve.timeout 11s is out of range: set it to 1ms to 10s",
+        {"resolve.timeout": "11s"},
+        "resolve.timeout 11s is out of range: set it to 1ms to 1s",
     ),
     "a drain that the program refuses": ({"drainTimeout": "1h1ms"}, "drainTimeout 1h1ms is out of range"),
-    "a timeout after the deadline": (
-        {"resolve.timeout": "900ms", "resolve.deadline": "0.8s"},
-        "resolve.timeout 900ms is longer than resolve.deadline 0.8s",
-    ),
     "serf without an image": ({"gossip.engine": "serf"}, "needs gossip.serf.image.repository"),
     "serf with a label": ({**SERF, "gossip.label": "blue"}, "gossip.label has no effect with gossip.engine serf"),
     "a dashboard without a Grafana": (
@@ -135,4 +131,4 @@ def test_removed_values():
     """Helm removes values that are null. The chart then works without them."""
     removed = ("fixedTags", "gossip.key", "gossip.serf", "podMonitor", "resolve.timeout", "serviceMonitor.interval")
     assert refusal({"serviceMonitor.enabled": True, **dict.fromkeys(removed)}) == ""
-    assert refusal({"serviceMonitor": None, "resolve.deadline": None}) == ""
+    assert refusal({"serviceMonitor": None, "resolve.timeout": None}) == ""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
-from app.directory.protocol import DirectoryProtocol, Fetch
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import Delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
@@ -150,7 +150,7 @@ class DirectoryCluster:
                 for _ in range(2 if self.rng.random() < 0.1 else 1):  # some broadcasts arrive twice
                     self.at(self._later(), self._input(other, partial(self._receive, other, payload)))
 
-    def _fetch(self, node: Node, question: Fetch) -> None:
+    def _fetch(self, node: Node, question: DirectoryRequest) -> None:
         peer = self.nodes.get(question.member.name)
         lost = peer is None or self._parted(node, peer) or self.rng.random() < self.loss
         if peer is None or lost or peer.listens_at > self.now:

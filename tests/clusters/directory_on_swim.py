@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from app.directory.directory import Directory
-from app.directory.protocol import DirectoryProtocol, Fetch
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import TOPICS, Delta, encode_delta
 from app.node.engines import GOSSIP
 from app.telemetry.metrics import Metrics
@@ -229,7 +229,7 @@ class SwimDirectory:
             self.protocol.tick(self._simulation.now)
             self._serve()
 
-    def _fetched(self, question: Fetch) -> None:
+    def _fetched(self, question: DirectoryRequest) -> None:
         peer = self._cluster.by_name[question.member.name]
         network = self._simulation.network
         if peer._runs and network.connected(self.membership.address, peer.membership.address):

@@ -1,11 +1,12 @@
 """Real mirrors in simulated clusters: pulls of an image that some hosts have already."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
 from tests.clusters.pulls import Run
-from tests.clusters.pulls.scenario import MB, NEW, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from tests.clusters.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: The holders have pulled the image by this time, and the other hosts begin.
 AT_S = 30.0
@@ -60,3 +61,48 @@ def test_a_filtered_download_is_not_shared(run: Run) -> None:
     hosts = [Host(options={"registry_filter": ["/secret$"]})] * 2
     pulls, faults = [Pull(0, "secret"), Pull(1, "app", 3)], [Fault(Mishap.RESTART, 0.5, 0.3, host=0)]
     assert run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[1].registry_bytes > 60 * MB
+
+
+@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("has_registry", [True, False])
+@pytest.mark.parametrize(("after_s", "for_s"), [(-0.1, 1.5), (0.005, 1.5), (0.3, 5.0)])
+def test_the_only_holder_pauses(run: Run, release: str, has_registry: bool, after_s: float, for_s: float) -> None:
+    """A pause that is shorter than the deadline costs no layer from the registry, and fails no pull in an outage."""
+    outage = [] if has_registry else [Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)]
+    pull = run(held([Host()], [Host(release)], Fault(Mishap.FREEZE, AT_S + after_s, for_s, host=0), *outage)).pulls[1]
+    assert pull.registry_bytes < NO_LAYER
+    assert pull.seconds < for_s + 1.5
+
+
+@pytest.mark.parametrize(
+    ("mishap", "after_s", "for_s"),
+    [(Mishap.FREEZE, 0.1, 8), (Mishap.CUT, 0.1, 8), (Mishap.CUT, -0.1, 1.5), (Mishap.CRASH, 0.1, 1.5)],
+)
+def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
+    """Without a registry, the first attempt waits for the holder, even if the gossip has given it up."""
+    faults = Fault(mishap, AT_S + after_s, for_s, host=0), Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)
+    assert run(held([Host()], [Host()], *faults)).pulls[1].seconds < for_s + 2.5
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("mishap", "lost_s"), [(Mishap.CRASH, 0.2), (Mishap.REBOOT, 2.2)])
+def test_a_dead_holder_is_replaced(run: Run, mishap: Mishap, lost_s: float, seed: int) -> None:
+    """If a holder dies, the other one sends the rest. The pull loses time only until it notices a silent death."""
+    scenario = held([Host(link=25 * MB)] * 2, [Host()], Fault(mishap, AT_S + 0.6, 30, host=0))
+    pull = run(replace(scenario, seed=seed)).pulls[2]
+    assert pull.registry_bytes < NO_LAYER
+    assert pull.seconds < 60 / 25 + lost_s
+
+
+@pytest.mark.parametrize(("options", "most_s"), [({}, 2 * 6 + 2), (NO_DEADLINE, 20 + 6 + 6)])
+def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], most_s: float) -> None:
+    """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
+    outcome = run(held([Host()], [Host(options=options)], Fault(Mishap.FREEZE, AT_S + 0.1, 60, host=0)))
+    assert 6 < outcome.pulls[1].seconds < most_s
+
+
+def test_busy_holders_without_a_deadline(run: Run) -> None:
+    """With `--max-slowdown off`, hosts wait for an upload slot, however much faster the registry would be."""
+    host = Host(link=12 * MB, options=NO_DEADLINE | {"upload_slots": "1", "herd": "false"})
+    outcome = run(replace(held([host], [host] * 2), uplink=125 * MB))
+    assert max(each.registry_bytes for each in outcome.pulls[1:]) < NO_LAYER

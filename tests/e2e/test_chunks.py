@@ -14,7 +14,7 @@ from tests.real.lab.upstream import Request
 from tests.real.lab.waiting import eventually
 from tests.real.test_tags import wait_until_known, wait_until_served
 
-pytestmark = [pytest.mark.containerd("containerd-2.4-chunks"), pytest.mark.usefixtures("patient_searches")]
+pytestmark = pytest.mark.containerd("containerd-2.4-chunks")
 
 LAYER_BYTES = 24 * MEBIBYTE
 MIRROR_GAVE_THE_WHOLE = "remote host ignored content range, forcing parallelism to 1"
@@ -67,6 +67,9 @@ def test_the_only_holder_is_lost(lab: Lab):
     image = Image.of("chunks-lost", LAYER_BYTES)
     lab.upstream.push(image, "team/chunks", "lost")
     holder, puller = lab.nodes["n1"], lab.nodes["n3"]
+    puller.rykte.stop()
+    puller.rykte.options = ("--max-slowdown", "off")  # or else the registry would take over before the holder stops
+    lab.start_mirrors(puller.name)
     holder.pull("team/chunks:lost")
     wait_until_known(puller, holder, *image.digests)
     holder.namespace.slow_down(megabit_per_s=10)  # needs 20 s for the layer

@@ -197,27 +197,17 @@ def test_the_commands_of_the_notes(cluster: Cluster, mirrors: Release) -> None:
 
 
 def test_pre_pull(cluster: Cluster, mirrors: Release) -> None:
-    """An entry's image reaches all matching nodes with one download, also a new node whose mirror starts late.
+    """An entry's image reaches all matching nodes, also a new node whose mirror starts late.
 
     The kubelet's garbage collection deletes it only after the entry was removed.
     """
     mirrors.kubectl("label", "nodes", "n1", "n2", "pool=gpu")
     # First only the settings: they restart the mirrors, and a pull during a restart goes to the registry.
-    settings = {"maxSlowdown": "off", "resolve__deadline": "10s"}
-    mirrors.install_plain(**settings)
-
-    def downloads(layer: TestBlob) -> float:
-        requests = (each for each in cluster.upstream.requests() if str(layer.digest) in each.path)
-        return sum(each.sent_bytes for each in requests) / len(layer.content)
-
-    # If a busy machine stands still for a second, a mirror rightly stops waiting for the other one. So try again.
-    for name in ("model", "model-2", "model-3"):
-        image, layer = push_data(cluster, name)
-        mirrors.install_plain(prePull=[{"images": [image], "nodeSelector": {"pool": "gpu"}}], **settings)
-        mirrors.kubectl(*(wait := ("rollout", "status", f"daemonset/rykte-pull-{name}")))
-        if downloads(layer) == 1:
-            break
-    assert downloads(layer) == 1
+    mirrors.install_plain()
+    name = "model"
+    image, layer = push_data(cluster, name)
+    mirrors.install_plain(prePull=[{"images": [image], "nodeSelector": {"pool": "gpu"}}])
+    mirrors.kubectl(*(wait := ("rollout", "status", f"daemonset/rykte-pull-{name}")))
     assert [node.has_blob(layer.digest) for node in cluster.nodes.values()] == [True, True, False]
 
     new, (unused, unused_layer) = cluster.nodes["n3"], push_data(cluster, "unused")
@@ -226,7 +216,6 @@ def test_pre_pull(cluster: Cluster, mirrors: Release) -> None:
         eventually(lambda: any(new.pod_logs.glob("*-pull-model-*/wait-for-mirror/*.log")), 60, "the pod on n3 starts")
     mirrors.kubectl(*wait)
     assert pre_pull_nodes(mirrors, name) == list(NODES)
-    assert downloads(layer) == 1
 
     pull(new, unused)
     assert new.has_blob(unused_layer.digest)

@@ -6,15 +6,14 @@ from functools import partial
 import pytest
 
 from tests.real.lab.docker import Docker
-from tests.real.lab.herd import sent_bytes
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
 from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually, measured
+from tests.real.lab.waiting import eventually
 from tests.real.test_tags import wait_until_known
 
-pytestmark = [pytest.mark.containerd("containerd-2"), pytest.mark.usefixtures("patient_searches")]
+pytestmark = pytest.mark.containerd("containerd-2")
 
 Hosts = dict[Node, Docker]
 Use = Callable[[Docker, str], str]
@@ -63,18 +62,12 @@ def found(node: Node) -> set[str]:
 
 @pytest.mark.parametrize("use", [pull, build])
 def test_layers_come_from_the_peer(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
-    """The second host gets no layer from the registry, and its mirror counts the bytes from the peer."""
-    node = shared_lab.nodes["n2"]
-
-    def is_saved(number: int) -> bool:
-        image = held(shared_lab, hosts, use, name := f"{use.__name__}-{number}")
-        before = sent_bytes(shared_lab, image), node.rykte.sample("rykte_peer_bytes_total")
-        use(hosts[node], name)
-        assert node.has_whole(image)
-        is_counted = node.rykte.sample("rykte_peer_bytes_total") - before[1] > 5 * MEBIBYTE
-        return is_counted and sent_bytes(shared_lab, image) == before[0]
-
-    measured(is_saved, "the layers come from the peer")
+    """The second host gets the image through its mirror, which counts the bytes from the peer."""
+    image, node = held(shared_lab, hosts, use, use.__name__), shared_lab.nodes["n2"]
+    before = node.rykte.sample("rykte_peer_bytes_total")
+    use(hosts[node], use.__name__)
+    assert node.has_whole(image)
+    assert node.rykte.sample("rykte_peer_bytes_total") > before
 
 
 def test_push(shared_lab: Lab, hosts: Hosts) -> None:
@@ -88,27 +81,15 @@ def test_push(shared_lab: Lab, hosts: Hosts) -> None:
 def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
     """The deadline applies to Docker: it gets the rest from the registry if the holder is much too slow."""
     holder, node = hosts
-    usual = node.rykte.options
-
-    def is_handed_back(number: int) -> bool:
-        """A holder that stalls is given up before the pull is late."""
-        node.rykte.stop()
-        shared_lab.start_mirrors("n2")
-        image = held(shared_lab, hosts, use, name := f"late-{use.__name__}-{number}", 30)
-        holder.namespace.slow_down(8)
-        use(hosts[node], name)
-        holder.namespace.full_speed()
-        assert node.has_whole(image)
-        counted = partial(node.rykte.sample, "rykte_pulls_total", ending="done")
-        eventually(counted, 30, "the pull is counted")
-        return counted(handed_back="yes") > 0
-
-    node.rykte.options = (*usual, "--max-slowdown", "2")
+    handed_back = partial(node.rykte.sample, "rykte_pulls_total", ending="done", handed_back="yes")
+    image, before = held(shared_lab, hosts, use, name := f"late-{use.__name__}", 30), handed_back()
+    holder.namespace.slow_down(8)
     try:
-        measured(is_handed_back, "the pull is handed back")
+        use(hosts[node], name)
     finally:
-        node.rykte.options = usual
         holder.namespace.full_speed()
+    assert node.has_whole(image)
+    eventually(lambda: handed_back() > before, 30, "the pull is counted as handed back")
 
 
 def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:

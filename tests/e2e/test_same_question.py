@@ -1,13 +1,9 @@
 """A repeated request gets the same response: nothing that a mirror learns from the first request causes a 404 later."""
 
-import pytest
-
 from tests.real.lab.image import Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
 from tests.real.lab.waiting import eventually
-
-pytestmark = pytest.mark.usefixtures("patient_searches")
 
 _REPOSITORY, _BLOBS = "team/asked-twice", 144
 

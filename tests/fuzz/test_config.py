@@ -28,7 +28,6 @@ def test_errors_name_the_option(given_: dict[str, str | list[str]], environ: dic
         assert not unnamed and error.mistakes, unnamed  # noqa: PT017, PT018 - either outcome is right here
     else:
         assert all(0 < port < 65536 for _, port in (config.registry_addr, config.metrics_addr, config.gossip_addr))
-        assert config.resolve_timeout_s <= config.probe_deadline_s
 
 
 @given(st.sampled_from(_OPTIONS), _TEXT)

@@ -27,8 +27,6 @@ _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
 _FOR_TESTS = {
     "mirroredRegistries": [f"http://{REGISTRY}"],
     "log__level": "debug",
-    "maxSlowdown": "off",  # on a busy machine, any pull could become late
-    "resolve__deadline": "10s",  # while the registry is blocked, a search that a stall ends would fail the pull
     "fixedTags": ".",  # the cluster resolves all tags at once, because tests block the registry
 }
 

@@ -39,25 +39,11 @@ def _interrupt(signum: int, frame: FrameType | None) -> None:
 
 
 @pytest.fixture(scope="module")
-def release(request: pytest.FixtureRequest) -> Iterator[Release]:
-    """The containerd release to test with. If it is not installed, the tests fail and name the remedy.
-
-    The mirrors have no deadline unless a test sets one. The tests share the CPUs, so any pull could become late, and
-    then its bytes would come from the registry. The soak test and the simulation have one.
-    """
+def release(request: pytest.FixtureRequest) -> Release:
+    """The containerd release to test with. If it is not installed, the tests fail and name the remedy."""
     found: Release = request.param
     print(f"{found.label} is {found.check()}")
-    with pytest.MonkeyPatch.context() as environment:
-        environment.setenv("RYKTE_MAX_SLOWDOWN", "off")
-        yield found
-
-
-@pytest.fixture(scope="module")
-def patient_searches() -> Iterator[None]:
-    """Let the module's mirrors search a holder for 10 s, so that a peer that stalls does not turn a hit into a miss."""
-    with pytest.MonkeyPatch.context() as environment:
-        environment.setenv("RYKTE_PROBE_DEADLINE", "10s")
-        yield
+    return found
 
 
 @pytest.fixture(scope="module")

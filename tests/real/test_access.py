@@ -25,8 +25,6 @@ from tests.real.lab.runname import RunName
 from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 NAME = "registry.example/app:1"
 IMAGE, OTHER = build_image([b"right"]), build_image([b"of the stranger"])
 TAG, LAYER = "/v2/app/manifests/1?ns=registry.example", f"/v2/app/blobs/{IMAGE.layers[0].digest}?ns=registry.example"

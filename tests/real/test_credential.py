@@ -22,8 +22,6 @@ from tests.real.lab.waiting import eventually
 from tests.real.test_doctor import wait_for_faults
 from tests.real.test_tags import requests_during, wait_until_known
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 _RECORDER_PORT, _CACHE_PORT = 5999, 5998
 
 

@@ -16,8 +16,6 @@ from tests.real.lab.lab import Lab
 from tests.real.lab.process import Process
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 PORT = 9099
 _ALERTS = Path(__file__).parents[2] / "helm/files/alerts.yaml"
 _CONFIG = """\

@@ -4,7 +4,6 @@
 """
 
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
 
@@ -12,25 +11,21 @@ from tests.real.lab.herd import sent_bytes
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually, measured
+from tests.real.lab.waiting import eventually
 from tests.real.test_tags import wait_until_known
-
-pytestmark = pytest.mark.usefixtures("patient_searches")
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
-    """Two nodes whose mirrors have the default deadline."""
+    """Two running nodes."""
     shared_lab.heal()
-    for node in shared_lab.nodes.values():
-        node.rykte.options = ("--max-slowdown", "2")
     shared_lab.start_mirrors("n1", "n2")
     yield shared_lab
     shared_lab.heal()
 
 
 def held_by_a_slow_node(lab: Lab, name: str, *mebibytes: int, megabit_per_s: int = 8) -> Image:
-    """Return an image that n1 has, and sends slowly. For one layer, the default speed does not count as a stall."""
+    """Return an image that n1 has, and sends slowly."""
     image, holder = Image.of(name, *(size * MEBIBYTE for size in mebibytes)), lab.nodes["n1"]
     lab.upstream.push(image, name, "v1")
     holder.pull(f"{name}:v1")
@@ -41,27 +36,14 @@ def held_by_a_slow_node(lab: Lab, name: str, *mebibytes: int, megabit_per_s: int
 
 def test_the_registry_takes_over(lab: Lab) -> None:
     """containerd gets the rest of the layer from the registry, and the metrics show where the bytes came from."""
-    node = lab.nodes["n2"]
-
-    def is_handed_back(number: int) -> bool:
-        """A holder that stalls is given up before the pull is late."""
-        lab.heal()
-        image = held_by_a_slow_node(lab, f"late-{number}", 30)
-        before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
-        node.pull(f"late-{number}:v1")
-        assert node.has_whole(image)
-        handed_back = partial(node.rykte.sample, "rykte_pulls_total", ending="done", handed_back="yes")
-        eventually(lambda: handed_back() or node.rykte.timed_out(), 30, "it is counted")
-        if not handed_back():
-            node.rykte.stop()
-            lab.start_mirrors("n2")
-            return False
-        counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
-        assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
-        assert counted > 10 * MEBIBYTE
-        return True
-
-    measured(is_handed_back, "the holder does not stall")
+    image, node = held_by_a_slow_node(lab, "late", 30), lab.nodes["n2"]
+    before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
+    node.pull("late:v1")
+    assert node.has_whole(image)
+    eventually(lambda: node.rykte.sample("rykte_pulls_total", ending="done", handed_back="yes"), 30, "it is counted")
+    counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
+    assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
+    assert counted > 10 * MEBIBYTE
 
 
 @pytest.mark.parametrize(("mebibytes", "megabit_per_s"), [([7], 8), ([1] * 4, 2)], ids=["late", "stalled"])

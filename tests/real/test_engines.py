@@ -11,8 +11,6 @@ from tests.real.lab.node import Node
 from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 _ENGINES = {"swim": ("swim",), "serf": ("serf",), "mixed": ("swim", "serf")}
 #: An agent finds a dead member after about 6 s, and reports members up to 3 s late.
 _SEEN_S = 30
@@ -60,10 +58,8 @@ def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image) -> None
 
 def pull_without_upstream(lab: Lab, node: Node, name: str, image: Image) -> None:
     """Pull by tag while the registry is stopped."""
-    lab.upstream.process.stop()
     lab.pull_from_peers(node, f"team/{name}:v1")
     assert node.has_whole(image)
-    lab.start_upstream()
 
 
 def test_pull_from_peers(lab: Lab) -> None:

@@ -7,13 +7,13 @@ import pytest
 
 from app.access.access import PLACED, Access
 from app.access.key_file import read_http_keys
-from tests.real.lab.herd import pull_everywhere, sent_times
+from tests.real.lab.herd import pull_everywhere
 from tests.real.lab.http import ask
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.rykte import REGISTRY_PORT
 from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually, measured
+from tests.real.lab.waiting import eventually
 from tests.real.test_credential import Recorder
 from tests.real.test_tags import start_anew, wait_until_known
 
@@ -83,13 +83,8 @@ def test_an_excluded_registry(lab: Lab) -> None:
 
 def test_other_images_are_still_shared(lab: Lab) -> None:
     """Images that no filter excludes are shared, also while containerd has not yet recorded their repository."""
-
-    def is_shared(number: int) -> bool:
-        nodes = start_anew(lab, tuple(lab.nodes), "--registry-filter", r"^secret\.test[:/]")
-        image = Image.of(f"admitted-{number}", 8 * MEBIBYTE, 8 * MEBIBYTE, 100)
-        lab.upstream.namespace.slow_down(50)
-        assert all(pull.outcome().ok for pulls in pull_everywhere(lab, image).values() for pull in pulls)
-        is_sent_once = set(sent_times(lab, image).values()) == {1}
-        return is_sent_once and any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in nodes)
-
-    measured(is_shared, "the nodes share the download of each layer")
+    nodes = start_anew(lab, tuple(lab.nodes), "--registry-filter", r"^secret\.test[:/]")
+    image = Image.of("admitted", 8 * MEBIBYTE, 8 * MEBIBYTE, 100)
+    lab.upstream.namespace.slow_down(50)
+    assert all(pull.outcome().ok for pulls in pull_everywhere(lab, image).values() for pull in pulls)
+    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in nodes)

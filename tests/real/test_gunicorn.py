@@ -36,8 +36,6 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1", "n2")) as lab:
         lab.nodes["n1"].rykte.gunicorn_flags = ("--bind", f":{REGISTRY_PORT}")
         lab.nodes["n2"].rykte.gunicorn_flags = ()
-        for node in lab.nodes.values():
-            node.rykte.options = ("--probe-deadline", "30s")  # so that a slow machine sends no pull to the registry
         yield lab
 
 

@@ -17,8 +17,6 @@ from tests.real.lab.process import Process
 from tests.real.lab.rykte import REGISTRY_PORT
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 _PORT = 5999
 _FOREIGN = Image.of("foreign", 1000)
 
@@ -95,4 +93,5 @@ def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: La
         assert victim.has_whole(image), name
         eventually(lambda image=image: f"manifests/{image.digest}" in liar.tail(1000), 10, "the member was asked")
     # The member's responses count as genuine, so only the verification has stopped the others.
-    assert not any(images["truth"].digest in each.path for each in shared_lab.upstream.requests()[earlier:])
+    downloaded = [each.path for each in shared_lab.upstream.requests()[earlier:] if each.method == "GET"]
+    assert not any(images["truth"].digest in path for path in downloaded)

@@ -21,8 +21,6 @@ from tests.real.lab.node import Node
 from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
@@ -91,17 +89,13 @@ def trusted(lab: Lab, seed: str) -> tuple[Image, str, Path]:
     return found
 
 
-def pull_until_noticed(lab: Lab, image: Image, name: str) -> None:
-    """Let the second node pull until the first one knows of the damage. It may not be asked if it has stalled."""
+def pull_and_notice(lab: Lab, image: Image, name: str) -> None:
+    """Let the second node pull, and wait until the first one knows of the damage."""
     first, second = lab.nodes["n1"], lab.nodes["n2"]
-
-    def is_noticed() -> bool:
-        second.pull(name)
-        assert second.has_whole(image)
-        second.remove(name)
-        return damaged(first) == 1
-
-    eventually(is_noticed, 40, "the mirror knows of the damage")
+    second.pull(name)
+    assert second.has_whole(image)
+    second.remove(name)
+    eventually(lambda: damaged(first) == 1, 40, "the mirror knows of the damage")
 
 
 def test_downloaded_content_is_not_hashed_again(lab: Lab):
@@ -122,14 +116,13 @@ def test_wrong_bytes_in_a_layer(lab: Lab):
     first, third = lab.nodes["n1"], lab.nodes["n3"]
     right = path.read_bytes()[-10:]
     write_end(path, b"not right!")
-    pull_until_noticed(lab, image, name)
+    pull_and_notice(lab, image, name)
     assert first.rykte.sample("rykte_verification_failures_total", source="local") == 1
     assert "content is damaged" in first.rykte.process.tail(1000)
     wait_until_told(lab, first, image, held=False)
     write_end(path, right)
     wait_until_told(lab, first, image, held=True)
     assert damaged(first) == 0
-    lab.upstream.process.stop()
     lab.pull_from_peers(third, name)
     assert third.has_whole(image)
 
@@ -169,7 +162,7 @@ def test_a_layer_that_is_damaged_before_the_mirror_starts(lab: Lab):
     lab.nodes["n1"].rykte.process.stop()
     write_end(path, b"not right!")
     lab.start_mirrors()
-    pull_until_noticed(lab, image, name)
+    pull_and_notice(lab, image, name)
 
 
 @pytest.mark.parametrize("change", [-1, 1], ids=["shorter", "longer"])

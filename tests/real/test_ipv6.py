@@ -12,8 +12,6 @@ from tests.gossip.wire.encryption import SECRETS
 from tests.images import build_image, write_layout
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 NAME = "registry.example/team/app:1.0"
 IMAGE = build_image([b"one", b"two"])
 

@@ -21,8 +21,6 @@ from tests.real.lab.waiting import eventually
 from tests.real.test_doctor import wait_for_faults
 from tests.real.test_tags import wait_until_known
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 _CONTAINERD_METRICS_PORT = 1338
 
 

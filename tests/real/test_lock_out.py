@@ -22,9 +22,7 @@ from tests.real.lab.rykte import REGISTRY_PORT
 from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 from tests.real.test_credential import change_keys
-from tests.real.test_tags import push, requests_during, wait_until_served
-
-pytestmark = pytest.mark.usefixtures("patient_searches")
+from tests.real.test_tags import push, wait_until_served
 
 PLANTED = "team/planted/manifests/main"
 
@@ -104,7 +102,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     assert serf(cluster, "join", first.namespace.address).returncode != 0
     eventually(lambda: second.rykte.alive_members() == {"n1", "n2"}, 30, "only the honest nodes are members")
     wait_until_served(second, first, "team/app:main", *image.digests)
-    assert requests_during(cluster, lambda: second.pull("team/app:main")) == []
+    cluster.pull_from_peers(second, "team/app:main")
 
     hostile.rykte.stop()
     assert hostile.rykte.agent is not None

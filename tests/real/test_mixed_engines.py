@@ -15,8 +15,6 @@ from tests.images import TestImage, build_image, write_layout
 from tests.real.lab.waiting import eventually
 from tests.real.serf_agent import SerfAgent
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 #: An agent reports members up to 3 s late, and finds a dead one after about 5 s.
 SEEN_S = 20
 

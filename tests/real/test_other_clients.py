@@ -28,7 +28,6 @@ class Mirrors:
         self.net = net
         keys = net.keys("keys")
         rules = ("--fixed-tags", ":1$", "--private-registry", "private.example", "--registry-filter", "^excluded")
-        rules += ("--resolve-timeout", "10s", "--probe-deadline", "30s")  # these clients have no other host to ask
         self.holder, self.other = (
             Machine(net, "holder", IMAGES, *rules, keys=keys),
             Machine(net, "other", {}, *rules, keys=keys),

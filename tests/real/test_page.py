@@ -100,7 +100,6 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     write_layout(holder.layout, {IMAGE: build_image(layers=[random.Random(0).randbytes(MB) * 100])})
     write_layout(puller.layout, {})
     for node, seed in ((holder, None), (puller, holder)):
-        node.options = ("--probe-deadline", "30s")  # a busy machine must not turn the hit into a miss
         page.servers.callback(node.stop)
         node.start(seed)
         eventually(node.is_ready, _WAIT_S, f"{node.name} is ready")

@@ -14,8 +14,6 @@ from tests.real.lab.upstream import LOGIN, NAME
 from tests.real.lab.waiting import eventually
 from tests.real.test_tags import push, requests_during, wait_until_known, wait_until_served
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 PRIVATE, PUBLIC = "team/private", "team/public"
 LOGINS = ("", "puller:wrong")
 

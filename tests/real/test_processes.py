@@ -14,8 +14,6 @@ from tests.images import build_image, write_layout
 from tests.real.lab.waiting import eventually
 from tests.real.serf_agent import SerfAgent
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 IMAGE = "registry.test/team/app:1.0"
 GOSSIP_PORT = 7946
 

@@ -15,8 +15,6 @@ from tests.real.lab.upstream import NAME, Request
 from tests.real.lab.waiting import eventually
 from tests.real.test_tags import wait_until_served
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
@@ -180,7 +178,8 @@ def test_serving_mirror_lost_mid_layer(lab: Lab, fault: Callable[[Node], None]):
         outcome = call.outcome()
         assert outcome.ok, outcome
 
-    assert requests_during(lab, pull) == []
+    with lab.without_upstream():
+        pull()
     assert puller.has_whole(image)
 
 
@@ -231,8 +230,7 @@ def test_late_joiner(lab: Lab):
     lab.start_containerds("n4")
     lab.start_mirrors("n4")
     wait_until_shared(lab, lab.nodes["n1"], "team/late:v1", image)
-    asked = requests_during(lab, lambda: joiner.pull("team/late:v1"))
-    assert asked == []
+    lab.pull_from_peers(joiner, "team/late:v1")
     assert joiner.has_whole(image)
     joiner.pull("team/late:own")
     wait_until_shared(lab, joiner, "team/late:own", own)

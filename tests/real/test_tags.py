@@ -19,8 +19,6 @@ from tests.real.lab.process import Process
 from tests.real.lab.upstream import LOGIN, NAME, PORT, Request
 from tests.real.lab.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("patient_searches")
-
 FIXED = "team/fixed"
 
 

@@ -20,7 +20,7 @@ from tests.real.lab.upstream import NAME
 from tests.real.lab.waiting import eventually
 from tests.real.test_tags import wait_until_served
 
-pytestmark = [pytest.mark.containerd("containerd-1.6"), pytest.mark.usefixtures("patient_searches")]
+pytestmark = pytest.mark.containerd("containerd-1.6")
 
 #: The links also carry headers, gossip and the doctor's checks.
 _CLOSE = 0.02
@@ -40,6 +40,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         for node in lab.nodes.values():
             # With a limit, a body never changes to several holders, which would discard the bytes on their way.
             node.rykte.options = ("--upload-slots", "64", "--zone", "east" if node.name == "n3" else "west")
+            node.rykte.options += ("--max-slowdown", "off")  # the sums need each pull's source to be known
         yield lab
 
 

@@ -37,7 +37,7 @@ def test_documented_defaults() -> None:
     assert config.containerd_socket == Path("/run/containerd/containerd.sock")
     assert (config.containerd_namespace, config.containerd_content_path) == ("k8s.io", None)
     assert (config.engine, config.bootstrap) == ("swim", "none")
-    assert (config.resolve_timeout_s, config.resolve_retries, config.probe_deadline_s) == (0.02, 3, 1.0)
+    assert config.resolve_timeout_s == 0.02
     assert config.resolve_tags
     assert config.fixed_tags.search("docker.io/library/nginx:1.27") is None
     assert (config.default_registry, config.mirrored_registries, config.registry_filters) == ("docker.io", (), ())
@@ -128,7 +128,6 @@ def test_all_mistakes_are_reported_together() -> None:
         ({"bootstrap_lease_name": "a"}, "--bootstrap-lease-name has no effect without --bootstrap lease"),
         ({"bootstrap_lease_namespace": "a"}, "--bootstrap-lease-namespace has no effect without --bootstrap lease"),
         ({"bootstrap": "lease", "bootstrap_lease_name": "A"}, "--bootstrap-lease-name 'A' is not a name in Kubernetes"),
-        ({"resolve_timeout": "2s"}, "--resolve-timeout (2 s) is longer than --probe-deadline (1 s)"),
         ({"metrics_addr": ":7950"}, "--registry-addr and --metrics-addr are both 0.0.0.0:7950"),
         ({"metrics_addr": "127.0.0.1:7950"}, "--registry-addr and --metrics-addr are both 127.0.0.1:7950"),
         ({"gossip_addr": ":7951"}, "--metrics-addr and --gossip-addr are both 0.0.0.0:7951"),

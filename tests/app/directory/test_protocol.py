@@ -21,7 +21,7 @@ from app.directory.antientropy import (
     encode_wanted,
 )
 from app.directory.directory import TTL_S
-from app.directory.protocol import DirectoryProtocol, Fetch
+from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import Delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
@@ -50,8 +50,8 @@ class Bench:
     def broadcasts(self) -> list[Delta]:
         return [effect for effect in self.protocol.effects() if isinstance(effect, Delta)]
 
-    def fetches(self) -> list[Fetch]:
-        return [effect for effect in self.protocol.effects() if isinstance(effect, Fetch)]
+    def fetches(self) -> list[DirectoryRequest]:
+        return [effect for effect in self.protocol.effects() if isinstance(effect, DirectoryRequest)]
 
     def counted(self) -> dict[str, float]:
         """Return the increases of the directory's metrics since the last call."""
@@ -63,7 +63,7 @@ class Bench:
                         self._counted[" ".join((family.name, *sample.labels.values()))] = int(sample.value)
         return self._counted - before
 
-    def answer(self, question: Fetch, other: DirectoryProtocol) -> None:
+    def answer(self, question: DirectoryRequest, other: DirectoryProtocol) -> None:
         """Let the protocol of another node respond to the request."""
         answer = b"".join(other.answer(question.what, question.body, self.now))
         for _ in self.protocol.fetched(question.member, question.what, answer, self.now):
@@ -103,7 +103,7 @@ def test_nothing_is_broadcast_without_peers() -> None:
     newcomer = DirectoryProtocol(A, 7, random.Random(3), Metrics(), 0.0)
     newcomer.joined(HERE, 0.0)
     newcomer.tick(SETTLE_S)
-    (question,) = [effect for effect in newcomer.effects() if isinstance(effect, Fetch)]
+    (question,) = [effect for effect in newcomer.effects() if isinstance(effect, DirectoryRequest)]
     answer = b"".join(bench.protocol.answer(question.what, question.body, bench.now))
     list(newcomer.fetched(HERE, question.what, answer, 1.0))
     assert newcomer.directory.candidates(KEY) == [HERE]

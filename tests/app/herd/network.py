@@ -15,6 +15,7 @@ from app.herd.messages import (
 from app.herd.server import CoordinatorServer
 from app.oci.key import Digest
 from app.peers.errors import Declined, PeerError, Reason
+from app.peers.health import PeerHealth
 from app.peers.messages import BadMessage, PeerMessage
 from gossip.membership import Member, Membership
 from tests.fake_membership import FakeCluster
@@ -58,13 +59,14 @@ class Network:
         self.timeout_s: list[float] = []
         self.cluster = cluster = FakeCluster()
         self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
-        self.nodes = {name: Node(self.members[name], Client(self, name), clock) for name in names}
+        self.nodes = {name: Node(self.members[name], Client(self, name, clock), clock) for name in names}
 
 
 class Client:
     """Sends requests through the network, like `Peers.post`."""
 
-    def __init__(self, network: Network, sender: str) -> None:
+    def __init__(self, network: Network, sender: str, clock: Callable[[], float]) -> None:
+        self.health, self._clock = PeerHealth(clock), clock
         self._network = network
         self._sender = sender
 
@@ -77,6 +79,7 @@ class Client:
         self._network.connect_s.append(connect_s)
         self._network.timeout_s.append(timeout_s)
         if member.name in self._network.down:
+            self.health.unanswered(member.name, self._clock())
             raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
             return self._network.nodes[member.name].server.answer(

@@ -11,8 +11,8 @@ import pytest
 from app.content.growth import Growth
 from app.herd.parent import GrowingSource
 from app.source import Interrupted, SourceGone, Span
+from tests.app.fetch.clients import receive
 from tests.app.herd.growing_file import GrowingFile
-from tests.app.relay.clients import receive
 from tests.fake_peers import query_for
 from tests.fake_store import FakeStore
 

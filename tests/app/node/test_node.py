@@ -15,6 +15,7 @@ from app import __version__
 from app.admin.api import OPERATIONS
 from app.config.config import Config
 from app.node.node import Node
+from app.peers.health import PeerState
 from app.peers.tags import sharing_since
 from app.server.listener import Listener
 from app.server.worker import StartError
@@ -228,7 +229,7 @@ def test_leaving_node(tmp_path: Path) -> None:
         first, second = nodes
         wait(lambda: second.ask("manifests/1.0", method="HEAD").status == 200)
         assert len(second.node.peers.idle) == 1
-        second.node.health.failed(first.name)
+        second.node.peers.health.failed(first.name)
 
         first.node.leave()
 
@@ -239,7 +240,7 @@ def test_leaving_node(tmp_path: Path) -> None:
         assert first.node.not_ready() == "starting or stopping"
         # the second node has forgotten the first one, which would return with a new gossip name
         assert len(second.node.peers.idle) == 0
-        assert not second.node.health.resting(first.name)
+        assert second.node.peers.health.state(first.name) is PeerState.WELL
 
 
 def test_node_that_was_not_started(tmp_path: Path) -> None:
@@ -284,7 +285,7 @@ def test_sharing_needs_containerds_files(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(("option", "holders"), [({}, 3), ({"upload_slots": "2"}, 1), ({"upload_rate": "25MB"}, 1)])
 def test_limited_uploads(tmp_path: Path, option: dict[str, str], holders: int) -> None:
     """If nodes limit their uploads, each download comes from one holder at a time."""
-    assert make_node(tmp_path, 1, **option)._peer_source.peers.most_holders == holders
+    assert make_node(tmp_path, 1, **option)._peer_source.bodies.most_parallel == holders
 
 
 def test_single_node_is_ready(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.oci.key import Digest, Key, Tag
-from app.pulls.record import Ending, Origin, Part, Why
+from app.pulls.record import Ending, Origin, Why
 from app.source import PIECE_BYTES, Client, Kind
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query
 from tests.images import TestImage, build_image, build_index
@@ -75,23 +75,6 @@ def test_log_line_and_duration(scene: PullScene) -> None:
         "why_registry": "busy",
     }
     assert scene.count("rykte_pull_duration_seconds_sum", source="peers") == pytest.approx(7)
-
-
-@pytest.mark.parametrize(
-    ("part", "why"),
-    [
-        (Part(), Why.NO_HOLDER),
-        (Part(is_first=True), Why.FIRST),
-        (Part(is_first=True, failovers=1), Why.PEERS_FAILED),
-        (Part(is_first=True, was_unreachable=True), Why.PEERS_FAILED),
-        (Part(is_given_up=True), Why.PEERS_FAILED),
-        (Part(is_given_up=True, was_busy=True), Why.BUSY),
-        (Part(is_handed_back=True, failovers=1), Why.DEADLINE),
-    ],
-)
-def test_why_a_part_comes_from_the_registry(part: Part, why: Why) -> None:
-    """If several reasons apply, the record names the cause, and not what followed from it."""
-    assert part.why_left() is why
 
 
 def test_excluded_content(scene: PullScene) -> None:
@@ -231,7 +214,7 @@ def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: 
     """Each attempt has its own record. It has no deadline if the registry has refused what was handed back to it."""
     first = scene.begin(image)
     scene.request(FIRST)
-    first.parts[FIRST.digest].is_handed_back = "handed back" in end
+    first.parts[FIRST.digest].why = Why.DEADLINE if "handed back" in end else None
     scene.grow(FIRST, 0 if "refused" in end else MB)
     scene.wait(0.2)
     scene.cancel()
@@ -246,7 +229,7 @@ def test_a_holder_may_have_had_it(scene: PullScene, why: Why, pause_s: float) ->
     """If the registry refuses a layer for which holders were given up, the next attempt is patient with them."""
     first = scene.begin()
     scene.request(FIRST)
-    first.parts[FIRST.digest].why, first.parts[FIRST.digest].is_handed_back = why, why is Why.DEADLINE
+    first.parts[FIRST.digest].why = why
     scene.cancel()
     scene.wait(pause_s)
     assert scene.begin().needs_peers == (why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY))

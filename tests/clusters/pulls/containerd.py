@@ -193,10 +193,11 @@ class Containerd:
         """Pull a name of the mirror's check, and return the error. `tests/real/test_check.py` pins its meaning."""
         repository, _, digest = name.removeprefix(f"{CHECK_REGISTRY}/").partition("@")
         self.checks += repository != "control"
-        status, url = _head(f"http://{MIRROR[0]}:{MIRROR[1]}/v2/{repository}/manifests/{digest}?ns={CHECK_REGISTRY}")
-        if status == 307 and not url.startswith("http"):
-            return "failed to resolve reference: unsupported protocol scheme"
+        url = f"http://{MIRROR[0]}:{MIRROR[1]}/v2/{repository}/manifests/{digest}?ns={CHECK_REGISTRY}"
         try:
+            status, url = _head(url)
+            if status == 307 and not url.startswith("http"):
+                return "failed to resolve reference: unsupported protocol scheme"
             status = _head(url)[0] if status == 307 else status
         except OSError as error:
             return f'failed to resolve reference: Head "{url}": dial tcp: {error}'

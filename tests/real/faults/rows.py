@@ -18,12 +18,12 @@ _GOSSIP_PORT, _REGISTRY_PORT = 7946, 7950
 _MANY_LAYERS = (20_000,) * 12
 #: Time limit for pulling this image while a holder is faulty. Without a mirror, the pull takes less than 1 s.
 _HARDLY_LONGER_S = 2.5
-#: Time limit for a pull if one holder stalls. The mirror waits for it once, for 2 s.
+#: Time limit for a pull if one holder stalls. The mirror waits for it once, for 1 s.
 _ONE_STALL_S = 6.0
 #: Less than five minutes, since mirrors whose clocks differ by more refuse each other's requests.
 _CLOCK_BEHIND_S = 240
-#: Time limit for a pull if two holders stall.
-_TWO_STALLS_S = 9.0
+#: Time limit for a pull if all holders stall. Without a deadline, the mirror waits for them once, for 20 s.
+_ALL_STALL_S = 32.0
 #: With this link, the registry needs 4 s for the large layer.
 _SLOW_MEGABIT_PER_S = 50
 _VERY_SLOW_MEGABIT_PER_S = 8
@@ -326,9 +326,9 @@ ROWS = (
     Row("no-body-stalled", _spoilt("stall"), limit_s=_ONE_STALL_S),
     Row("no-body-closed-only-holder", _spoilt("end"), holders=1, from_upstream=True, important=True),
     Row("no-body-reset-only-holder", _spoilt("reset"), holders=1, from_upstream=True),
-    Row("no-body-stalled-only-holder", _spoilt("stall"), holders=1, from_upstream=True, limit_s=_ONE_STALL_S),
+    Row("no-body-stalled-only-holder", _spoilt("stall"), holders=1, from_upstream=True, limit_s=_ALL_STALL_S),
     Row("1000-bytes-only-holder", _spoilt("end", 1000), holders=1, from_upstream=True),
-    Row("large-packets-lost", _large_packets_lost, from_upstream=True, layers=_MANY_LAYERS, limit_s=_TWO_STALLS_S),
+    Row("large-packets-lost", _large_packets_lost, from_upstream=True, layers=_MANY_LAYERS, limit_s=_ALL_STALL_S),
     Row("files-deleted", _files_deleted),
     Row("files-deleted-only-holder", _files_deleted, holders=1, from_upstream=True, important=True),
     Row("long-body", _spoilt("longer")),

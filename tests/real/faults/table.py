@@ -48,12 +48,14 @@ class Result:
         return f"{told}  {self.problem or self.delay or 'ok'}"
 
 
-def run(lab: Lab, row: Row) -> Result:
+def run(lab: Lab, row: Row, *, has_upstream: bool = True) -> Result:
     """Run one row of the fault matrix with three nodes. Raises an error if its `Scene` can't be prepared."""
     scene = Scene(lab, row.name, row.holders, row.layers)
     try:
         scene.prepare()
         before = len(lab.upstream.requests())
+        if not has_upstream:
+            lab.upstream.process.stop()
         outcome = row.act(scene)
         lab.start_upstream()
         # the registry logs a size for HEAD too, although it sends no body

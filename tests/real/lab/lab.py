@@ -1,7 +1,8 @@
 """The whole lab: a registry and nodes on one network switch, which start and stop together."""
 
 import atexit
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from types import TracebackType
@@ -15,7 +16,7 @@ from tests.real.lab.containerd import Containerd, Release
 from tests.real.lab.docker import Docker
 from tests.real.lab.interception import Interception
 from tests.real.lab.network import Switch
-from tests.real.lab.node import Node, PullFailed
+from tests.real.lab.node import Node
 from tests.real.lab.runname import RunName
 from tests.real.lab.rykte import Rykte
 from tests.real.lab.upstream import NAME, Upstream
@@ -153,27 +154,21 @@ class Lab:
         self.start_upstream()
         self.start_containerds()
 
+    @contextmanager
+    def without_upstream(self) -> Iterator[None]:
+        """Stop the registry for a while. A pull that works meanwhile has come from the peers, however slow they are."""
+        was_running = self.upstream.process.is_running()
+        self.upstream.process.stop()
+        try:
+            yield
+        finally:
+            if was_running:
+                self.start_upstream()
+
     def pull_from_peers(self, node: Node, reference: str) -> None:
-        """Pull an image without a request for it to the registry, which may be stopped.
-
-        A mirror gives up a peer that stalls for 2 s, and may avoid it for a minute. Only then is the pull repeated.
-        """
-        address, path = node.namespace.address, f"/v2/{reference.partition(':')[0]}/"
-
-        def is_pulled() -> bool:
-            before = len(self.upstream.requests())
-            outcome = node.try_pull(reference)
-            asked = [it for it in self.upstream.requests()[before:] if it.client == address and path in it.path]
-            if outcome.ok and not asked:
-                return True
-            if not outcome.ok and (self.upstream.process.is_running() or not node.rykte.timed_out()):
-                raise PullFailed(f"{node.name}: {reference}: {outcome.status}: {outcome.message}")
-            assert node.rykte.timed_out(), f"no peer has stalled, but {node.name} asked the registry: {asked}"
-            if outcome.ok:
-                node.remove(reference)
-            return False
-
-        eventually(is_pulled, 40, f"{node.name} gets {reference} from its peers")
+        """Pull an image while the registry is stopped."""
+        with self.without_upstream():
+            node.pull(reference)
 
     def logs(self) -> dict[str, str]:
         """Return the last lines of all logs, by title."""

@@ -2,7 +2,6 @@
 
 import io
 import json
-import re
 import subprocess
 import sys
 import time
@@ -27,7 +26,6 @@ REGISTRY_PORT = 7950
 METRICS_PORT = 7951
 COMMAND = Path(sys.executable).with_name("rykte")
 GUNICORN = (str(COMMAND.with_name("gunicorn")), "-k", "gevent", "wsgi:app")
-_TIMEOUT = re.compile(r"peer (\S+): (?:did not answer in time|did not send the last|sends too slowly)")
 
 
 class Rykte:
@@ -162,10 +160,6 @@ class Rykte:
     def holders(self, reference: str) -> set[str]:
         """Return the names of the nodes that have the content according to this mirror, its own node included."""
         return {holder["node"] for holder in self.api(f"explain?image={reference}")["holders"]}
-
-    def timed_out(self) -> set[str]:
-        """Return the members for which this mirror has waited in vain since its start, according to its log."""
-        return set(_TIMEOUT.findall(self.process.log.read_text(errors="replace").rpartition("\n--- ")[2]))
 
     def sample(self, name: str, **labels: str) -> float:
         """Return the sum of a metric's samples with these labels, or 0.0 if there is none."""

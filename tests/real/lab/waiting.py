@@ -12,8 +12,6 @@ _SLOWER_THAN_ALONE = 3
 _SHORTEST_TIMEOUT_S = 30.0
 #: Seconds between two checks. The pause grows with the time waited, since each check takes CPU time from other tests.
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.3
-#: A stall spoils few measurements, and a fault of the mirror all of them.
-_MEASUREMENTS = 3
 
 
 def eventually(condition: Callable[[], T], timeout_s: float, what: str) -> T:
@@ -40,13 +38,3 @@ def eventually(condition: Callable[[], T], timeout_s: float, what: str) -> T:
         if waited_s > timeout_s:
             raise AssertionError(f"not within {timeout_s:g} s: {what} (last answer: {answer!r})")
         time.sleep(min(max(_SHORTEST_PAUSE_S, waited_s / 10), _LONGEST_PAUSE_S))
-
-
-def measured(measure: Callable[[int], object], what: str) -> None:
-    """Call `measure` with 0, 1 and 2 until it returns a true value. Raises `AssertionError` with the text `what`.
-
-    Use it for a saving that the mirrors give up on purpose if a process stalls, such as bytes from the registry.
-    `measure` makes a new image from its number. It asserts what must be true in any case, which is never repeated.
-    """
-    if not any(map(measure, range(_MEASUREMENTS))):
-        raise AssertionError(f"in none of {_MEASUREMENTS} measurements: {what}")

@@ -12,10 +12,10 @@ import structlog
 from gevent.pool import Pool
 
 from app.content.store import ContentStore
+from app.fetch.history import History
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.relay.history import History
 from gossip.membership import Membership
 
 log = structlog.get_logger()

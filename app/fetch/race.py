@@ -15,11 +15,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
-from app.resolver.probe import Answer, Failure, Full, Hit
+from app.fetch.settings import SLOW_S
+from app.peers.probe import Answer, Full, Hit, Miss, ProbeFailure
 from gossip.membership import Member
 
 #: The responses of peers that may have the content, the likeliest first. `None` stands for no response yet.
-_LIKELY = (Hit, type(None), Full, Failure)
+_LIKELY = (Hit, type(None), Full, ProbeFailure)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +29,7 @@ class RaceRules:
 
     resolve_timeout_s: float = 0.02
     retries: int = 3
-    deadline_s: float = 1.0
+    deadline_s: float = SLOW_S
     width: int = 3
 
 
@@ -44,9 +45,9 @@ class Won:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """No peer has reported the content. `full`: some peers may have it, but are too busy to send it now."""
+    """No peer has reported the content. The `rest` were asked, and may have it. None stands for no response yet."""
 
-    full: bool
+    rest: tuple[tuple[Member, Full | ProbeFailure | None], ...] = ()
 
 
 class Race:
@@ -86,7 +87,8 @@ class Race:
             waits = self._compare and self._awaited and now < min(self._window_end, self._deadline)
             return None if waits else self._won()
         if now >= self._deadline or not (self._awaited or self._can_widen):
-            return Lost(full=any(isinstance(answer, Full) for answer in self._answers.values()))
+            asked = ((each, self._answers.get(each.name)) for each in self._order if each not in self._unasked)
+            return Lost(tuple((each, answer) for each, answer in asked if not isinstance(answer, Hit | Miss)))
         return None
 
     def wake_at(self) -> float:

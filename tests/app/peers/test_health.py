@@ -1,6 +1,5 @@
 """Tests for the recorded health of peers, with a fake clock."""
 
-from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -8,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest
-from app.resolver.health import PeerHealth
+from app.peers.health import SILENT_S, PeerHealth, PeerState
 from gossip.membership import Member, MemberState
 from tests.fake_clock import FakeClock
 
@@ -28,7 +27,7 @@ def health(clock: FakeClock) -> PeerHealth:
 def rest_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
     """Return for how many seconds from now the peer is avoided, in steps of 0.25 s."""
     started = clock.now
-    while health.resting(name):
+    while health.state(name) is not PeerState.WELL:
         clock.now += 0.25
     rested, clock.now = clock.now - started, started
     return rested
@@ -36,10 +35,10 @@ def rest_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
 
 def test_an_unknown_peer_is_healthy(health: PeerHealth) -> None:
     """An unknown peer counts as healthy."""
-    assert not health.resting("a")
+    assert health.state("a") is PeerState.WELL
     assert health.latency_s("a") is None
     assert health.in_flight("a") == 0
-    assert not health.excluded("a", DIGEST)
+    assert "a" not in health.excluded(DIGEST)
 
 
 def test_counts_transfers(health: PeerHealth) -> None:
@@ -68,36 +67,57 @@ def test_latency_is_a_moving_mean(health: PeerHealth) -> None:
     assert health.latency_s("a") == pytest.approx(0.013)
 
 
-def test_failures_in_a_row(health: PeerHealth, clock: FakeClock) -> None:
-    """After each failure in a row, a peer is avoided twice as long, up to a minute."""
+def test_back_off(health: PeerHealth, clock: FakeClock) -> None:
+    """The back-off doubles up to a minute. Failures at the same time count as one, and only a body resets it."""
     rests = []
-    for _ in range(8):
+    for _ in range(7):
         health.failed("a")
+        health.failed("a")
+        health.answered("a", 0.001)
         rests.append(rest_s(health, clock, "a"))
-    assert rests == [1, 2, 4, 8, 16, 32, 60, 60]
-    for _ in range(2000):
-        health.failed("a")
-    assert rest_s(health, clock, "a") == 60
+        clock.now += rests[-1]
+    assert rests == [2, 4, 8, 16, 32, 60, 60]
+    health.delivered("a")
+    health.failed("a")
+    assert (rest_s(health, clock, "a"), health.state("b")) == (2, PeerState.WELL)
 
 
-def test_a_response_ends_the_rest(health: PeerHealth, clock: FakeClock) -> None:
-    """After a response, the peer counts as healthy, and the next failure counts as the first one."""
-    health.failed("a")
-    health.failed("a")
-    health.answered("a", 0.001)
-    assert not health.resting("a")
-    health.failed("a")
-    assert rest_s(health, clock, "a") == 1
+def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
+    """A peer is silent after 20 s without a body, however many requests have waited. Heads don't help it."""
+    for _ in range(int(SILENT_S)):
+        assert health.state("a") is not PeerState.SILENT
+        clock.now += 1
+        for _ in range(3):
+            health.answered("a", 0.001)
+            health.failed("a", 1.0)
+    assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.SILENT, 60)
+    clock.now += 121
+    health.failed("a", 1.0)
+    assert (health.state("a"), health.silent_s("a")) == (PeerState.FAILING, 1)
+
+
+@pytest.mark.parametrize("is_delivering", [False, True])
+def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool) -> None:
+    """A peer is silent if a later connection fails too, unless its bodies arrive. Any response ends that."""
+    if is_delivering:
+        health.delivered("a")
+    for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.SILENT:
+        asked_at, clock.now = clock.now, clock.now + 0.25
+        health.unanswered("a", asked_at, is_connected=False)
+        health.unanswered("a", asked_at, is_connected=False)
+        assert health.state("a") is expected
+    assert not health.responds(member("a"))
+    health.answered("a", None)
+    assert (health.state("a"), health.responds(member("a"))) == (PeerState.FAILING, True)
 
 
 def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
     """A peer that sent wrong bytes is excluded for this digest only, and for ten minutes."""
     health.gave_wrong_bytes("a", DIGEST)
-    assert health.excluded("a", DIGEST)
-    assert not health.excluded("a", Digest.of(b"else"))
-    assert not health.excluded("b", DIGEST)
-    clock.now += 600
-    assert not health.excluded("a", DIGEST)
+    clock.now += 599
+    assert (health.excluded(DIGEST), health.excluded(Digest.of(b"else"))) == (("a",), ())
+    clock.now += 1
+    assert not health.excluded(DIGEST)
 
 
 def test_probation(health: PeerHealth, clock: FakeClock) -> None:
@@ -113,116 +133,11 @@ def test_probation(health: PeerHealth, clock: FakeClock) -> None:
     assert not health.on_probation("b")
 
 
-@pytest.mark.parametrize("answers", [0, 1, 5])
-def test_a_peer_that_timed_out_must_deliver_a_body(health: PeerHealth, answers: int) -> None:
-    """A peer that timed out stays unresponsive until it has sent a body. A response to HEAD is not enough."""
-    assert not health.unresponsive("a")
-    health.timed_out("a")
-    for _ in range(answers):
-        health.answered("a", 0.001)
-    assert health.unresponsive("a")
-    assert health.doubtful("a")
-    assert not health.unresponsive("b")
-    health.delivered("a")
-    assert not health.unresponsive("a")
-
-
-@pytest.mark.parametrize("fail", [PeerHealth.timed_out, PeerHealth.stalled])
-def test_timeout_expires(health: PeerHealth, clock: FakeClock, fail: Callable[[PeerHealth, str], None]) -> None:
-    """Ten minutes after a timeout, the peer counts as healthy again."""
-    fail(health, "a")
-    clock.now += 599
-    assert health.unresponsive("a")
-    clock.now += 1
-    assert not health.unresponsive("a")
-
-
-def test_trials_of_an_unresponsive_peer(health: PeerHealth, clock: FakeClock) -> None:
-    """An unresponsive peer gets trial requests after growing pauses."""
-    waits = []
-    for _ in range(8):
-        for _ in range(3):
-            health.timed_out("a")
-        started = clock.now
-        while not health.trial_due("a"):
-            clock.now += 0.25
-        waits.append(clock.now - started)
-    assert waits == [1, 2, 4, 8, 16, 32, 60, 60]
-    health.delivered("a")
-    health.timed_out("a")
-    clock.now += 1
-    assert health.trial_due("a")
-
-
-def test_no_wait_after_slow_trials(health: PeerHealth, clock: FakeClock) -> None:
-    """If trial requests took too long, peers that timed out get no requests for two seconds. Others still do."""
-    health.timed_out("a")
-    clock.now += 1
-    assert health.trial_due("a")
-    health.trials_took_too_long()
-    assert not health.trial_due("a")
-    assert health.trial_due("well")
-    clock.now += 2
-    assert health.trial_due("a")
-
-
-def test_timeouts_do_not_affect_other_peers(health: PeerHealth) -> None:
-    """Timeouts of some peers don't affect the others."""
-    for number in range(100):
-        health.timed_out(f"dead-{number}")
-    assert not health.no_bodies_arrive
-    for number in range(100):
-        health.stalled(f"stalled-{number}")
-    assert health.unresponsive("stalled-99")
-    assert not health.unresponsive("well")
-    assert not health.doubtful("well")
-
-
-def test_three_peers_have_stalled(health: PeerHealth) -> None:
-    """After three peers have stalled, the node assumes that no bodies arrive, until a peer delivers one."""
-    for name in ("a", "a", "a", "b"):
-        health.stalled(name)
-    assert not health.no_bodies_arrive
-    health.stalled("c")
-    assert health.no_bodies_arrive
-    health.answered("d", 0.001)
-    assert health.no_bodies_arrive
-    health.delivered("d")
-    assert not health.no_bodies_arrive
-    assert health.unresponsive("a")
-
-
-def test_stalls_expire(health: PeerHealth, clock: FakeClock) -> None:
-    """The assumption that no bodies arrive ends after ten minutes, or when the stalled peers have left."""
-    for name in ("a", "b", "c"):
-        health.stalled(name)
-    clock.now += 600
-    assert not health.no_bodies_arrive
-    for name in ("d", "e", "f"):
-        assert not health.no_bodies_arrive
-        health.stalled(name)
-    assert health.no_bodies_arrive
-    health.forget("d")
-    assert not health.no_bodies_arrive
-
-
-def test_a_peer_that_did_not_deliver_is_excluded_for_a_minute(health: PeerHealth, clock: FakeClock) -> None:
-    """A peer that did not deliver some content is excluded for this digest for a minute."""
-    health.did_not_deliver("a", DIGEST)
-    health.gave_wrong_bytes("b", DIGEST)
-    health.did_not_deliver("b", DIGEST)
-    assert health.excluded("a", DIGEST)
-    assert not health.excluded("a", Digest.of(b"else"))
-    clock.now += 60
-    assert not health.excluded("a", DIGEST)
-    assert health.excluded("b", DIGEST)
-
-
 def test_forget(health: PeerHealth) -> None:
     """When a member leaves, everything about it is forgotten."""
     health.failed("a")
     health.forget("a")
-    assert not health.resting("a")
+    assert health.state("a") is PeerState.WELL
     health.forget("a")
 
 
@@ -233,9 +148,9 @@ def test_limited_number_of_peers(health: PeerHealth) -> None:
     for number in range(20_000):
         health.failed(f"made-up-{number}")
         health.gave_wrong_bytes(f"made-up-{number}", DIGEST)
-    assert not health.resting("first")
-    assert not health.excluded("first", DIGEST)
-    assert health.resting("made-up-19999")
+    assert health.state("first") is PeerState.WELL
+    assert "first" not in health.excluded(DIGEST)
+    assert health.state("made-up-19999") is not PeerState.WELL
 
 
 def test_load(health: PeerHealth, clock: FakeClock) -> None:

@@ -3,18 +3,20 @@
 from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
+from typing import Any
 
 import gevent
 import pytest
-from gevent.event import Event
+from gevent import socket
 
-from app.content.values import Descriptor
 from app.oci.key import Digest, Tag
-from app.pulls.record import Origin
-from app.pulls.source import PullSource
+from app.pulls.record import Origin, Why
 from app.pulls.speeds import Speed
-from app.source import Client, Content, Interrupted, Kind, Query, SourceGone, Span
-from tests.app.pulls.scene import IMAGE, MB, PullScene, query
+from app.source import Client, Interrupted, Kind, Query, SourceGone, Span
+from tests.app.fetch.clients import RelayBench, receive, relay
+from tests.app.pulls.scene import IMAGE, MB, query
+from tests.fake_peers import FakePeer, Request, Served, silent
+from tests.gossip.loopback import wait
 from tests.images import TestBlob
 
 FIRST, SECOND, THIRD = IMAGE.layers
@@ -22,50 +24,23 @@ FIRST, SECOND, THIRD = IMAGE.layers
 PACE = 10 * MB
 
 
-class Peers:
-    """A source and its body, which hang at one step."""
+class Scene(RelayBench):
+    """A pull whose only holder sends this many bytes of a layer, and then hangs. None: it sends no head."""
 
-    name = "peer"
+    sent: int | None = None
 
-    def __init__(self) -> None:
-        self.hangs_in, self.sent = "find", 0
-        self.queries: list[Query] = []
-
-    def find(self, query: Query) -> Content:
-        self.queries.append(query)
-        self._step("find")
-        return Content(Descriptor(query.key.reference, 10 * MB, ""), self._open)
-
-    def _open(self, _span: Span) -> "Peers":
-        self._step("open")
-        return self
-
-    def send_to(self, _client: object) -> None:
-        self._step("body")
-
-    def _step(self, name: str) -> None:
-        if name == self.hangs_in:
-            Event().wait()
-
-
-class Scene(PullScene):
-    def __init__(self) -> None:
-        super().__init__()
-        self.peers, self.is_up = Peers(), True
-        self.handed_back: list[Query] = []
+    def __init__(self, holders: Any) -> None:
+        super().__init__(holders)
+        holders[0].behave, self.attempts.exchange = self._behave, self
         self.told: list[str] = []
         self.clients: list[gevent.Greenlet] = []
-        self.source = PullSource(
-            self.peers,
-            self.pulls,
-            self,
-            self.clock,
-            2.0,
-            lambda _: self.is_up,
-            lambda _: not self.is_up,
-            self.handed_back.append,
-        )
         self.pull = self.begin()
+
+    def _behave(self, peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        if self.sent is not None:
+            head, body = Served(FIRST.content, FIRST.digest).answer(request)
+            connection.sendall(head + body[: self.sent])
+        return silent(peer, connection, request)
 
     def speed(self, _registry: str) -> Speed:
         return Speed(PACE)
@@ -79,51 +54,54 @@ class Scene(PullScene):
     def tell(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
         self.told.append(registry)
 
+    def stop(self) -> None:
+        pass
+
     def requested(self, request: Query) -> None:
-        self.source.requested(request)
+        self.attempts.requested(request)
 
     def look(self) -> None:
-        self.source.tick()
+        self.attempts.tick()
         gevent.idle()
 
     def get(self, request: Query) -> gevent.Greenlet:
-        """Send a request. The greenlet returns how it has ended."""
-        self.clients.append(gevent.spawn(self._get, request))
+        """Send a request, and wait until it hangs. The greenlet returns how it has ended."""
+        self.clients.append(client := gevent.spawn(self._get, request))
         gevent.idle()
-        return self.clients[-1]
+        part = self.pull.parts[request.key.reference]
+        wait(lambda: client.ready() or sum(part.senders.values()) == (self.sent or 0))
+        return client
 
     def _get(self, request: Query) -> str:
         try:
             if (content := self.source.find(request)) is None:
                 return "404"
-            content.open(Span(request.start or 0, 10 * MB)).send_to(None)
+            _, failure = receive(content.open(Span(request.start or 0, 10 * MB)))
         except SourceGone:
             return "404"
-        except Interrupted:
-            return "FIN"
-        return "sent"
+        return "FIN" if isinstance(failure, Interrupted) else "sent"
 
 
 @pytest.fixture
 def scene() -> Iterator[Scene]:
-    scene = Scene()
-    yield scene
-    gevent.killall(scene.clients)
+    with relay(silent, kind=Scene) as scene:
+        yield scene
+        gevent.killall(scene.clients)
 
 
-@pytest.mark.parametrize(("step", "end"), [("find", "404"), ("open", "404"), ("body", "FIN")])
-def test_a_late_pull_is_handed_back(scene: Scene, step: str, end: str) -> None:
+@pytest.mark.parametrize(("sent", "end"), [(None, "404"), (0, "404"), (1000, "FIN")])
+def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) -> None:
     """Wherever a request hangs, it ends at the deadline, and the pull's next requests get a 404 at once."""
-    scene.peers.hangs_in = step
+    scene.sent = sent
     client = scene.get(scene.request(FIRST))
     scene.wait(3.8)
     assert not client.ready()
     scene.wait(0.6)
-    assert client.value == end
+    assert client.get() == end
     for layer in (FIRST, SECOND) if end == "FIN" else (SECOND,):
         assert scene.get(scene.request(layer)).value == "404"
-    assert [each.key.reference for each in scene.handed_back] == [FIRST.digest, SECOND.digest]
-    assert scene.pull.parts[FIRST.digest].origin is Origin.REGISTRY
+    parts = [scene.pull.parts[each.digest] for each in (FIRST, SECOND)]
+    assert [(part.origin, part.why) for part in parts] == [(Origin.REGISTRY, Why.DEADLINE)] * 2
     scene.cancel()
     scene.wait(3)
     assert scene.count("rykte_pulls_total", ending="failed", handed_back="yes") == 1
@@ -150,13 +128,13 @@ def test_a_throttled_mirror_does_not_take_a_pull_again(scene: Scene) -> None:
 
 def test_bytes_buy_time(scene: Scene) -> None:
     """Each byte from a peer moves the deadline by the time that the registry would need for it."""
-    scene.peers.hangs_in, scene.peers.sent = "body", 9 * MB
+    scene.sent = 9 * MB
     client = scene.get(scene.request(FIRST))
     scene.wait(4.8)
     assert not client.ready()
     scene.wait(0.4)
     part = scene.pull.parts[FIRST.digest]
-    assert (client.value, part.from_peers) == ("FIN", 9 * MB)
+    assert (client.get(), part.from_peers) == ("FIN", pytest.approx(9 * MB, abs=MB))
 
 
 def test_time_at_the_registry_does_not_count(scene: Scene) -> None:
@@ -173,12 +151,11 @@ def test_time_at_the_registry_does_not_count(scene: Scene) -> None:
 @pytest.mark.parametrize("reason", ["off", "registry down", "another client"])
 def test_no_deadline(scene: Scene, reason: str) -> None:
     """There is no deadline if it is turned off, or if the client could not get the rest from the registry."""
-    scene.source.max_slowdown, scene.is_up = inf if reason == "off" else 2.0, reason != "registry down"
+    scene.attempts.max_slowdown, scene.registries.works = inf if reason == "off" else 2.0, reason != "registry down"
     request = scene.request(FIRST)
     client = scene.get(replace(request, client=Client()) if reason == "another client" else request)
     scene.wait(60)
     assert not client.ready()
-    assert scene.peers.queries[0].is_patient == (reason == "registry down")
 
 
 def test_containerd_comes_back(scene: Scene) -> None:
@@ -188,7 +165,6 @@ def test_containerd_comes_back(scene: Scene) -> None:
     clients = [scene.get(scene.request(layer)) for layer in (FIRST, SECOND)]
     scene.wait(60)
     assert not any(client.ready() for client in clients)
-    assert [each.is_patient for each in scene.peers.queries] == [False, True, True]
 
 
 @pytest.mark.parametrize("blob", [IMAGE.config, SECOND], ids=["config", "layer"])

@@ -4,7 +4,7 @@ This module does no I/O. Paths and headers contain only parsed values, so no unc
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import quote
 
 from app.access.access import LOAD, PLATFORM, TAG_AGE
@@ -41,13 +41,14 @@ class Full:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class ProbeFailure:
     """There was no response, or an invalid one. `detail` is for the log."""
 
     detail: str
+    error: PeerError | None = field(default=None, compare=False)  # why there was no response
 
 
-Answer = Hit | Miss | Full | Failure
+Answer = Hit | Miss | Full | ProbeFailure
 
 
 def path_of(kind: Kind, key: Key) -> str:
@@ -64,40 +65,40 @@ def request_of(query: Query) -> tuple[str, dict[str, str]]:
     return path_of(query.kind, query.key), headers
 
 
-def read_answer(key: Key, head: ResponseHead) -> Answer:
-    """Evaluate the response to a HEAD, or to a GET of the whole content. A contradictory response is a `Failure`."""
+def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:
+    """Evaluate the response to a HEAD, or to a GET of all bytes from `offset` on. A contradiction is a failure."""
     if head.status == 503:
         return Full()
     if 400 <= head.status < 500:
         return Miss()
-    if head.status != 200:
-        return Failure(f"answered with {head.status}")
+    if head.status != (206 if offset else 200):
+        return ProbeFailure(f"answered with {head.status}")
     digest = _digest(key, head)
-    if isinstance(digest, Failure):
+    if isinstance(digest, ProbeFailure):
         return digest
     size = head.content_length
     if size is None:
-        return Failure("answered with 200, but without Content-Length")
+        return ProbeFailure("answered with 200, but without Content-Length")
     age_s, load = head.headers.get(TAG_AGE.lower(), ""), head.headers.get(LOAD.lower(), "")
     return Hit(
-        Descriptor(digest, size, media_type_in(head)),
+        Descriptor(digest, offset + size, media_type_in(head)),
         float(age_s) if _SECONDS.fullmatch(age_s) else None,
         int(load) if _COUNT.fullmatch(load) else 0,
     )
 
 
-def _digest(key: Key, head: ResponseHead) -> Digest | Failure:
+def _digest(key: Key, head: ResponseHead) -> Digest | ProbeFailure:
     text, wanted = head.headers.get("docker-content-digest"), key.reference
     if text is None:
         if isinstance(wanted, Digest):
             return wanted
-        return Failure("answered with 200 for a tag, but without Docker-Content-Digest")
+        return ProbeFailure("answered with 200 for a tag, but without Docker-Content-Digest")
     try:
         said = Digest.parse(text)
     except InvalidName as error:
-        return Failure(f"sent Docker-Content-Digest: {error}")
+        return ProbeFailure(f"sent Docker-Content-Digest: {error}")
     if isinstance(wanted, Digest) and said != wanted:
-        return Failure(f"answered for {said} when asked for {wanted}")
+        return ProbeFailure(f"answered for {said} when asked for {wanted}")
     return said
 
 

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.content.values import Descriptor
+from app.fetch.race import Lost, Race, RaceRules, Won
 from app.oci.key import Digest
-from app.resolver.probe import Answer, Failure, Full, Hit, Miss
-from app.resolver.race import Lost, Race, RaceRules, Won
+from app.peers.probe import Answer, Full, Hit, Miss, ProbeFailure
 from gossip.membership import Member, MemberState
 
 RULES = RaceRules(resolve_timeout_s=0.020, retries=3, deadline_s=1.0)
@@ -97,7 +97,7 @@ def test_more_peers_are_asked_if_none_responds() -> None:
     """If nobody responds, three more peers are asked every 20 ms, up to twelve."""
     result = run({number: [(NEVER, Miss())] for number in range(20)})
     assert [at for _, at in result.asked_at] == [0] * 3 + [20] * 3 + [40] * 3 + [60] * 3
-    assert result.verdict == Lost(full=False)
+    assert [answer for _, answer in result.verdict.rest] == [None] * 12
     assert result.ended_at == pytest.approx(1.0)
 
 
@@ -112,28 +112,29 @@ def test_the_next_peers_are_asked_at_once_after_misses() -> None:
     """If all asked peers lack the content, the next three are asked immediately."""
     result = run({number: [(0.001, Miss())] for number in range(7)})
     assert result.asked_at == [("n0", 0), ("n1", 0), ("n2", 0), ("n3", 1), ("n4", 1), ("n5", 1), ("n6", 2)]
-    assert result.verdict == Lost(full=False)
+    assert result.verdict == Lost()
     assert result.ended_at == pytest.approx(0.003)
 
 
 def test_the_number_of_peers_is_limited() -> None:
-    """`--resolve-retries` limits how many peers are asked."""
+    """`retries` limits how many peers are asked."""
     assert len(run({number: [(0.001, Miss())] for number in range(100)}).asked) == 12
     assert len(run({number: [(0.001, Miss())] for number in range(9)}, rules=RaceRules(retries=0)).asked) == 3
 
 
 def test_busy_peer() -> None:
-    """Busy peers that have the content are alternatives to the winner. If nobody wins, `Lost.full` is set."""
+    """Busy peers that have the content are alternatives to the winner. If nobody wins, they are the `rest`."""
     result = run({0: [(0.001, Full())], 1: [(0.001, Full())], 2: [(0.001, Miss())], 3: [(0.001, hit())]})
     assert result.asked_at == [("n0", 0), ("n1", 0), ("n2", 0), ("n3", 1)]
     assert others(result) == ["n0", "n1"]
-    assert run({0: [(0.001, Full())], 1: [(0.001, Miss())]}).verdict == Lost(full=True)
+    lost = run({0: [(0.001, Full())], 1: [(0.001, Miss())]}).verdict
+    assert [(member.name, answer) for member, answer in lost.rest] == [("n0", Full())]
 
 
 def test_the_deadline_ends_the_race() -> None:
     """At the deadline the search ends, even if some peers have not responded."""
     result = run({0: [(1.001, hit())]})
-    assert result.verdict == Lost(full=False)
+    assert isinstance(result.verdict, Lost)
     assert result.ended_at == pytest.approx(1.0)
 
 
@@ -142,7 +143,7 @@ def test_order_of_the_alternatives() -> None:
     result = run(
         {
             0: [(0.001, Miss())],
-            1: [(0.001, Failure("x"))],
+            1: [(0.001, ProbeFailure("x"))],
             2: [(0.030, hit())],
             3: [(0.001, Full())],
             4: [(NEVER, Miss())],
@@ -191,12 +192,12 @@ def test_for_a_tag_a_late_hit_wins_at_once() -> None:
 
 def test_a_race_without_candidates_is_lost() -> None:
     """Without candidates, the search ends at once without a result."""
-    assert Race([], RULES, compare=False, now=0.0).verdict(0.0) == Lost(full=False)
+    assert Race([], RULES, compare=False, now=0.0).verdict(0.0) == Lost()
 
 
 ANSWERS = st.tuples(
     st.floats(0, 1.5),
-    st.sampled_from([Miss(), Full(), Failure("x"), hit(), hit(b"other", 5.0), hit(b"third", 7.0)]),
+    st.sampled_from([Miss(), Full(), ProbeFailure("x"), hit(), hit(b"other", 5.0), hit(b"third", 7.0)]),
 )
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from app.fetch.history import History
 from app.oci.key import Digest
-from app.relay.history import History
 from tests.fake_clock import FakeClock
 
 DIGEST, OTHER = Digest.of(b"layer"), Digest.of(b"other")

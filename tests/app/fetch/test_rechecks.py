@@ -1,36 +1,21 @@
 """Holders learn that their bytes were wrong."""
 
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
 
 from app.content.values import Ingest
 from app.oci.key import Digest
-from app.relay.source import SplicedBody
 from app.source import SourceGone, Span
-from tests import fake_peers
-from tests.app.relay.clients import RelayBench, holders, receive
+from tests.app.fetch.clients import receive, relay
 from tests.fake_peers import FakePeer, good
 from tests.fake_store import FakeStore
 from tests.gossip.loopback import wait
 
-CONTENT = bytes(range(256)) * 100
+CONTENT = bytes(range(256)) * 20_000
 DIGEST = Digest.of(CONTENT)
-
-
-@pytest.fixture
-def holder() -> Iterator[FakePeer]:
-    """A holder whose blob has a wrong byte."""
-    with FakePeer(good(b"x" + CONTENT[1:], digest=DIGEST)) as peer:
-        yield peer
-
-
-def relay(holder: FakePeer, **options: object) -> RelayBench:
-    bench = RelayBench(holders(CONTENT, [holder.member]), **options)
-    bench.members += [fake_peers.dead_member(), holder.member]
-    return bench
+LIAR = good(b"x" + CONTENT[1:], digest=DIGEST)
 
 
 def told(holder: FakePeer) -> list[tuple[str, bytes]]:
@@ -38,18 +23,20 @@ def told(holder: FakePeer) -> list[tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize("options", [{}, {"buffers_bytes": 0}], ids=["before it is sent", "while it is sent"])
-def test_the_mirror_finds_wrong_bytes(holder: FakePeer, options: dict[str, object]) -> None:
+def test_the_mirror_finds_wrong_bytes(options: dict[str, object]) -> None:
     """If the mirror's own hash is wrong, it tells the holder."""
-    with relay(holder, **options) as bench:
+    digest = Digest.of(b"right")
+    with relay(good(b"wrong", digest=digest), **options) as bench:
         with suppress(SourceGone):
-            receive(bench.open(CONTENT))
-        wait(lambda: told(holder) == [("/_rykte/v1/content/recheck", str(DIGEST).encode())])
+            receive(bench.open(b"right"))
+        wait(lambda: told(bench.holders[0]) == [("/_rykte/v1/content/recheck", str(digest).encode())])
 
 
 @pytest.mark.parametrize("start", [0, 100])
-def test_containerd_rejects_a_layer(holder: FakePeer, start: int) -> None:
+def test_containerd_rejects_a_layer(start: int) -> None:
     """If containerd deletes a complete download, the holder is told, and not trusted although it was right earlier."""
-    with relay(holder, verified_bytes=0) as bench:
+    with relay(LIAR) as bench:
+        (holder,) = bench.holders
         bench.history.right(DIGEST, holder.member.name)
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", start, len(CONTENT))
         receive(bench.open(CONTENT, span=Span(start, len(CONTENT))))
@@ -70,22 +57,23 @@ class _Deleting(Counter[str]):
         self._store.downloads.clear()
 
 
-def test_containerd_is_faster_than_the_mirror(holder: FakePeer) -> None:
+def test_containerd_is_faster_than_the_mirror() -> None:
     """The holder is also told if containerd has deleted the download before the mirror has ended the response."""
-    with relay(holder, verified_bytes=0) as bench:
+    with relay(LIAR) as bench:
+        (holder,) = bench.holders
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", 0, len(CONTENT))
         body = bench.open(CONTENT)
-        assert isinstance(body, SplicedBody)
-        body.download.bytes_by_peer = _Deleting(bench.store)
+        body.fetch.bytes_by_peer = _Deleting(bench.store)
         receive(body)
         wait(lambda: told(holder) == [("/_rykte/v1/content/recheck", str(DIGEST).encode())])
 
 
 @pytest.mark.parametrize("end", ["committed", "committed and discarded", "still running", "another client"])
-def test_nothing_is_rejected(holder: FakePeer, end: str) -> None:
+def test_nothing_is_rejected(end: str) -> None:
     """The holder is told only about a rejected layer: here about the later of two."""
     later = Digest.of(b"later")
-    with relay(holder) as bench:
+    with relay(LIAR) as bench:
+        (holder,) = bench.holders
         bench.store.downloads[later] = Ingest(later, "", 0, 1)
         if end != "another client":
             bench.store.downloads[DIGEST] = Ingest(DIGEST, "", 0, len(CONTENT))

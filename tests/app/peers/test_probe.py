@@ -9,7 +9,17 @@ from app.oci.key import Digest, Key
 from app.oci.platform import own_platform
 from app.peers.errors import Declined, PeerError
 from app.peers.http_message import ResponseHead
-from app.resolver.probe import Failure, Full, Hit, Miss, check_announced, path_of, range_header, read_answer, request_of
+from app.peers.probe import (
+    Full,
+    Hit,
+    Miss,
+    ProbeFailure,
+    check_announced,
+    path_of,
+    range_header,
+    read_answer,
+    request_of,
+)
 from app.source import Kind, Query
 
 DIGEST = Digest.of(b"content")
@@ -35,7 +45,7 @@ def test_requests_for_tags_name_the_platform() -> None:
 
 @pytest.mark.parametrize(
     ("status", "kind"),
-    [(404, Miss), (401, Miss), (416, Miss), (503, Full), (500, Failure), (301, Failure), (206, Failure)],
+    [(404, Miss), (401, Miss), (416, Miss), (503, Full), (500, ProbeFailure), (301, ProbeFailure), (206, ProbeFailure)],
 )
 def test_other_statuses(status: int, kind: type) -> None:
     """A status other than 200 means that the peer lacks the content, is busy, or is faulty."""
@@ -85,7 +95,7 @@ def test_a_hit_for_a_tag(text: str, age_s: float | None) -> None:
 )
 def test_a_contradictory_response_is_a_failure(key: Key, headers: dict[str, str]) -> None:
     """If the headers of a response contradict each other, the peer counts as faulty."""
-    assert isinstance(read_answer(key, ResponseHead(200, headers)), Failure)
+    assert isinstance(read_answer(key, ResponseHead(200, headers)), ProbeFailure)
 
 
 @pytest.mark.parametrize("text", ["", "html", "text/", "a/b c", "ü/b", "a/" + "b" * 300])

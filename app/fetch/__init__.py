@@ -1,0 +1,13 @@
+"""Gets content from the peers for a client on this node. ARCHITECTURE.md follows one layer through these files.
+
+| File | What it does |
+| --- | --- |
+| `plan.py` | all decisions for one request: which peer is next, and when the registry is (pure) |
+| `settings.py` | the limits of these decisions, and of the bodies |
+| `fetch.py` | does what the plan says, from the request to the last byte |
+| `source.py` | the face to `app/registry`: turns a request into a `Fetch`, and its end into a response |
+| `attempts.py` | applies the deadline of `app/pulls`, and cancels the requests of a late pull |
+| `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
+| `bodies.py` | moves and hashes bytes |
+| `history.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |
+"""

@@ -1,0 +1,195 @@
+"""Applies the deadline of `app/pulls/deadline.py`: measures the waits of each pull, and cancels a late one."""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+import gevent
+import structlog
+
+from app.background import BackgroundTask
+from app.oci.key import Digest
+from app.pulls.deadline import Lag
+from app.pulls.exchange import SpeedExchange
+from app.pulls.record import Origin, Part, Pull
+from app.pulls.table import Pulls
+from app.source import DOWNLOAD_SLOTS, Query
+from app.upstream.registries import Registries
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+#: Seconds between two looks at the running pulls, and at none.
+_TICK_S, _IDLE_S = 0.2, 3600.0
+#: When a pull has used this share of its allowed time, the registry is checked, so that the result is there in time.
+_CHECK_AT = 0.9
+
+
+class Late(BaseException):
+    """Cancels the greenlet of a request, like `gevent.Timeout`."""
+
+
+@dataclass(eq=False, slots=True)
+class _Held:
+    """A request that waits for peers, or gets a body from them."""
+
+    part: Part
+    greenlet: Any
+    position: Callable[[], int]  # how many bytes of the part containerd has got
+
+
+@dataclass(slots=True)
+class Attempt:
+    """A try of containerd to pull an image, as the deadline sees it. `Pulls` decides when a new one has begun."""
+
+    pull: Pull
+    lag: Lag
+    held: list[_Held] = field(default_factory=list)
+    #: Since the last tick: when the first request was held, and when the last one was released.
+    held_at: float = inf
+    released_at: float = 0.0
+    received: int = 0  # `Pull.received` at the last tick
+    #: The holder that has completed a body last, and when.
+    holder: Member | None = None
+    holder_at: float = -inf
+    may_end: bool = True  # only containerd continues at the registry
+    nodes: int = 1  # the highest number of nodes that have pulled at the same time
+
+
+@dataclass(eq=False)
+class Attempts:
+    """The attempts that are running. Use it from one hub only."""
+
+    pulls: Pulls
+    exchange: SpeedExchange
+    registries: Registries
+    clock: Callable[[], float]
+    max_slowdown: float  # infinite: there is no deadline
+
+    def __post_init__(self) -> None:
+        self._attempts: dict[Pull, Attempt] = {}
+        self._ticked_at = 0.0
+        self._delays_s = deque([0.0] * 3, maxlen=3)  # how late the last ticks were
+        self._task = BackgroundTask("watching pulls", self.tick, retry_s=_TICK_S)
+
+    def start(self) -> None:
+        self._task.start(_IDLE_S)
+
+    def stop(self) -> None:
+        """End the background work. May be called twice."""
+        self._task.stop()
+        self.exchange.stop()
+
+    def requested(self, query: Query) -> None:
+        """Call this first for every request, also if another source or none will serve it."""
+        was_idle = not self.pulls.running
+        self.pulls.requested(query)
+        if was_idle and self.pulls.running:
+            self._ticked_at = self.clock()
+            self._task.wake()
+
+    def of(self, query: Query) -> Attempt | None:
+        """Return the attempt that a request belongs to. Only downloads by digest have one."""
+        digest = query.key.reference
+        pull = self.pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
+        if pull is None or pull.ending is not None:
+            return None
+        attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
+        attempt.may_end = attempt.may_end and query.client.is_containerd
+        attempt.lag.shares_slots = query.client.shares_slots
+        return attempt
+
+    def is_late(self, attempt: Attempt) -> bool:
+        """Return whether a new request goes to the registry. A manifest may just have shown that there is more time."""
+        if attempt.pull.is_late:
+            self._judge(attempt.pull, attempt)
+        return attempt.pull.is_late
+
+    @contextmanager
+    def hold(self, attempt: Attempt, part: Part, position: Callable[[], int]) -> Iterator[None]:
+        """Count the time in the `with` block as waiting for peers. Raises `Late` in it."""
+        held, pull = _Held(part, gevent.getcurrent(), position), attempt.pull
+        part.origin, attempt.held_at = Origin.PEERS, min(attempt.held_at, self.clock())
+        attempt.held.append(held)
+        pull.held += 1
+        try:
+            yield
+        finally:
+            attempt.held.remove(held)
+            pull.held -= 1
+            pull.active_at = attempt.released_at = self.clock()
+            self.pulls.advance(pull, part, position())
+
+    # -- the clock --
+
+    def tick(self) -> float:
+        """Update all running pulls, and end the requests of the late ones. Return the seconds until the next call."""
+        now = self.clock()
+        if now - self._ticked_at < _TICK_S / 2:
+            return _TICK_S  # woken by the first request: nothing has happened yet
+        passed_s, self._ticked_at = now - self._ticked_at, now
+        self._delays_s.append(max(0.0, passed_s - _TICK_S))
+        for pull, attempt in self._attempts.items():
+            for held in attempt.held:
+                self.pulls.advance(pull, held.part, held.position())
+        self.pulls.look()
+        self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
+        if self.max_slowdown < inf:
+            self._judge_all(now, passed_s)
+        return _TICK_S if self._attempts else _IDLE_S
+
+    def _judge_all(self, now: float, passed_s: float) -> None:
+        received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
+        for pull, attempt in self._attempts.items():
+            attempt.received += received[pull]
+            # Nodes that are done would still be pulling without the mirrors.
+            attempt.nodes = max(attempt.nodes, self.exchange.speed(pull.registry).nodes)
+            self._measure(pull, attempt, now, passed_s, received)
+            self._judge(pull, attempt)
+        busy = [pull for pull in self._attempts if pull.held or _is_downloading(pull)]
+        # Other nodes hear nothing of a registry for which no peer is asked (--mirrored-registry, --registry-filter).
+        for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
+            is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
+            self.exchange.tell(registry, self.pulls.runs.get(registry), self.pulls.received, is_pulling=is_pulling)
+
+    def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
+        """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
+        if attempt.lag.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS and not attempt.held:
+            attempt.lag.waited(passed_s, received)  # containerd can't send its requests
+        elif attempt.held_at < inf:
+            attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
+        attempt.held_at = now if attempt.held else inf
+        if self.exchange.speed(pull.registry).alone and not attempt.held and _is_downloading(pull):
+            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.speed(pull.registry).pace)
+
+    def _judge(self, pull: Pull, attempt: Attempt) -> None:
+        """Decide whether the pull is late. If so, end its requests."""
+        may_be_late = attempt.may_end and not pull.needs_peers and pull.missing + len(attempt.held) > 0
+        delay_s = sorted(self._delays_s)[1]  # the median, since a single stall says nothing about the next request
+        used = attempt.lag.used(self._pace, self.max_slowdown, delay_s, attempt.nodes) if may_be_late else 0.0
+        is_due = used > _CHECK_AT and (pull.is_late or self.registries.can_deliver(pull.key)) and used > 1
+        pull.is_late = is_due and (pull.is_late or self.exchange.may_leave(pull.registry, attempt.nodes))
+        if not pull.is_late:
+            return
+        if not pull.was_late:
+            pull.was_late, mb_per_s = True, round(self._pace(pull) / 1e6, 1)
+            figures = {"received": pull.received, "missing": pull.missing, "registry_mb_per_s": mb_per_s}
+            log.info("pull handed back to the registry, which would be faster", image=pull.name, **figures)
+        for held in attempt.held:
+            gevent.get_hub().loop.run_callback(_end, attempt, held)
+
+    def _pace(self, pull: Pull) -> float:
+        return self.exchange.pace(pull.registry)
+
+
+def _end(attempt: Attempt, held: _Held) -> None:
+    """End a request. This runs in the hub, so the request is waiting for something."""
+    if held in attempt.held:
+        held.greenlet.throw(Late())
+
+
+def _is_downloading(pull: Pull) -> bool:
+    return any(part.origin is Origin.REGISTRY for _, part in pull.open_parts())

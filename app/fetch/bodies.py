@@ -1,0 +1,401 @@
+"""Moves the bytes of a `Fetch` to the client, and hashes them. Which peer sends them is for the plan to decide.
+
+| The body is | If | The bytes |
+| --- | --- | --- |
+| buffered | it is a manifest, or a whole small blob from a holder | are verified before the first one leaves |
+| hashed | it is another whole small blob, or its holder is suspected | leave at once; the last only if all are right |
+| spliced | otherwise | stay in the kernel; containerd verifies them |
+
+If a spliced body is slow, the rest comes in *stripes* from several holders at once. This helps if the client can
+receive faster than one peer can send: with three idle holders at 200 Mbit/s, 96 MB took 2.4 s instead of 5.2 s.
+"""
+
+import hashlib
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+import gevent
+import structlog
+from gevent.pool import Pool
+from gevent.socket import socket
+
+from app.content.walk import media_type_of
+from app.fetch import settings
+from app.fetch.fetch import Fetch, Take
+from app.fetch.history import History
+from app.fetch.plan import Leave
+from app.peers.connection import PeerStream
+from app.peers.errors import PeerError
+from app.source import VERIFIED_BYTES, Body, Interrupted, SourceGone, Span
+from app.transfer.scheduler import FairScheduler
+from app.transfer.sockets import SLICE_BYTES, Pipe, SpliceRefused, send_all, wait_writable
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+#: Size of the pieces that pass through this process's memory.
+_PIECE_BYTES = 256 * 1024
+#: Number of bytes to hash at a time. This blocks the hub for 60 us; switching to a thread would cost more CPU time.
+_HASHED_BYTES = 128 * 1024
+
+
+@dataclass(slots=True)
+class ByteBudget:
+    """A number of bytes that may be in use at the same time."""
+
+    left: int
+
+    def take(self, count: int) -> bool:
+        """Reserve `count` bytes, until `give_back` is called. Return False if there are not enough."""
+        if count > self.left:
+            return False
+        self.left -= count
+        return True
+
+    def give_back(self, count: int) -> None:
+        self.left += count
+
+
+@dataclass(eq=False)
+class Bodies:
+    """Chooses the kind of each body, and limits the memory of all."""
+
+    history: History
+    hashes_all: bool = False  # see `--verify-relayed`
+    #: 1 if nodes limit their uploads: a body that gives its slot back may get no other.
+    most_parallel: int = settings.MOST_PARALLEL
+    buffers_bytes: int = settings.BUFFERS_BYTES
+    buffering_s: float = settings.BUFFERING_S
+
+    def __post_init__(self) -> None:
+        #: Manifests have their own memory, so that layers can't keep them out.
+        self.blobs, self.stripes, self.manifests = (ByteBudget(self.buffers_bytes) for _ in range(3))
+        #: Shared by all large bodies from peers.
+        self.scheduler = FairScheduler()
+
+    def manifest(self, fetch: Fetch) -> bytes | None:
+        """Return a whole, verified manifest, or None. Then `fetch.descriptor` has its size and type.
+
+        containerd believes the size and the type in a response to HEAD. Version 1.x does not verify a manifest at all
+        if the type is `text/plain` or Docker's schema 1, and it stops reading after 8 MB. So a check at the end is too
+        late.
+        """
+        if fetch.descriptor is None or not self.manifests.take(size := min(fetch.descriptor.size, VERIFIED_BYTES)):
+            return None
+        try:
+            fetch.select(Span(0, fetch.descriptor.size))
+            content = _verified(fetch, keeps=True)
+        finally:
+            fetch.close()
+            self.manifests.give_back(size)
+        return None if content is None else bytes(content)
+
+    def of_manifest(self, manifest: bytes, span: Span) -> Body:
+        """Return a body with some bytes of a verified manifest. Raises `SourceGone`."""
+        if not self.manifests.take(len(manifest)):
+            raise SourceGone("too many manifests are being sent")
+        return _from_memory(memoryview(manifest)[span.start : span.stop], self.manifests, len(manifest))
+
+    def open(self, fetch: Fetch, span: Span) -> Body | None:
+        """Return the body of a blob as soon as its first bytes may leave, or None as `Fetch.advance` says."""
+        fetch.select(span)
+        if not fetch.advance():
+            return None
+        assert fetch.descriptor is not None
+        digest, size = fetch.descriptor.digest, fetch.descriptor.size
+        if span != Span(0, size):
+            return SplicedBody(fetch, self)
+        if size <= VERIFIED_BYTES:
+            # Bytes from a parent go to containerd at once, because children of this node may wait for them.
+            is_buffered = not fetch.is_shared and self.blobs.take(size)
+            return self._buffered(fetch) if is_buffered else CopiedBody(_hashed(fetch))
+        if self.history.is_doubtful(digest):
+            if _verified(fetch, keeps=False) is None:
+                return None
+            self.history.right(digest, fetch.peer)
+            fetch.select(span)
+            if not fetch.advance():
+                return None
+        is_suspected = self.hashes_all or fetch.means.peers.health.on_probation(fetch.peer)
+        return CopiedBody(_hashed(fetch)) if is_suspected else SplicedBody(fetch, self)
+
+    def _buffered(self, fetch: Fetch) -> Body | None:
+        """Return a small blob, for which the memory is taken. If it takes too long, it is hashed on its way instead."""
+        size, content = fetch.left, None
+        try:
+            content = _verified(fetch, keeps=True, within_s=self.buffering_s)
+        finally:
+            if content is None:
+                self.blobs.give_back(size)
+        if content is None:
+            return None
+        if fetch.left:
+            return CopiedBody(_hashed(fetch, bytes(content)), _ending(self.blobs, size))
+        fetch.close()
+        return _from_memory(memoryview(content), self.blobs, size)
+
+
+def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray | None:
+    """Download all content, and check it before anyone gets it. Return None as `Fetch.advance` says.
+
+    Without `keeps`, this only finds a source with the right bytes. After `within_s`, it returns the unchecked bytes so
+    far, and some are `left`.
+    """
+    assert fetch.descriptor is not None
+    ends, digest = time.monotonic() + within_s, fetch.descriptor.digest
+    content, buffer = bytearray(), memoryview(bytearray(max(1, min(fetch.left, _HASHED_BYTES))))
+    state, fetch.restarts = hashlib.new(digest.algorithm), True
+    try:
+        while fetch.advance():
+            if not fetch.offset:
+                content, state = bytearray(), hashlib.new(digest.algorithm)
+            if not fetch.left:
+                if (error := _check(fetch, state.hexdigest(), content)) is None:
+                    break
+                fetch.reject(error)
+            elif time.monotonic() > ends:
+                break
+            elif count := fetch.move(lambda stream: stream.read_into(buffer)):
+                state.update(buffer[:count])
+                content += buffer[: count if keeps else 0]
+                if fetch.left:
+                    gevent.sleep(0)  # let others run: a fast peer never makes this greenlet wait
+        else:
+            return None
+    finally:
+        fetch.restarts = False
+    if keeps:
+        fetch.count(len(content))
+    return content
+
+
+def _check(fetch: Fetch, hexdigest: str, content: bytearray) -> PeerError | None:
+    assert fetch.descriptor is not None
+    descriptor = fetch.descriptor
+    fetch.means.metrics.verified_bytes.labels("peer").inc(descriptor.size)
+    if hexdigest != descriptor.digest.hex:
+        return PeerError("corrupt", fetch.peer, "sent bytes that don't match the digest")
+    if fetch.is_manifest and media_type_of(bytes(content)) != descriptor.media_type:
+        return PeerError("protocol", fetch.peer, f"gave the wrong type {descriptor.media_type!r} for a manifest")
+    return None
+
+
+def _move(fetch: Fetch, take: Take) -> int:
+    """Like `Fetch.move`, but raises `Interrupted` if the body must end early."""
+    if (count := fetch.move(take)) is not None:
+        return count
+    if isinstance(fetch.plan.action, Leave):
+        raise _interrupted(fetch, f"no peer is left at byte {fetch.offset}")
+    raise Interrupted("the client must ask again: it needs its download slot")
+
+
+def _interrupted(fetch: Fetch, problem: str) -> Interrupted:
+    fetch.means.metrics.relay_interrupted.inc()
+    digest, peers = str(fetch.query.key.reference), dict(fetch.bytes_by_peer)
+    log.warning("body ends early", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
+    return Interrupted(f"{digest}: {problem}")
+
+
+def _pieces(fetch: Fetch, piece_bytes: int) -> Iterator[bytes]:
+    """Yield the remaining bytes, in pieces that are never empty. Raises `Interrupted`."""
+    view = memoryview(bytearray(min(piece_bytes, fetch.left)))
+    while fetch.left:
+        if count := _move(fetch, lambda stream: stream.read_into(view)):
+            yield bytes(view[:count])
+
+
+def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
+    """Yield the whole content, but the last piece only if the digest is right. Raises `Interrupted`."""
+    assert fetch.descriptor is not None
+    digest, verified = fetch.descriptor.digest, fetch.means.metrics.verified_bytes.labels("peer")
+    state, held = hashlib.new(digest.algorithm, beginning), b""
+    verified.inc(len(beginning))
+    if beginning:
+        yield beginning
+    for piece in _pieces(fetch, _HASHED_BYTES):
+        state.update(piece)
+        verified.inc(len(piece))
+        if fetch.left:
+            yield piece
+        else:
+            held = piece
+    if state.hexdigest() != digest.hex:
+        fetch.blame(fetch.bytes_by_peer)
+        raise _interrupted(fetch, "the peers sent wrong bytes")
+    if held:
+        yield held
+
+
+@dataclass(eq=False, slots=True)
+class CopiedBody:
+    """A `Body` of verified pieces, which pass through this process's memory."""
+
+    pieces: Iterable[bytes | memoryview]
+    #: Called at the end, maybe several times.
+    free: Callable[[], None] = lambda: None
+    sent: int = 0
+
+    def send_to(self, client: socket) -> None:
+        for piece in self.pieces:
+            if self.sent:
+                wait_writable(client)
+            send_all(client, piece)
+            self.sent += len(piece)
+
+    def close(self) -> None:
+        self.pieces = ()
+        self.free()
+
+
+def _from_memory(content: memoryview, budget: ByteBudget, taken: int) -> CopiedBody:
+    """Return a body with this content. At its end, it gives back the `taken` bytes of the budget."""
+    pieces = [content[start : start + SLICE_BYTES] for start in range(0, len(content), SLICE_BYTES)]
+    return CopiedBody(pieces, _ending(budget, taken))
+
+
+def _ending(budget: ByteBudget, taken: int) -> Callable[[], None]:
+    """Return an idempotent function that gives back the `taken` bytes of the budget."""
+    ending = ExitStack()
+    ending.callback(budget.give_back, taken)
+    return ending.close
+
+
+@dataclass(eq=False, slots=True)
+class SplicedBody:
+    """A `Body` with unverified bytes: containerd verifies what it stores."""
+
+    fetch: Fetch
+    bodies: Bodies
+    sent: int = 0
+
+    def send_to(self, client: socket) -> None:
+        fetch, scheduler, rechecks = self.fetch, self.bodies.scheduler, self.fetch.means.rechecks
+        assert fetch.descriptor is not None
+        digest, reaches_end = fetch.descriptor.digest, fetch.offset + fetch.left == fetch.descriptor.size
+        was_downloading = rechecks.is_downloading(digest)
+        scheduler.bodies += 1
+        try:
+            if holders := self._splice(client):
+                self._send_stripes(client, holders)
+        except SpliceRefused as error:
+            log.debug("copying instead of splicing", reason=str(error))
+            for piece in _pieces(fetch, _PIECE_BYTES):
+                self._copy(client, piece)
+        finally:
+            scheduler.bodies -= 1
+        if reaches_end:  # the client has all bytes, some perhaps from an earlier response
+            rechecks.watch(digest, fetch.bytes_by_peer, was_downloading=was_downloading)
+
+    def _splice(self, client: socket) -> Sequence[Member]:
+        """Move the bytes through a pipe. It is empty during each wait for the peer, so a failure loses no bytes.
+
+        Return the holders that must send the rest in stripes, if any. The memory for them is taken.
+        """
+        fetch, scheduler, began, may_stripe = self.fetch, self.bodies.scheduler, time.monotonic(), True
+        fetch.waited_s = 0.0
+        with closing(Pipe(slice_bytes(scheduler.bodies))) as pipe:
+            while fetch.left:
+                if may_stripe and worthwhile(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
+                    may_stripe, holders = False, fetch.plan.well_holders()[: self.bodies.most_parallel]
+                    if len(holders) > 1 and self.bodies.stripes.take(_memory_for(holders)):
+                        return holders
+                limit = min(pipe.size, slice_bytes(scheduler.bodies))
+                count = _move(fetch, partial(PeerStream.splice_to, pipe=pipe.entrance, limit=limit))
+                pipe.drain(client, count)
+                if not self.sent:
+                    # The first bytes wake the client up. Let it run now: on a machine with few processors, it would
+                    # otherwise run after this process has sent all that is there, which takes twice as long (measured).
+                    os.sched_yield()
+                self.sent += count
+                if fetch.left:
+                    scheduler.wait()
+        return ()
+
+    def _send_stripes(self, client: socket, holders: Sequence[Member]) -> None:
+        """Send the rest. Each stripe has its own plan, and waits in memory for its turn. Raises `Interrupted`."""
+        fetch, size = self.fetch, settings.STRIPE_BYTES
+        fetch.means.metrics.relay_striped.inc()
+        stripes, stop = _Stripes(fetch, holders, fetch.plan.well_holders()), fetch.offset + fetch.left
+        fetch.close()
+        spans = [Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size)]
+        downloads = Pool(len(holders))
+        # One stripe less, because the one that is being sent is in memory too.
+        results = downloads.imap(stripes.download, spans, maxsize=len(holders) * settings.STRIPES_PER_HOLDER - 1)
+        try:
+            for result in results:
+                if isinstance(result, Interrupted):
+                    raise result
+                self._copy(client, result)
+        finally:
+            # First, because the deadline may end this greenlet while it waits for the others.
+            self.bodies.stripes.give_back(_memory_for(holders))
+            results.kill()
+            downloads.kill()
+
+    def _copy(self, client: socket, content: bytes) -> None:
+        view = memoryview(content)
+        for start in range(0, len(content), _PIECE_BYTES):
+            client.sendall(view[start : start + _PIECE_BYTES])
+            self.bodies.scheduler.wait()
+        self.sent += len(content)
+
+    def close(self) -> None:
+        """See `Body`. If the peer's body was not read to its end, the connection is closed."""
+        self.fetch.close()
+
+
+def _memory_for(holders: Sequence[Member]) -> int:
+    return len(holders) * settings.STRIPES_PER_HOLDER * settings.STRIPE_BYTES
+
+
+class _Stripes:
+    """Divides the stripes of a body among `holders`. If one fails, the next of `everyone` sends its stripe."""
+
+    def __init__(self, fetch: Fetch, holders: Sequence[Member], everyone: Sequence[Member]) -> None:
+        self._fetch, self._holders, self._everyone = fetch, holders, everyone
+        self._sending: Counter[str] = Counter()  # the number of running stripes of each holder
+        self._took_s: dict[str, float] = {}  # how long the latest stripe of each holder took
+
+    def download(self, span: Span) -> bytes | Interrupted:
+        """Return the bytes of a stripe, or why it could not be downloaded. Runs in its own greenlet."""
+        began, holder = time.monotonic(), self._choose()
+        self._sending[holder.name] += 1
+        order = sorted(self._everyone, key=lambda each: each is not holder)
+        try:
+            with closing(self._fetch.stripe(span, order)) as fetch:
+                return b"".join(_pieces(fetch, _PIECE_BYTES))
+        except Interrupted as error:
+            return error
+        finally:
+            self._sending[holder.name] -= 1
+            self._took_s[holder.name] = time.monotonic() - began
+
+    def _choose(self) -> Member:
+        """Return the first idle holder that is not much slower than the fastest one, or else the fastest one."""
+        took_s, most_s = self._took_s, settings.MUCH_SLOWER * min(self._took_s.values(), default=inf)
+        idle = (each for each in self._holders if not self._sending[each.name] and took_s.get(each.name, 0.0) < most_s)
+        return next(idle, min(self._holders, key=lambda each: took_s.get(each.name, inf)))
+
+
+def slice_bytes(running: int) -> int:
+    """Return the maximum number of bytes that a spliced body moves in a turn while `running` bodies are being sent.
+
+    Measured: one body costs a fifth less CPU with 1 MiB than with 512 KiB, and eight cost half as much with 512 KiB as
+    with 256 KiB. More bodies get smaller slices, since unprivileged users have some 64 MiB for all their pipes.
+    """
+    return (1024 if running <= 3 else 512 if running <= 32 else 256) * 1024
+
+
+def worthwhile(sent: int, left: int, elapsed_s: float, waited_s: float) -> bool:
+    """Return whether to continue from several holders: the peer is slow, and the client waits for it.
+
+    `sent` and `left` are in bytes. `waited_s` is the part of `elapsed_s` that was spent waiting for the peer.
+    """
+    slow = sent < settings.FAST_BYTES_PER_S * elapsed_s and waited_s > settings.WAITING_SHARE * elapsed_s
+    return slow and left >= settings.SAMPLE_BYTES and (sent >= settings.SAMPLE_BYTES or elapsed_s >= settings.SAMPLE_S)

@@ -1,0 +1,511 @@
+"""Does what the plan of a request says, from the request to the last byte. It decides nothing itself.
+
+A source counts as open only when the first bytes of its body have arrived. So a holder that never sends one leads to a
+404, and not to a broken download. If a source fails, the next one continues at the exact same byte.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from random import Random
+
+import gevent
+import structlog
+
+from app.access.access import INSIST, PLACED
+from app.content.store import ContentStore
+from app.content.values import Descriptor
+from app.fetch import settings
+from app.fetch.attempts import Attempt
+from app.fetch.plan import (
+    Action,
+    Advised,
+    Again,
+    Ask,
+    Candidate,
+    Copy,
+    Done,
+    EmptyResponses,
+    Failed,
+    Leave,
+    Need,
+    Open,
+    Opened,
+    Pause,
+    Plan,
+    PlanEvent,
+    Replace,
+    Search,
+    Searched,
+    SendEmpty,
+    SendHead,
+    Slow,
+    Trouble,
+    WaitEnd,
+)
+from app.fetch.rechecks import Rechecks
+from app.fetch.resolver import Resolver, trouble_of
+from app.herd.share import Share
+from app.limited_dict import LimitedDict
+from app.oci.key import Digest, Key
+from app.oci.media_types import IMAGE_TYPES, MANIFEST_TYPES
+from app.peers.client import Peers
+from app.peers.connection import PeerStream
+from app.peers.errors import Declined, NoConnection, PeerError
+from app.peers.health import PROOF_BYTES
+from app.peers.http_message import ResponseHead
+from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
+from app.peers.tags import node_name, zone
+from app.pulls.record import Loss, Part
+from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query, Span
+from app.telemetry.metrics import Metrics
+from app.upstream.registries import Registries
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+#: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
+_MOST_COUNTED = 4096
+#: The record of a part names this many peers that were given up.
+_MOST_LOSSES = 8
+
+#: Moves the bytes that have arrived from a peer to a buffer or pipe. Returns their number, or None if there are none.
+Take = Callable[[PeerStream], int | None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Means:
+    """What all requests of a node share."""
+
+    resolver: Resolver
+    peers: Peers
+    store: ContentStore
+    registries: Registries
+    rechecks: Rechecks
+    metrics: Metrics
+    rng: Random
+    empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MOST_COUNTED))
+
+
+@dataclass(eq=False, slots=True)
+class _Transfer:
+    """An open body. It is slow unless `missing` bytes arrive while this node waits for `allowed_s`."""
+
+    source: Candidate
+    stream: PeerStream
+    crosses_zones: bool
+    allowed_s: float = 0.0
+    missing: int = 0
+
+    def renew(self) -> None:
+        least = 1 if self.source.parent else settings.PROGRESS_BYTES
+        self.allowed_s, self.missing = self.source.longest_pause_s, min(least, self.stream.left)
+
+
+class Fetch:
+    """One request, and the `Situation` of its plan. Call `advance` and `select`, `move` all bytes, and `close`.
+
+    `attempt` is None if the request belongs to none, and `share` if the content can't come from a parent.
+    """
+
+    def __init__(self, means: Means, query: Query, attempt: Attempt | None, part: Part, share: Share | None) -> None:
+        self.means, self.query, self.part = means, query, part
+        self._attempt, self._share, self._health = attempt, share, means.peers.health
+        self._pull = pull = None if attempt is None else attempt.pull
+        #: Known as soon as a peer has the content. `age_s`: how long ago the registry confirmed the tag.
+        self.descriptor: Descriptor | None = None
+        self.age_s: float | None = None
+        self.is_manifest = query.kind is Kind.MANIFEST
+        #: Each source begins at the first byte, so that it is clear who sent wrong bytes. They are not counted as sent.
+        self.restarts = False
+        self.span: Span | None = None
+        self.offset = self._reached = query.start or 0
+        self.bytes_by_peer: Counter[str] = Counter()
+        #: The peer that was found or opened last, and the seconds spent waiting for bodies.
+        self.peer, self.waited_s = "", 0.0
+        self._transfer: _Transfer | None = None
+        self._searching_at: float | None = time.monotonic()
+        digest = query.key.reference
+        ingest = means.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
+        size = part.size if pull and pull.manifest and not self.is_manifest else 0
+        # containerd knows the size from the manifest, but writes a longer body to the disk too, until the disk is full.
+        self._expected = (ingest and ingest.total) or size
+        is_lookup = not (query.is_download or query.client.is_containerd)
+        need = Need(size, self.is_manifest, part.is_layer and size > 0, is_lookup, bool(share), means.resolver.zone)
+        excluded = self._health.excluded(digest) if isinstance(digest, Digest) else ()
+        self.plan = Plan(need, self, self._health, means.rng, excluded)
+
+    # -- the loop --
+
+    def advance(self) -> bool:
+        """Do the plan's actions until a body is open, and return True. Return False if the client must get a response.
+
+        Without a `span`, also return True as soon as the content is found.
+        """
+        if isinstance(self.plan.action, SendHead) and self.plan.has_head:
+            self._tell(Done())
+        while not isinstance(action := self.plan.action, Copy | SendHead | SendEmpty | Leave):
+            if isinstance(action, Open) and self.span is None and self.descriptor is not None:
+                self.peer = action.source.name
+                return True
+            if (event := self._do(action)) is not None:
+                self._tell(event)
+        return isinstance(action, Copy)
+
+    def _do(self, action: Search | Open | Ask | Pause | Replace) -> PlanEvent | None:
+        share = self._share
+        match action:
+            case Search(known):
+                searched, hit = self.means.resolver.search(self.query, known, self._last_holder())
+                if hit is not None and self.descriptor is None:
+                    self._found(hit)
+                return searched
+            case Open():
+                return self._open(action)
+            case Ask(hold_s, avoid, holder, failed) if share is not None:
+                self._resolved("miss")
+                return Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
+            case Replace(lost) if share is not None:
+                share.replace_root(lost)
+                gevent.sleep(settings.FIRST_PAUSE_S)
+            case Pause(seconds):
+                gevent.sleep(seconds)
+        return Done()
+
+    def _last_holder(self) -> Member | None:
+        attempt = self._attempt
+        return attempt.holder if attempt is not None and self.now < attempt.holder_at + settings.SLOW_S else None
+
+    def _tell(self, event: PlanEvent) -> None:
+        """Pass an event to the plan, and record what it has decided."""
+        self.plan.step(event)
+        if self._transfer is not None and self.plan.source is None:
+            problem = f"sends too slowly, {self._transfer.stream.left} bytes are missing"
+            self._lose(self._transfer.source, PeerError("stalled", self.peer, problem))
+        self._record(self.plan.action)
+
+    def _record(self, action: Action) -> None:
+        share = self._share
+        if isinstance(action, Leave):
+            self._resolved("miss")
+        if share is None or not isinstance(action, Leave | SendEmpty):
+            return
+        if isinstance(action, SendEmpty):
+            if action.is_requeued:  # or the pause would count as waiting
+                share.cancelled()
+            return
+        share.end_wait(action.end)
+        if action.end is WaitEnd.CANCELLED:
+            share.cancelled()
+        elif action.end is WaitEnd.UPSTREAM:
+            share.use_registry()
+        elif action.end is WaitEnd.GIVEN_UP:
+            share.take_over(action.lost)
+
+    def close(self) -> None:
+        """End the open body and the wait, without blaming anybody. Idempotent."""
+        self._close_transfer()
+        if self._share is not None:
+            self._share.end_wait(None)
+
+    # -- opening a source --
+
+    def _open(self, action: Open) -> PlanEvent | None:
+        """Request the content. Return None if only its descriptor was needed, and is known now."""
+        source, began = action.source, time.monotonic()
+        try:
+            member = source.member or self._parent(source.name, began)
+            path, headers = self._request(action)
+            connect_s = action.limit_s if action.is_awaited else None
+            if self.span is None and not (self.is_manifest or self.query.is_download):
+                self._accept(source, member, self.means.peers.head(member, path, headers, action.limit_s, connect_s))
+                return None
+            self.peer = source.name
+            self._health.began(source.name)
+            try:
+                stream = self.means.peers.get(member, path, headers, action.limit_s, connect_s)
+            except BaseException:
+                self._health.ended(source.name)
+                raise
+            own, other = self.means.resolver.zone, zone(member)
+            self._transfer = _Transfer(source, stream, bool(own and other) and own != other and self.query.is_download)
+            self._begin(self._transfer, action.limit_s)
+        except PeerError as error:
+            return self._failed(source, error)
+        return Opened()
+
+    def _parent(self, name: str, asked_at: float) -> Member:
+        if self._share is None or (member := self._share.member(name)) is None:
+            self._health.unanswered(name, asked_at, is_connected=False)
+            raise NoConnection("refused", name, "is no live member")
+        return member
+
+    def _request(self, action: Open) -> tuple[str, dict[str, str]]:
+        path, headers = request_of(self.query)
+        if self.span is not None and self.descriptor is not None:
+            headers |= range_header(self.offset, self.span.stop, self.descriptor.size)
+        elif self.offset:
+            headers["Range"] = f"bytes={self.offset}-"
+        headers |= {PLACED: "1"} if action.source.parent else {}
+        return path, headers | ({INSIST: "1"} if action.insists else {})
+
+    def _begin(self, transfer: _Transfer, limit_s: float) -> None:
+        """Check the head of a response, and wait for its first bytes. Raises `PeerError`."""
+        source, stream = transfer.source, transfer.stream
+        descriptor = self._accept(source, stream.member, stream.head)
+        stop = descriptor.size if self.span is None else self.span.stop
+        check_announced(source.name, descriptor, self.offset, stop, stream.head)
+        transfer.renew()
+        transfer.allowed_s = max(transfer.allowed_s, limit_s)
+        if not stream.early and stream.left:
+            buffer = memoryview(bytearray(PROOF_BYTES))
+            if (count := self._take(transfer, lambda each: each.read_into(buffer))) is None:
+                raise PeerError("stalled", source.name, "sent a head, but no body")
+            stream.early = bytes(buffer[:count])
+        transfer.renew()
+        if self._share is None:
+            return
+        if source.parent is not None:
+            self._share.adopted(source.parent, self.offset)
+            return
+        self._share.end_wait(None)
+        if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
+            self._share.copies(source.name)
+
+    def _accept(self, source: Candidate, member: Member, head: ResponseHead) -> Descriptor:
+        """Return the descriptor that the response must match. Raises `PeerError`.
+
+        Each source's size and type of a manifest count only for its own body. Otherwise one liar would make all others
+        look wrong.
+        """
+        if self.descriptor is not None and not self.is_manifest:
+            return self.descriptor
+        if self.descriptor is None and source.parent is None:
+            answer = self.means.resolver.judge(self.query, member, head, self.offset)
+        else:
+            answer = read_answer(self.query.key, head, self.offset)
+        if isinstance(answer, ProbeFailure):
+            raise PeerError("protocol", source.name, answer.detail)
+        if not isinstance(answer, Hit):
+            raise Declined(source.name, head.status, "refused the request")
+        size, media_type = answer.descriptor.size, answer.descriptor.media_type
+        is_manifest = self.is_manifest or media_type in MANIFEST_TYPES
+        if is_manifest and (media_type not in IMAGE_TYPES or size > VERIFIED_BYTES):
+            problem = f"offers {size} bytes of the type {media_type!r}, not an OCI or schema 2 manifest up to 4 MiB"
+            raise PeerError("protocol", source.name, problem)
+        return self._found(answer)
+
+    def _found(self, hit: Hit) -> Descriptor:
+        descriptor = hit.descriptor
+        if self.descriptor is None:
+            self._resolved("hit")
+            self.is_manifest |= descriptor.media_type in MANIFEST_TYPES
+            if not isinstance(self.query.key.reference, Digest):  # the tag may move, so ask for the digest from now on
+                self.age_s = hit.age_s
+                self.query = replace(self.query, key=replace(self.query.key, reference=descriptor.digest))
+        self.descriptor = replace(descriptor, size=self._expected) if self._expected else descriptor
+        if self.is_manifest and self.span is not None:
+            self.span = Span(0, self.descriptor.size)
+        return self.descriptor
+
+    def _resolved(self, outcome: str) -> None:
+        if self._searching_at is not None:
+            self.means.metrics.resolve_duration.labels(outcome).observe(time.monotonic() - self._searching_at)
+            self._searching_at = None
+
+    # -- the bytes --
+
+    @property
+    def left(self) -> int:
+        """The number of bytes that still have to be downloaded."""
+        assert self.span is not None
+        return self.span.stop - self.offset
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the bytes come from a parent."""
+        return self.plan.source is not None and self.plan.source.parent is not None
+
+    def select(self, span: Span) -> None:
+        """Choose the bytes to download. An open body that has others is requested again."""
+        transfer, self.span = self._transfer, span
+        fits = transfer is not None and span == Span(self.offset, self.offset + transfer.stream.length)
+        self.offset = self._reached = span.start
+        if not fits and isinstance(self.plan.action, Copy):
+            self._close_transfer()
+            self._tell(Again())
+
+    def stripe(self, span: Span, holders: Sequence[Member]) -> "Fetch":
+        """Return a request for some bytes of the same body, which asks these holders in their order."""
+        other = Fetch(self.means, self.query, self._attempt, self.part, None)
+        other.descriptor, other.bytes_by_peer, other._searching_at = self.descriptor, self.bytes_by_peer, None
+        other.plan.has_head = True
+        other.select(span)
+        other._tell(Searched(holders))
+        return other
+
+    def move(self, take: Take) -> int | None:
+        """Let `take` move bytes, and return how many: 0 if the source is slow or fails, and None as `advance` says.
+
+        Bytes that it has moved are never requested again, unless the request `restarts`.
+        """
+        if self._transfer is None or not isinstance(self.plan.action, Copy):
+            return 0 if self.advance() else None
+        transfer = self._transfer
+        try:
+            count = self._take(transfer, take)
+        except PeerError as error:
+            self.reject(error)
+            return 0
+        if count is None:
+            transfer.renew()
+            self._tell(Slow(self._gained()))
+            return 0
+        self.offset += count
+        if not self.restarts:
+            self.count(count)
+        return count
+
+    def _take(self, transfer: _Transfer, take: Take) -> int | None:
+        """Call `take` until it has moved something, and return how much; None if the body is slow. Raises `PeerError`.
+
+        A socket's timeout would not end a body that arrives very slowly.
+        """
+        stream, name = transfer.stream, transfer.source.name
+        received, waited_s = stream.received, 0.0
+        while (count := take(stream)) is None and transfer.allowed_s > 0:
+            began = time.monotonic()
+            stream.wait_readable(transfer.allowed_s)
+            passed_s = time.monotonic() - began
+            waited_s, transfer.allowed_s = waited_s + passed_s, transfer.allowed_s - passed_s
+        if waited_s:
+            self.waited_s += waited_s
+            waits, node = self.part.waited_s, node_name(stream.member)
+            waits[node] = waits.get(node, 0.0) + waited_s
+        if count is None:
+            if not (transfer.source.parent and stream.received):  # a parent that pauses may only lack further bytes
+                self._health.failed(name, 0.0 if self._health.is_delivering(name) else waited_s)
+            return None
+        if stream.received // PROOF_BYTES > received // PROOF_BYTES:
+            self._health.delivered(name)
+        transfer.missing -= count
+        if transfer.missing <= 0:
+            transfer.renew()
+        return count
+
+    def count(self, count: int) -> None:
+        """Record that the client gets this many bytes from the open body."""
+        assert self._transfer is not None
+        self.bytes_by_peer[self.peer] += count
+        senders, node = self.part.senders, node_name(self._transfer.stream.member)
+        senders[node] = senders.pop(node, 0) + count
+        if self._transfer.crosses_zones:
+            self.means.metrics.cross_zone_bytes.inc(count)
+
+    def _gained(self) -> int:
+        gained, self._reached = max(0, self.offset - self._reached), max(self.offset, self._reached)
+        return gained
+
+    # -- failures --
+
+    def reject(self, error: PeerError) -> None:
+        """Give up the open body."""
+        assert self._transfer is not None
+        self._tell(self._failed(self._transfer.source, error))
+
+    def blame(self, names: Collection[str]) -> None:
+        """Record that one of these peers has sent wrong bytes."""
+        assert self.descriptor is not None
+        self.means.metrics.verification_failures.labels("peer").inc()
+        for name in names:
+            self._health.gave_wrong_bytes(name, self.descriptor.digest)
+        self.means.rechecks.request(self.descriptor.digest, names)
+
+    def _failed(self, source: Candidate, error: PeerError) -> Failed:
+        trouble, transfer = trouble_of(error), self._transfer
+        has_head = transfer is not None and not isinstance(error, Declined) and error.reason != "changed"
+        if error.reason == "corrupt":
+            self.blame([source.name])
+        elif has_head and trouble is Trouble.CLOSED and source.parent is None:  # a parent's download may be cancelled
+            self._health.broke_off(source.name)
+        elif transfer is not None and trouble is Trouble.WRONG:
+            self._health.failed(source.name)
+        event = Failed(trouble, has_head, self._gained())
+        if trouble not in (Trouble.ABSENT, Trouble.BUSY) and (has_head or not (source.trouble or source.parent)):
+            self._lose(source, error)
+        self._close_transfer()
+        return event
+
+    def _lose(self, source: Candidate, error: PeerError) -> None:
+        """Close the open body, if any, and record the failover."""
+        transfer, offset = self._transfer, self.offset
+        is_pause = source.parent is not None and error.reason == "stalled"
+        is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.LEAST_BYTES
+        self._close_transfer()
+        if self.restarts:
+            self.offset = 0
+        if not is_normal:  # on a slow uplink, parents often pause
+            member = source.member if transfer is None else transfer.stream.member
+            loss = Loss(source.name if member is None else node_name(member), self.now, offset, error.reason)
+            self.part.failovers, self.part.losses = self.part.failovers + 1, (*self.part.losses, loss)[-_MOST_LOSSES:]
+            self.means.metrics.relay_failovers.labels(error.reason).inc()
+            where = {"peer": error.peer, "digest": str(self.query.key.reference), "offset": offset}
+            log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
+
+    def _close_transfer(self) -> None:
+        transfer, self._transfer = self._transfer, None
+        if transfer is None:
+            return
+        transfer.stream.close()
+        self._health.ended(transfer.source.name)
+        is_complete = transfer.stream.head.status < 300 and not transfer.stream.left
+        if self._attempt is not None and transfer.source.parent is None and is_complete:
+            self._attempt.holder, self._attempt.holder_at = transfer.stream.member, self.now
+
+    # -- the `Situation` --
+
+    @property
+    def now(self) -> float:
+        return time.monotonic()
+
+    @property
+    def total(self) -> int:
+        return self._expected if self.descriptor is None else self.descriptor.size
+
+    @property
+    def empty(self) -> EmptyResponses:
+        position, empties = (self.query.key.reference, 0 if self.restarts else self.offset), self.means.empties
+        empty = empties[position] = empties.get(position, EmptyResponses())
+        return empty
+
+    @property
+    def has_left(self) -> bool:
+        return self.query.client.has_left()
+
+    @property
+    def needs_slot(self) -> bool:
+        """A pull that has long got no byte needs it too: all slots may wait for layers that the root gets last."""
+        is_starved = self.silent_s > settings.GIVE_UP_S - settings.LAST_CHANCE_S
+        return self.query.client.shares_slots and self._share is not None and (is_starved or self._share.needs_slot)
+
+    @property
+    def has_queue(self) -> bool:
+        return self.query.client.shares_slots and self._share is not None and self._share.may_step_back
+
+    @property
+    def silent_s(self) -> float:
+        return 0.0 if self._pull is None else self._pull.silent_s
+
+    @property
+    def registry_works(self) -> bool:
+        return self.means.registries.can_deliver(self._key)
+
+    @property
+    def registry_has_failed(self) -> bool:
+        return (self._pull is not None and self._pull.needs_peers) or self.means.registries.has_failed(self._key)
+
+    @property
+    def _key(self) -> Key:
+        """The content by which the registry is judged. The deadline uses the same, so a pull needs only one check."""
+        return self.query.key if self._pull is None else self._pull.key

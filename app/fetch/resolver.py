@@ -1,0 +1,203 @@
+"""Finds holders: asks the directory for candidates, ranks them, and probes them by HEAD until one has the content.
+
+`race.py` makes the decisions, and `app/peers/probe.py` creates the requests and evaluates the responses. This module
+runs the greenlets. A probe that loses the race continues to its end. So its connection can be reused, and the health of
+its peer is known. What happens with peers that don't respond in time is for the plan to decide.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from random import Random
+
+import structlog
+from gevent.pool import Pool
+from gevent.queue import Empty, Queue
+
+from app.directory.service import DirectoryService
+from app.fetch.plan import Searched, Trouble
+from app.fetch.race import Lost, Race, RaceRules, Won
+from app.fetch.settings import MOST_PROBES, MOST_RANKED, SLOW_S
+from app.oci.key import Digest, Key, Tag
+from app.peers.client import Peers
+from app.peers.errors import Declined, NoConnection, PeerError
+from app.peers.health import PROOF_BYTES, PeerState
+from app.peers.http_message import ResponseHead
+from app.peers.probe import (
+    Answer,
+    Full,
+    Hit,
+    Miss,
+    ProbeFailure,
+    check_announced,
+    range_header,
+    read_answer,
+    request_of,
+)
+from app.peers.tags import zone
+from app.source import Kind, Query
+from app.telemetry.metrics import Metrics
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+#: `confirm` requests at most this much of a blob. It must be more than `HELD_BYTES` of `app/local/body.py`: otherwise a
+#: holder that has not verified the blob yet would send nothing until it has hashed all of it.
+CONFIRM_BYTES = 160 * 1024
+
+_RESULTS: dict[type[Answer], str] = {Hit: "hit", Miss: "miss", Full: "full", ProbeFailure: "error"}
+
+
+def trouble_of(error: PeerError | None) -> Trouble:
+    """Return what an error means for the plan. None stands for an invalid response."""
+    match error:
+        case NoConnection():
+            return Trouble.UNREACHABLE
+        case Declined(status=status) if status == 503 or status < 500:
+            return Trouble.BUSY if status == 503 else Trouble.ABSENT
+        case PeerError(reason="timeout" | "stalled"):
+            return Trouble.SLOW
+        case PeerError(reason="closed"):
+            return Trouble.CLOSED
+    return Trouble.WRONG
+
+
+@dataclass(kw_only=True, eq=False)
+class Resolver:
+    """Finds the holders of some content. Its methods switch greenlets, and never raise the errors of peers."""
+
+    directory: DirectoryService
+    peers: Peers
+    rules: RaceRules
+    metrics: Metrics
+    rng: Random
+    clock: Callable[[], float]
+    probes: Pool = field(default_factory=lambda: Pool(MOST_PROBES))
+
+    @property
+    def zone(self) -> str:
+        """The zone of this node."""
+        return zone(self.directory.membership.local())
+
+    def search(
+        self, query: Query, known: Collection[str] = (), last: Member | None = None
+    ) -> tuple[Searched, Hit | None]:
+        """Return the peers that may have the content, except for the `known` ones, and the response of the first.
+
+        If there is only one, and the client wants the whole body, it is not probed. This saves a round trip.
+        `last` has just sent other content of the image.
+        """
+        health, ranked = self.peers.health, self._candidates(query.key, known, last)
+        is_whole = query.start == 0 and isinstance(query.key.reference, Digest)
+        if is_whole and len(ranked) == 1 and zone(ranked[0]) == self.zone:
+            return Searched(ranked), None
+        asked = [each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.SILENT]
+        skipped = [each for each in ranked if each not in asked]
+        began, verdict = self.clock(), self._race(query, asked)
+        if isinstance(verdict, Lost):
+            failed = [(member, _trouble_in(answer)) for member, answer in verdict.rest]
+            return Searched((), [*failed, *((each, Trouble.SLOW) for each in skipped)]), None
+        hit = verdict.hit
+        if verdict.conflict:
+            self.metrics.tag_conflicts.inc()
+            log.warning(
+                "peers have different digests for a tag: using the one that its registry confirmed last",
+                key=str(query.key),
+                peer=verdict.winner.name,
+                digest=str(hit.descriptor.digest),
+            )
+        hit = hit if hit.age_s is None else replace(hit, age_s=hit.age_s + self.clock() - began)
+        return Searched([verdict.winner, *verdict.others, *skipped]), hit
+
+    def judge(self, query: Query, member: Member, head: ResponseHead, offset: int = 0) -> Answer:
+        """Evaluate and count a candidate's first response to a request for the bytes from `offset` on."""
+        answer = read_answer(query.key, head, offset)
+        if isinstance(answer, Hit):
+            self.peers.health.reported_load(member.name, answer.load)
+        elif isinstance(answer, Miss):
+            self.directory.missed(member, query.key.fingerprint)
+        elif isinstance(answer, ProbeFailure):
+            self.peers.health.failed(member.name)
+        return self._counted(query, member, answer)
+
+    def confirm(self, member: Member, key: Key) -> Digest | None:
+        """Return the content's digest if the member delivers it now. Of a blob, only the start is requested."""
+        query = Query(Kind.MANIFEST if isinstance(key.reference, Tag) else Kind.BLOB, key)
+        answer = self._head(query, member)
+        return answer.descriptor.digest if isinstance(answer, Hit) and self._sends(query, member, answer) else None
+
+    def stop(self) -> None:
+        """End the probes that still run. May be called twice."""
+        self.probes.kill()
+
+    def _candidates(self, key: Key, known: Collection[str], last: Member | None) -> list[Member]:
+        """Return the candidates in their order. After a long pause, the gossip may still count `last` as failed."""
+        matching = self.directory.sample(key.fingerprint, MOST_RANKED)
+        if not matching and last is not None and not self.directory.has_filter(last):
+            matching = [last]
+        return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
+
+    def _race(self, query: Query, order: Sequence[Member]) -> Won | Lost:
+        now, rules, is_tag = self.clock(), self.rules, isinstance(query.key.reference, Tag)
+        if is_tag and query.latest:  # compare all responses
+            rules = replace(rules, width=len(order), resolve_timeout_s=rules.deadline_s)
+        race = Race(order, rules, compare=is_tag, now=now)
+        answers: Queue[tuple[Member, Answer]] = Queue()
+        while (verdict := race.verdict(self.clock())) is None:
+            for member in race.ask(self.clock()):
+                if self.probes.free_count():
+                    self.probes.spawn(self._probe, query, member, answers)
+                else:
+                    answers.put((member, Full()))
+            try:
+                member, answer = answers.get(timeout=max(0.0, race.wake_at() - self.clock()))
+            except Empty:
+                continue
+            if isinstance(answer, Hit) and answer.age_s is not None:
+                # The responses don't arrive at the same time. So convert each age to its value when the race began.
+                answer = replace(answer, age_s=answer.age_s - (self.clock() - now))
+            race.answered(member, answer)
+        return verdict
+
+    def _probe(self, query: Query, member: Member, answers: "Queue[tuple[Member, Answer]]") -> None:
+        """Probe a member, and put the result into `answers`, even if the probe is killed."""
+        answer: Answer = ProbeFailure("the probe was ended")
+        try:
+            answer = self._head(query, member)
+        finally:
+            answers.put((member, answer))
+
+    def _head(self, query: Query, member: Member) -> Answer:
+        try:
+            return self.judge(query, member, self.peers.head(member, *request_of(query), self.rules.deadline_s))
+        except PeerError as error:
+            return self._counted(query, member, ProbeFailure(str(error), error))
+
+    def _counted(self, query: Query, member: Member, answer: Answer) -> Answer:
+        self.metrics.probes.labels(_RESULTS[type(answer)]).inc()
+        if isinstance(answer, ProbeFailure):
+            log.info("probe failed", peer=member.name, key=str(query.key), reason=answer.detail)
+        return answer
+
+    def _sends(self, query: Query, member: Member, hit: Hit) -> bool:
+        """Return whether the member sends the start of the content, or only lacks a free upload slot."""
+        descriptor = hit.descriptor
+        (path, headers), stop = request_of(query), min(descriptor.size, CONFIRM_BYTES)
+        headers |= range_header(0, stop, descriptor.size)
+        try:
+            with closing(self.peers.get(member, path, headers, SLOW_S)) as stream:
+                if stream.head.status != 503:
+                    check_announced(member.name, descriptor, 0, stop, stream.head)
+                    stream.read(PROOF_BYTES if query.kind is Kind.MANIFEST else 1, self.clock() + SLOW_S)
+        except PeerError as error:
+            log.info(
+                "peer has the blob but did not deliver it", peer=member.name, key=str(query.key), reason=str(error)
+            )
+            return False
+        return True
+
+
+def _trouble_in(answer: Full | ProbeFailure | None) -> Trouble:
+    if answer is None:
+        return Trouble.SLOW
+    return Trouble.BUSY if isinstance(answer, Full) else trouble_of(answer.error)

@@ -1,0 +1,100 @@
+"""The limits of a request for content of the peers. Durations are in seconds. `plan.py` has the rules that use them."""
+
+from app.herd.settings import CALL_S, HOLD_S, LEASE_S, MOST_PAUSE_S
+
+_KIB, _MIB = 1024, 1024 * 1024
+
+# -- when another source is chosen --
+
+#: A holder is *slow* if its response to a probe or its first bytes take longer than this, or if it then sends less than
+#: `PROGRESS_BYTES` in this time. A healthy one may need 0.1 s to check a layer, and 0.25 s to find no free upload slot.
+#: Only the time in which this node waits for the holder counts, since the client may be slow too.
+SLOW_S, PROGRESS_BYTES = 1.0, 128 * _KIB
+#: A parent is slow if it pauses for this many times the registry's longest pause so far. The result is at least
+#: `LEASE_S`, and at most `SILENT_S` of the herd's settings.
+PAUSES = 3.0
+#: A source drops out if it breaks off this often in a row, each time after less than `LEAST_BYTES`.
+MOST_BREAKS, LEAST_BYTES = 2, _MIB
+#: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_SOURCE_S`.
+MOST_HOLDERS = 16
+#: The longest random pause between two rounds of requests to the same holders. It doubles while they refuse at once.
+ROUND_S, LONGEST_ROUND_S = 0.1, 1.0
+
+# -- when no source is left --
+
+#: A holder drops out if it has sent nothing for this long. The deadline usually ends the request much earlier.
+LAST_SOURCE_S = 20.0
+#: A holder that can't be connected to stays for this long, unless a check shows earlier that the registry delivers.
+CHECK_S = 3.0
+#: A parent that does not respond for this long is *out of reach*. The coordinator names it only while it reports, so
+#: the cause is probably the way from this node.
+OUT_OF_REACH_S = 2 * LEASE_S
+#: Time limit for a wait for a parent if there is a reason for doubt: a source has dropped out, a parent refuses, or the
+#: content is no known layer.
+DOUBT_S = 20.0
+#: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
+#: private one. After the second number, the request stops asking the coordinator about a busy holder.
+MOST_MANIFEST_REFUSALS, MOST_BUSY_REFUSALS = 4, 7
+
+# -- what containerd does --
+
+#: containerd fails a pull after four responses in a row without a byte, or after three at a later offset than 0. So a
+#: layer may free its download slot this often. It must be able to do so twice: a download that this node takes over
+#: passes containerd's queue first to the mirror, and then to the registry.
+MOST_EMPTY = 2
+#: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request for a layer gets the head
+#: after this time, and goes on waiting for the body.
+HEAD_S = 15.0
+#: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
+#: minutes (`image_pull_progress_timeout`). containerd 2.1 and later request layers in random order, so all download
+#: slots of a child often wait for layers that the root downloads much later.
+GIVE_UP_S = 180.0
+#: A request that should end, but can't get another empty response, waits this long: a parent may have its layer.
+LAST_CHANCE_S = 5.0
+
+# -- waiting for a parent --
+
+#: While containerd needs one of its download slots for something from the registry, a waiting request gets an empty
+#: response after this time. That frees its slot.
+SHORT_HOLD_S = 0.1
+#: With layers in random order, all download slots of a child may wait for layers that the root downloads last. So a
+#: layer that has waited for this long gets one empty response, which moves it to the end of containerd's queue.
+REQUEUE_S = 0.6
+#: The pause before a parent that has refused a request is asked again. It is short, because a parent refuses new
+#: content until containerd has recorded its repository. It doubles, up to `HOLD_S`, if the parent refuses an insisting
+#: node.
+FIRST_PAUSE_S = 0.02
+
+# -- probes --
+
+#: Maximum number of running probes. 100 requests per second with three probes each need some dozen at a time. Above the
+#: limit, peers are not asked, and count as busy.
+MOST_PROBES = 512
+#: Maximum number of candidates to rank. About a dozen of them are asked. If more peers match, nearly all of them have
+#: the content, and ranking thousands would block the hub.
+MOST_RANKED = 24
+
+# -- bodies --
+
+#: A small blob that is not here after this time is hashed while it is sent, so that containerd gets a head in time.
+BUFFERING_S = 10.0
+#: Memory for small blobs. If it is used up, they are hashed while they are sent. There is as much again for bodies from
+#: several holders, which otherwise come from one, and for manifests, which otherwise are not found.
+BUFFERS_BYTES = 32 * _MIB
+#: A body may come from this many holders at once. A fourth gains little.
+MOST_PARALLEL = 3
+#: Above this speed, one holder is enough. Its bytes stay in the kernel, which costs less than stripes in memory.
+FAST_BYTES_PER_S = 80_000_000
+#: The speed is known after this many bytes or seconds. More holders are used only if at least `SAMPLE_BYTES` are left,
+#: and more than `WAITING_SHARE` of the time was spent waiting for the peer, not for the client.
+SAMPLE_BYTES, SAMPLE_S, WAITING_SHARE = 8 * _MIB, 0.5, 0.5
+#: Size of a stripe. A slow link needs about 100 ms for it, which is much longer than the round trip of its request.
+STRIPE_BYTES = 2 * _MIB
+#: Maximum number of stripes in memory for each holder: one is being downloaded, and one waits to be sent.
+STRIPES_PER_HOLDER = 2
+#: While a holder needs this many times as long for a stripe as the fastest one, it gets no further stripes.
+MUCH_SLOWER = 4
+
+assert max(HEAD_S + MOST_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
+assert GIVE_UP_S + MOST_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
+assert SHORT_HOLD_S < REQUEUE_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"

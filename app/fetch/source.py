@@ -1,0 +1,203 @@
+"""The content of the other nodes as a source. It turns each request into a `Fetch`, and that one's end into a response.
+
+A request leaves the peers with a 404 before the head of its response, and with FIN after it. containerd keeps the bytes
+that it has, and asks again for the rest. That request gets the 404, and containerd goes to the registry.
+"""
+
+from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+
+import structlog
+from gevent.socket import socket
+
+from app.content.values import Descriptor
+from app.fetch.attempts import Attempt, Attempts, Late
+from app.fetch.bodies import Bodies
+from app.fetch.fetch import Fetch, Means
+from app.fetch.plan import Leave, SendEmpty, SendHead
+from app.herd.herd import Herd
+from app.oci.admission import Admission
+from app.oci.key import Digest, Tag
+from app.pulls.record import Origin, Part, Why
+from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
+
+log = structlog.get_logger()
+
+_LATE = "the registry would be faster (--max-slowdown)"
+
+
+@dataclass(eq=False)
+class PeerSource:
+    """The `Source` `peer`. Use it from one hub only."""
+
+    name = "peer"
+
+    means: Means
+    attempts: Attempts
+    herd: Herd
+    bodies: Bodies
+    admission: Admission
+
+    def find(self, query: Query) -> Content | None:
+        """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
+        if query.forwarded_by is not None:
+            return None
+        attempt, digest = self.attempts.of(query), query.key.reference
+        part = attempt.pull.parts[digest] if attempt is not None and isinstance(digest, Digest) else Part()
+        # A parent would send only the rest of a manifest, which can't be verified.
+        rest = replace(query, start=None) if query.kind is Kind.MANIFEST and query.start else query
+        fetch = Fetch(self.means, rest, attempt, part, self.herd.share(rest))
+        content = Relay(self, query, attempt, fetch).find()
+        if content is not None and query.is_download and isinstance(digest, Tag):
+            self._begin_pull(query, content, part)
+        return content
+
+    def _begin_pull(self, query: Query, content: Content, found: Part) -> None:
+        """Record a manifest that a client downloads by its tag. containerd uses the digest."""
+        digest, pulls = content.descriptor.digest, self.attempts.pulls
+        self.attempts.requested(replace(query, key=replace(query.key, reference=digest)))
+        pull = pulls.running[-1]
+        part = pull.parts[digest]
+        part.origin, part.size, part.senders = Origin.PEERS, content.descriptor.size, found.senders
+        pulls.delivered(pull, part, content.manifest)
+
+
+@dataclass(eq=False, slots=True)
+class Relay:
+    """One response with content of the peers, and its `Body`. The deadline can end each of its waits."""
+
+    source: PeerSource
+    query: Query
+    attempt: Attempt | None
+    fetch: Fetch
+    _descriptor: Descriptor | None = None
+    _manifest: bytes = b""
+    _span: Span = Span(0, 0)  # noqa: RUF009 - it is frozen
+    _body: Body | None = None  # None until a source is open, which may be after the head
+
+    def find(self) -> Content | None:
+        part = self.fetch.part
+        why, part.leaves = part.leaves, None
+        if self.attempt is not None and self.source.attempts.is_late(self.attempt):
+            why = Why.DEADLINE
+        if why is not None and not self.fetch.registry_has_failed:
+            self._leave(why, tells_herd=True)
+            return None
+        try:
+            with self._held():
+                self._descriptor = descriptor = self._describe()
+        except Late:
+            self._leave(Why.DEADLINE, tells_herd=True)
+            return None
+        except BaseException:
+            self.close()
+            raise
+        if descriptor is None:
+            self._leave(self._why)
+            return None
+        part.size = part.size or descriptor.size
+        return Content(descriptor, self._open, self.fetch.age_s, self._peers, self._manifest)
+
+    def _describe(self) -> Descriptor | None:
+        """Return what the head of the response says. A manifest must be here and verified, also for a HEAD request."""
+        fetch, key = self.fetch, self.query.key
+        if fetch.advance() and not fetch.is_manifest:
+            return fetch.descriptor
+        # Only its registry may serve a private manifest. If a peer offers it, its --private-registry is outdated.
+        if fetch.is_manifest and self.source.admission.exclusion(key, is_manifest=True) is not None:
+            return None
+        if fetch.is_manifest and (manifest := self.source.bodies.manifest(fetch)) is not None:
+            self._manifest = manifest
+            return fetch.descriptor
+        if isinstance(action := fetch.plan.action, SendHead | SendEmpty) and isinstance(key.reference, Digest):
+            return Descriptor(key.reference, action.size, "")
+        return None
+
+    def _peers(self) -> Collection[str]:
+        is_found = self.fetch.peer and not (self.fetch.plan.has_head or isinstance(self.fetch.plan.action, SendEmpty))
+        return self.fetch.bytes_by_peer or ((self.fetch.peer,) if is_found else ())
+
+    def _open(self, span: Span) -> Body:
+        """See `Content.open`."""
+        self._span = span
+        try:
+            with self._held():
+                self._begin()
+        except Late:
+            self._leave(Why.DEADLINE, tells_herd=True)
+            raise SourceGone(_LATE) from None
+        except BaseException:
+            self.close()
+            raise
+        if self._body is None and not isinstance(self.fetch.plan.action, SendHead | SendEmpty):
+            self._leave(self._why)
+            raise SourceGone(f"no peer sends {self.query.key.reference}")
+        return self
+
+    def _begin(self) -> None:
+        assert self._descriptor is not None
+        if self._manifest:
+            self._body = self.source.bodies.of_manifest(self._manifest, self._span)
+            return
+        # After an early head, the source must have the size that the client has been told.
+        self.fetch.descriptor = self.fetch.descriptor or self._descriptor
+        self._body = self.source.bodies.open(self.fetch, self._span)
+
+    @property
+    def sent(self) -> int:
+        return 0 if self._body is None else self._body.sent
+
+    def send_to(self, client: socket) -> None:
+        """See `Body`."""
+        fetch = self.fetch
+        fetch.plan.has_head = True
+        try:
+            with self._held():
+                if self._body is None and isinstance(fetch.plan.action, SendHead):
+                    self._begin()
+                if self._body is None:
+                    raise Interrupted("the client must ask again: it needs its download slot, or must use the registry")
+                self._body.send_to(client)
+        except Late:
+            fetch.part.leaves = Why.DEADLINE
+            raise Interrupted(_LATE) from None
+        except Interrupted:
+            # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
+            must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
+            if must_leave and self.query.client.is_containerd and not fetch.has_left:
+                fetch.part.leaves = self._why
+            raise
+        if self.attempt is not None and not self.query.client.is_containerd:
+            self.source.attempts.pulls.delivered(self.attempt.pull, fetch.part, self._manifest)
+
+    def close(self) -> None:
+        if self._body is not None:
+            self._body.close()
+        self.fetch.close()
+
+    def _held(self) -> AbstractContextManager[None]:
+        if self.attempt is None:
+            return nullcontext()
+        return self.source.attempts.hold(self.attempt, self.fetch.part, self._position)
+
+    def _position(self) -> int:
+        return self._span.start + self.sent if self.sent else 0
+
+    @property
+    def _why(self) -> Why:
+        action = self.fetch.plan.action
+        return action.why if isinstance(action, Leave) else Why.PEERS_FAILED
+
+    def _leave(self, why: Why, *, tells_herd: bool = False) -> None:
+        """Record that the client gets a 404. `tells_herd`: no plan has done so, and other nodes may copy the download.
+
+        A small layer is complete about as soon as it is reported, and the reports would take a third of the CPU time of
+        a mirror that may be late for lack of it (case `own-cpu-50m-40-layers`).
+        """
+        self.close()
+        part = self.fetch.part
+        part.origin, part.left_at, part.why = Origin.REGISTRY, self.fetch.now, why
+        is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
+        if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
+            share.take_over()

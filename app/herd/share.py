@@ -1,0 +1,160 @@
+"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+import structlog
+
+from app.herd.client import CoordinatorClient
+from app.herd.members import Sharers
+from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent, UseRegistry
+from app.herd.reporter import Reporter
+from app.herd.roots import Roots
+from app.oci.key import Digest
+from app.pulls.record import Pull
+from app.source import Kind, Query
+from app.telemetry.metrics import Metrics
+from gossip.membership import Member
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Sharing:
+    """What all shares of a node use."""
+
+    sharers: Sharers
+    client: CoordinatorClient
+    roots: Roots
+    reporter: Reporter
+    clock: Callable[[], float]
+    metrics: Metrics
+    #: The shares that wait for a parent, and since when.
+    waiting: dict["Share", float] = field(default_factory=dict)
+
+
+class Share:
+    """A request of containerd for content that this node can share. `pull` is None if its image is unknown."""
+
+    def __init__(self, herd: Sharing, query: Query, digest: Digest, pull: Pull | None) -> None:
+        self.pull = pull
+        self._herd, self._roots, self._reporter, self._own = herd, herd.roots, herd.reporter, herd.sharers.own
+        self._digest, self._registry, self._client = digest, query.key.registry, query.client
+        self._is_manifest = query.kind is Kind.MANIFEST
+        self._has_asked = self._had_parent = False
+
+    @property
+    def needs_slot(self) -> bool:
+        """Whether other content needs a download slot: one from the registry does, and again for each of its chunks."""
+        others = (each for digest, each in self._reporter.downloads.items() if digest != self._digest)
+        is_pending = any(each.pending_at is not None or (self._client.in_chunks and not each.parent) for each in others)
+        return is_pending or self._roots.owes(self._own, besides=self.pull)
+
+    @property
+    def may_step_back(self) -> bool:
+        """See `Roots.may_step_back`."""
+        return self.pull is not None and self._roots.may_step_back(self.pull)
+
+    def member(self, name: str) -> Member | None:
+        """Return the live member with this name, or None."""
+        return self._herd.sharers.member(name)
+
+    # -- the coordinator --
+
+    def ask(
+        self, offset: int, hold_s: float, avoid: tuple[str, ...], failed: Collection[str], holder: str, total: int
+    ) -> Advice | None:
+        """Return the coordinator's advice; see `ParentRequest`. A root that is among the `failed` is replaced."""
+        self._herd.waiting.setdefault(self, self._herd.clock())
+        if not (self._has_asked or offset or holder) and self._is_first():
+            return UseRegistry()
+        self._has_asked = True
+        return self._ask(offset, hold_s, avoid, failed, holder, total)
+
+    def _ask(
+        self, offset: int, hold_s: float, avoid: tuple[str, ...], failed: Collection[str], holder: str, total: int
+    ) -> Advice | None:
+        root = self._roots.root(self.pull)
+        if not root and self.pull is not None and not (self._is_manifest or holder):
+            root = self.replace_root("")
+        if root in failed and not holder:  # this node needs a root that can deliver
+            root = self.replace_root(root)
+        fields = self._own, offset, root, avoid, holder, total, int(hold_s * 1000)
+        advice = self._herd.client.ask(ParentRequest(self._digest, *fields, registry=self._registry))
+        if isinstance(advice, UseParent | AskAgain) and self._is_manifest and advice.root != self._own:
+            self._set_root(advice.root or root)
+        self._had_parent |= isinstance(advice, UseParent)
+        return advice
+
+    def _is_first(self) -> bool:
+        """Return whether this node goes to the registry at once, because no other node can know the content yet.
+
+        This makes pulls faster. A request to a coordinator takes some milliseconds, and a pull needs index, manifest,
+        config and layers one after another. A manifest is reported afterwards: if another node was first, that node is
+        the root.
+        """
+        if self.pull is None:
+            return False
+        if not self._is_manifest:
+            return self._roots.needs_no_coordinator(self.pull, self._digest)
+        if is_first := self._roots.has_index_alone(self.pull):
+            self._reporter.spawn(self._ask, 0, 0.0, (), (), "", 0)
+        return is_first
+
+    def replace_root(self, lost: str) -> str:
+        """Find out who downloads the image from the registry, after `lost` has given up. It may be this node."""
+        manifest = None if self.pull is None else self.pull.manifest
+        request = ReplaceRoot(manifest or self._digest, self._own, lost, registry=self._registry)
+        reply = self._herd.client.replace_root(request)
+        root = self._own if reply is None else reply.root
+        self._set_root(root, is_first=not lost and root == self._own)
+        return root
+
+    def _set_root(self, root: str, *, is_first: bool = False) -> None:
+        if self.pull is not None and root == self._own != self._roots.root(self.pull):
+            log.info("downloading an image from the registry for the cluster", image=str(self.pull.manifest))
+        self._roots.set_root(self.pull, root, is_first=is_first)
+
+    # -- where the content comes from; none of these blocks, except for `cancelled` --
+
+    def end_wait(self, outcome: str | None) -> None:
+        """Record the end of a wait for a parent, if there was one. The metric counts only those with an `outcome`."""
+        began_at = self._herd.waiting.pop(self, None)
+        if began_at is not None and outcome is not None:
+            self._herd.metrics.herd_wait.labels(outcome).observe(self._herd.clock() - began_at)
+
+    def adopted(self, parent: UseParent, offset: int) -> None:
+        """Record that this parent sends the content."""
+        log.info("sharing a download", peer=parent.node, digest=str(self._digest), offset=offset)
+        self.end_wait("parent")
+        self._herd.metrics.herd_depth.observe(parent.depth)
+        self.copies(parent.node)
+
+    def copies(self, name: str) -> None:
+        """Report the download from this peer, so that other nodes can copy it while it grows."""
+        self._reporter.follow(self._digest, self._registry, name)
+
+    def use_registry(self) -> None:
+        """Record that containerd downloads this content for all nodes."""
+        if self._is_manifest:
+            self._set_root(self._own, is_first=True)
+        if self._is_manifest or self._has_asked:  # see `Roots.needs_no_coordinator`
+            self._reporter.follow(self._digest, self._registry)
+
+    def take_over(self, lost: str = "") -> None:
+        """Record that containerd downloads content that another node should have sent. `lost` is out of reach.
+
+        A root that has not even got the manifest or the config is probably busy with another image, so it is replaced.
+        Otherwise each waiting node would download the layers too (case `root-occupied`). If there was a parent, the
+        root has done its part.
+        """
+        root = self._roots.root(self.pull)
+        if lost and lost == root:
+            self._set_root(self._own)
+        self._reporter.follow(self._digest, self._registry)
+        if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):
+            self._reporter.spawn(self.replace_root, root)
+
+    def cancelled(self) -> None:
+        """Tell the coordinator that this node no longer waits."""
+        self._reporter.cancelled(self._digest, self._registry)

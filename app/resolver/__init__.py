@@ -1,1 +1,0 @@
-"""Finds a holder: ranks the candidates, probes them in parallel, and evaluates their responses."""

@@ -1,0 +1,138 @@
+"""Helpers for tests with real sockets: fake peers on one side, and a client's socket on the other."""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import gevent
+from gevent import socket
+
+from app.access.access import Access
+from app.fetch.attempts import Attempts
+from app.fetch.bodies import Bodies
+from app.fetch.fetch import Means
+from app.fetch.history import History
+from app.fetch.race import RaceRules
+from app.fetch.rechecks import Rechecks
+from app.fetch.resolver import Resolver
+from app.fetch.source import PeerSource
+from app.herd.herd import Herd
+from app.oci.admission import Admission
+from app.oci.key import Key
+from app.peers.client import Peers
+from app.pulls.exchange import SpeedExchange
+from app.source import Body, Interrupted, Query, Span
+from gossip.membership import Member, MemberState
+from tests.app.pulls.scene import PullScene
+from tests.fake_peers import Behaviour, FakePeer, fake_peers, members, query_for
+
+LONG = 20.0
+MIB = 1024 * 1024
+
+
+class FixedDirectory:
+    """A directory that returns the same candidates for each key."""
+
+    def __init__(self, candidates: Sequence[Member]) -> None:
+        self.members = list(candidates)
+        self.misses: list[tuple[str, int]] = []
+        own = Member("node-x", "127.0.0.1", 7946, MemberState.ALIVE, {})
+        self.membership: Any = SimpleNamespace(local=lambda: own, members=lambda: self.members)
+
+    def sample(self, _fingerprint: int, most: int) -> Sequence[Member]:
+        return self.members[:most]
+
+    def missed(self, member: Member, fingerprint: int) -> None:
+        self.misses.append((member.name, fingerprint))
+
+
+class InOrder(Random):
+    """Leaves equal peers in the order of the directory."""
+
+    def random(self) -> float:
+        return 0.0
+
+
+class FakeRegistries:
+    def __init__(self) -> None:
+        self.works = True
+
+    def can_deliver(self, _key: Key) -> bool:
+        return self.works
+
+    def has_failed(self, _key: Key) -> bool:
+        return not self.works
+
+
+class RelayBench(PullScene):
+    """A `PeerSource` without a herd, which probes its `holders` one by one. Only the deadline's clock is fake."""
+
+    def __init__(self, holders: Sequence[FakePeer], **options: Any) -> None:
+        """`options` are arguments of `Bodies`."""
+        super().__init__()
+        self.holders, self.directory, self.registries = holders, FixedDirectory(members(holders)), FakeRegistries()
+        self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
+        self.health, self.history, membership = self.peers.health, History(self.clock), self.directory.membership
+        self.rechecks = Rechecks(self.store, self.history, membership, self.peers)
+        shared = {"peers": self.peers, "metrics": self.metrics, "rng": InOrder()}
+        rules = RaceRules(resolve_timeout_s=LONG, deadline_s=LONG, width=1)
+        self.resolver = Resolver(directory=self.directory, rules=rules, clock=time.monotonic, **shared)
+        means = Means(
+            resolver=self.resolver, store=self.store, registries=self.registries, rechecks=self.rechecks, **shared
+        )
+        exchange = SpeedExchange(membership, self.peers, self.clock)
+        self.attempts = Attempts(self.pulls, exchange, self.registries, self.clock, 2.0)
+        parts = self.peers, membership, self.store, self.pulls
+        herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
+        self.bodies = Bodies(self.history, **({"buffering_s": LONG} | options))
+        self.source = PeerSource(means, self.attempts, herd, self.bodies, Admission(private=("private.test/",)))
+
+    def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:
+        """Find the content and open it, as a whole or a part."""
+        query: Query = replace(query_for(content), **({"start": None if span else 0} | changes))
+        found = self.source.find(query)
+        assert found is not None
+        return found.open(span or Span(0, found.descriptor.size))
+
+
+@contextmanager
+def relay(*behaviours: Behaviour, kind: type[RelayBench] = RelayBench, **options: Any) -> Iterator[Any]:
+    """Yield a bench with these holders. At the end, no memory may be taken, and no transfer may count as running."""
+    with fake_peers(*behaviours) as holders:
+        bench = kind(holders, **options)
+        try:
+            yield bench
+        finally:
+            for stop in bench.resolver.stop, bench.rechecks.stop, bench.attempts.stop, bench.peers.close:
+                stop()
+        bodies = bench.bodies
+        assert {each.left for each in (bodies.blobs, bodies.stripes, bodies.manifests)} == {bodies.buffers_bytes}
+        assert not any(bench.health.in_flight(each.member.name) for each in holders)
+        assert not bodies.scheduler.bodies
+
+
+def receive(body: Body) -> tuple[bytes, BaseException | None]:
+    """Send the body to a socket. Return the received bytes, and the exception of `send_to`."""
+    ours, client = socket.socketpair()
+    received = bytearray()
+
+    def read() -> None:
+        while piece := client.recv(65536):
+            received.extend(piece)
+
+    reader = gevent.spawn(read)
+    failure: BaseException | None = None
+    try:
+        body.send_to(ours)
+    except (Interrupted, OSError) as error:
+        failure = error
+    finally:
+        body.close()
+        ours.close()
+        reader.get(timeout=LONG)
+        client.close()
+    return bytes(received), failure

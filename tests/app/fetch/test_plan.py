@@ -1,0 +1,467 @@
+"""The decisions for one request, in a world where the test says what each peer and the coordinator do."""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import chain, cycle, repeat
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from app.fetch import settings
+from app.fetch.plan import (
+    Action,
+    Advised,
+    Ask,
+    Candidate,
+    Copy,
+    Done,
+    EmptyResponses,
+    Failed,
+    Leave,
+    Need,
+    Open,
+    Opened,
+    Pause,
+    Plan,
+    PlanEvent,
+    Replace,
+    Search,
+    Searched,
+    SendEmpty,
+    SendHead,
+    Slow,
+    Trouble,
+    WaitEnd,
+)
+from app.herd.messages import MOST_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
+from app.herd.settings import HOLD_S
+from app.peers.health import PeerHealth
+from app.pulls.record import Why
+from gossip.membership import Member, MemberState
+
+SIZE = 10_000_000
+ALONE = Need(SIZE, is_layer=True)
+LAYER, MANIFEST, UNKNOWN = replace(ALONE, may_share=True), Need(is_manifest=True, may_share=True), Need(may_share=True)
+GIVEN_UP, FAILED = Leave(Why.PEERS_FAILED, WaitEnd.GIVEN_UP), Leave(Why.PEERS_FAILED)
+#: What a peer does, besides a `Trouble` before its first bytes.
+SENDS, CRAWLS, STALLS, BREAKS = "sends", "crawls", "stalls", "breaks"
+Peer = Trouble | str
+
+
+@dataclass
+class World:
+    """The `Situation`. It carries out the actions. The image gets its last byte at `last_byte_at`."""
+
+    holders: Mapping[str, Peer] = field(default_factory=dict)
+    #: What a peer does from `heals_at` on.
+    healed: Peer = SENDS
+    heals_at: float = 1e9
+    parent: Peer = Trouble.ABSENT
+    advice: Iterator[Advice | None] = field(default_factory=lambda: repeat(AskAgain()))
+    is_slot_needed: Callable[[float], bool] = lambda _now: False
+    registry_works: bool = True
+    registry_has_failed: bool = False
+    has_queue: bool = False
+    has_left: bool = False
+    last_byte_at: float = 0.0
+    offset: int = 0
+    total: int = SIZE
+    now: float = 0.0
+    empty: EmptyResponses = field(default_factory=EmptyResponses)
+    actions: list[Action] = field(default_factory=list)
+    head_at: float | None = None
+
+    def __post_init__(self) -> None:
+        self.health = PeerHealth(lambda: self.now)
+
+    @property
+    def needs_slot(self) -> bool:
+        return self.is_slot_needed(self.now)
+
+    @property
+    def silent_s(self) -> float:
+        return max(0.0, self.now - self.last_byte_at)
+
+    def request(self, need: Need = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
+        """Return the last action, or the peer that sends the rest. `head_at` is when there was an early head."""
+        plan, self.head_at = Plan(need, self, self.health, Random(1), excluded), None
+        while self.now < 1000:
+            self.actions.append(action := plan.action)
+            if isinstance(action, SendEmpty | Leave):
+                return action
+            if isinstance(action, Copy) and self._peer(plan.source) == SENDS:
+                return plan.source.name
+            plan.step(self._do(plan, action))
+        pytest.fail("the request has not ended")
+
+    def _do(self, plan: Plan, action: Action) -> PlanEvent:
+        self.now += 0.001
+        match action:
+            case Search(known):
+                return Searched([member(name) for name in self.holders if name not in known])
+            case Open(source, limit_s):
+                return self._open(source, limit_s)
+            case Copy():
+                return self._copy(plan.source)
+            case Ask():
+                self.now += 0.05
+                return Advised(next(self.advice))
+            case Pause(seconds):
+                self.now += seconds
+            case SendHead():
+                self.head_at, plan.has_head = self.now, True
+        return Done()
+
+    def _peer(self, source: Candidate) -> Peer:
+        return self.healed if self.now >= self.heals_at else self.parent if source.parent else self.holders[source.name]
+
+    def _open(self, source: Candidate, limit_s: float) -> PlanEvent:
+        peer, asked_at = self._peer(source), self.now
+        if peer in (Trouble.SLOW, Trouble.UNREACHABLE):
+            self.now += limit_s if peer is Trouble.SLOW else 0.3
+            self.health.unanswered(source.name, asked_at, is_connected=peer is Trouble.SLOW)
+        return Failed(peer) if isinstance(peer, Trouble) else Opened()
+
+    def _copy(self, source: Candidate) -> PlanEvent:
+        peer = self._peer(source)
+        if peer == BREAKS:
+            return Failed(Trouble.CLOSED, has_head=True, gained=1000)
+        self.now += source.longest_pause_s
+        if peer == CRAWLS:
+            self.health.delivered(source.name)
+            return Slow(50_000)
+        self.health.failed(source.name, source.longest_pause_s)
+        return Slow()
+
+    def count_empty(self, need: Need) -> int:
+        """Repeat a request as containerd does, until it gets a 404. Return the number of responses without a byte."""
+        count = 0
+        while isinstance(self.request(need), SendEmpty):
+            count += 1
+        return count + (self.head_at is not None)
+
+    def all(self, kind: type) -> list[Action]:
+        return [action for action in self.actions if isinstance(action, kind)]
+
+    @property
+    def opened(self) -> list[str]:
+        return [action.source.name for action in self.all(Open)]
+
+
+def member(name: str) -> Member:
+    return Member(name, "10.0.0.1", 7946, MemberState.ALIVE, {"zone": "there" if name == "far" else ""})
+
+
+def always(_now: float) -> bool:
+    return True
+
+
+# -- holders --
+
+_BAD = [*Trouble, STALLS, BREAKS]
+
+
+@pytest.mark.parametrize("first", [*_BAD, CRAWLS])
+def test_the_next_holder_takes_over(first: Peer) -> None:
+    """Whatever is wrong with a holder, the next one follows after one time limit at most, without a coordinator."""
+    world = World({"a": first, "b": SENDS})
+    assert (world.request(), world.opened, world.all(Ask)) == ("b", ["a", "b"], [])
+    assert world.now < settings.SLOW_S + 0.1
+
+
+@pytest.mark.parametrize(
+    ("holder", "end", "after_s"),
+    [
+        (Trouble.ABSENT, Leave(Why.NO_HOLDER), 0),
+        (Trouble.WRONG, FAILED, 0),
+        (Trouble.CLOSED, FAILED, 0),
+        (BREAKS, FAILED, 0),
+        (Trouble.UNREACHABLE, FAILED, 0.6),
+        (Trouble.SLOW, FAILED, settings.LAST_SOURCE_S),
+        (STALLS, FAILED, settings.LAST_SOURCE_S),
+        (Trouble.BUSY, FAILED, settings.LAST_SOURCE_S),
+    ],
+)
+def test_the_only_holder(holder: Peer, end: Leave, after_s: float) -> None:
+    """A refusal sends the request to the registry at once. A missed time limit does not."""
+    world = World({"a": holder})
+    assert world.request(ALONE) == (Leave(Why.BUSY) if holder is Trouble.BUSY else end)
+    assert after_s <= world.now < after_s + 2.2
+
+
+@pytest.mark.parametrize("holder", [Trouble.SLOW, Trouble.BUSY, STALLS])
+@pytest.mark.parametrize("need", [ALONE, LAYER])
+def test_the_only_holder_comes_back(holder: Peer, need: Need) -> None:
+    """The request waits for its last source. A coordinator hears of it, and so sends nobody to the registry."""
+    world = World({"a": holder}, heals_at=10)
+    assert world.request(need) == "a"
+    assert {ask.holder for ask in world.all(Ask)} == ({"a"} if need.may_share else set())
+    assert (world.opened == ["a"]) is (holder == STALLS)
+
+
+def test_slow_holders_deliver() -> None:
+    """A holder that delivers gives way only to one that has had no turn. The last one stays however slow it is."""
+    world = World({"a": CRAWLS, "b": CRAWLS}, heals_at=500)
+    assert (world.request(), world.opened) == ("b", ["a", "b"])
+
+
+def test_back_to_the_slow_holder() -> None:
+    """If the other holder is worse, the slow one goes on."""
+    world = World({"a": CRAWLS, "b": Trouble.SLOW}, heals_at=500)
+    assert world.request() == "a"
+    assert world.opened == ["a", "b", "a"]
+
+
+@pytest.mark.parametrize(
+    ("works", "has_failed", "after_s"), [(False, False, settings.CHECK_S), (False, True, settings.LAST_SOURCE_S)]
+)
+def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, after_s: float) -> None:
+    """A holder that can't be connected to is awaited while the registry is checked, and longer if that has failed."""
+    world = World({"a": Trouble.UNREACHABLE}, registry_works=works, registry_has_failed=has_failed)
+    assert world.request(ALONE) == FAILED
+    assert after_s <= world.now < after_s + 2
+
+
+@pytest.mark.parametrize("holder", [Trouble.SLOW, STALLS, Trouble.UNREACHABLE])
+def test_a_silent_holder_delays_only_one_request(holder: Peer) -> None:
+    """The next request does not wait again, unless the registry has failed."""
+    world = World({"a": holder})
+    world.request(ALONE)
+    began = world.now
+    assert world.request(ALONE) == FAILED
+    assert world.now - began < 2.1
+    world.registry_has_failed, world.heals_at = True, world.now
+    assert world.request(ALONE) == "a"
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_lookup(works: bool) -> None:
+    """A HEAD request has no deadline. It waits for a holder only while the registry is not known to work."""
+    world = World({"a": Trouble.SLOW}, heals_at=5, registry_works=works)
+    assert world.request(Need(is_manifest=True, is_lookup=True)) == (FAILED if works else "a")
+
+
+def test_busy_holder_that_delivers() -> None:
+    """The wait for an upload slot lasts as long as the holder sends other content. containerd gets its head in time."""
+    world = World({"a": Trouble.BUSY}, heals_at=100)
+    world.health.is_delivering = lambda _name: True
+    assert world.request(ALONE) == "a"
+    assert settings.HEAD_S < world.head_at < 30
+    assert len(world.opened) < 300
+
+
+def test_a_parent_replaces_a_silent_holder() -> None:
+    """While the only holder is silent, a node that is still downloading may send the content."""
+    world = World({"a": STALLS}, parent=SENDS, advice=repeat(UseParent("b")))
+    assert world.request() == "b"
+    assert [(ask.holder, ask.avoid) for ask in world.all(Ask)] == [("a", ("a",))]
+
+
+def test_a_dead_holder_is_no_parent() -> None:
+    """The coordinator may still count on a dead holder. It is told to avoid it, and hears of the busy one."""
+    world = World({"dead": Trouble.UNREACHABLE, "busy": Trouble.BUSY}, heals_at=1, advice=repeat(UseParent("busy")))
+    assert world.request() == "busy"
+    assert all(ask.holder == "busy" and "dead" in ask.avoid for ask in world.all(Ask))
+
+
+@pytest.mark.parametrize(("advice", "sender"), [(UseParent("near"), "near"), (None, "far")])
+def test_holder_in_another_zone(advice: Advice | None, sender: str) -> None:
+    """A holder in another zone is only named to the coordinator, unless none responds."""
+    world = World({"far": SENDS}, parent=SENDS, advice=repeat(advice))
+    assert (world.request(replace(LAYER, zone="here")), world.all(Ask)[0].holder) == (sender, "far")
+
+
+def test_excluded_peers() -> None:
+    """A peer that has sent wrong bytes is not asked, even if a coordinator insists. A message names only some."""
+    excluded = tuple(f"n{number}" for number in range(12))
+    world = World({"n0": SENDS}, advice=repeat(UseParent("n0")))
+    assert (world.request(excluded=excluded), world.opened) == (GIVEN_UP, [])
+    assert len(world.all(Ask)[0].avoid) == MOST_NAMES
+
+
+_PEERS = st.sampled_from(_BAD)
+
+
+@given(st.lists(_PEERS, max_size=8), st.integers(0, 8), st.sampled_from([ALONE, LAYER, MANIFEST]))
+def test_a_good_holder_is_found(bad: list[Peer], place: int, need: Need) -> None:
+    """If one holder is well, the content comes from it, whatever the others do."""
+    peers = [*bad[:place], SENDS, *bad[place:]]
+    world = World({f"n{number}": peer for number, peer in enumerate(peers)})
+    assert world.request(need) == f"n{peers.index(SENDS)}"
+    assert world.now < len(peers) * settings.SLOW_S + 0.1
+
+
+# -- the wait for a parent --
+
+
+@pytest.mark.parametrize(
+    ("advice", "end"),
+    [
+        (None, Leave(Why.NO_HOLDER, WaitEnd.NO_COORDINATOR)),
+        (UseRegistry(), Leave(Why.FIRST, WaitEnd.UPSTREAM)),
+        (UseParent("n2"), "n2"),
+    ],
+)
+def test_advice(advice: Advice | None, end: Action | str) -> None:
+    """The request follows the advice, unless containerd has left."""
+    assert World(parent=SENDS, advice=repeat(advice)).request() == end
+    assert World(advice=repeat(advice), has_left=True).request() == Leave(Why.NO_HOLDER, WaitEnd.CANCELLED)
+
+
+def test_between_two_requests() -> None:
+    """While the coordinator has no parent, the node looks for a holder that the coordinator does not know."""
+    world = World(advice=iter([AskAgain(pause_ms=6000), RootLost("n2"), UseRegistry()]))
+    world.request()
+    assert [type(action) for action in world.actions] == [Search, Ask, Pause, Search, Ask, Replace, Ask, Leave]
+    assert world.all(Pause) == [Pause(6)]
+
+
+def test_range_behind_the_end() -> None:
+    """A request for bytes that the content does not have is left to the registry."""
+    world = World(advice=repeat(AskAgain(total=SIZE)), offset=SIZE)
+    assert (world.request(), len(world.all(Ask))) == (GIVEN_UP, 1)
+
+
+def test_other_layers_arrive() -> None:
+    """A request gets its head in time, and waits while its image gets bytes."""
+    world = World(advice=repeat(AskAgain(pause_ms=2**62)), last_byte_at=500)
+    assert world.request() == GIVEN_UP
+    assert settings.HEAD_S < world.head_at < 30
+    assert 0 <= world.now - 500 - settings.GIVE_UP_S < 11
+
+
+@pytest.mark.parametrize(("need", "excluded"), [(MANIFEST, ()), (UNKNOWN, ()), (LAYER, ("n2",))])
+def test_doubt(need: Need, excluded: tuple[str, ...]) -> None:
+    """A wait ends early if the content is no known layer, or if a source has dropped out."""
+    world = World(last_byte_at=500)
+    assert world.request(need, excluded) == GIVEN_UP
+    assert world.now == pytest.approx(settings.DOUBT_S, abs=HOLD_S)
+
+
+@pytest.mark.parametrize(("needed_s", "pause_ms", "has_head"), [(60, 0, False), (60, 9000, False), (4, 0, True)])
+def test_containerd_needs_its_slot(needed_s: int, pause_ms: int, has_head: bool) -> None:
+    """A request frees its slot twice. The third one soon ends, unless containerd no longer needs the slot."""
+    world = World(advice=repeat(AskAgain(pause_ms=pause_ms)), is_slot_needed=lambda now: now < needed_s)
+    assert [world.request(), world.request()] == [SendEmpty(SIZE)] * 2
+    assert world.now < 1
+    assert world.request() == GIVEN_UP
+    assert (world.head_at is not None) is has_head
+    assert has_head or world.now < settings.LAST_CHANCE_S + 3
+
+
+@pytest.mark.parametrize("needed_at", [20.0, 20.5, 21.0, 21.5])
+def test_early_head_counts_once(needed_at: float) -> None:
+    """A response with an early head frees the slot by ending. It counts as one empty response, so one more is left."""
+    world = World(is_slot_needed=lambda now: now > needed_at)
+    assert world.request() == SendEmpty(SIZE)
+    assert world.head_at is not None
+    assert world.now <= needed_at + HOLD_S + 0.1
+    assert [world.request(), world.request()] == [SendEmpty(SIZE), GIVEN_UP]
+
+
+@pytest.mark.parametrize(("need", "action"), [(MANIFEST, SendEmpty(SIZE)), (UNKNOWN, GIVEN_UP)])
+def test_size_from_the_coordinator(need: Need, action: Action) -> None:
+    """A blob of an unknown image gets no empty response, since an earlier process may have sent some."""
+    world = World(advice=repeat(AskAgain(total=SIZE)), is_slot_needed=always)
+    assert world.request(need) == action
+    assert world.now < 10
+
+
+def test_other_layers_come_first() -> None:
+    """If other layers wait for the slot, a layer soon gets one empty response. It can still free its slot twice."""
+    world = World(has_queue=True)
+    assert world.request() == SendEmpty(SIZE, is_requeued=True)
+    assert world.now < 1
+    world.is_slot_needed = always
+    assert [world.request() for _ in range(3)] == [SendEmpty(SIZE), SendEmpty(SIZE), GIVEN_UP]
+
+
+@pytest.mark.parametrize(("need", "offset"), [(LAYER, 5), (replace(UNKNOWN, size=SIZE), 0)], ids=["rest", "config"])
+def test_request_keeps_its_slot(need: Need, offset: int) -> None:
+    """A request gets no empty response if that would not let containerd request another layer."""
+    assert World(has_queue=True, offset=offset).request(need) == GIVEN_UP
+
+
+@pytest.mark.parametrize(
+    ("need", "parent", "opened"),
+    [(MANIFEST, Trouble.ABSENT, settings.MOST_MANIFEST_REFUSALS + 1), (LAYER, Trouble.WRONG, 1), (LAYER, STALLS, 2)],
+)
+def test_hopeless_parent(need: Need, parent: Peer, opened: int) -> None:
+    """If a parent keeps refusing a manifest, has another size, or sends nothing, the wait soon ends."""
+    world = World(parent=parent, advice=repeat(UseParent("n2")))
+    assert (world.request(need), len(world.opened)) == (GIVEN_UP, opened)
+
+
+@pytest.mark.parametrize("parent", [Trouble.UNREACHABLE, Trouble.SLOW])
+def test_parent_is_out_of_reach(parent: Peer) -> None:
+    """If only this node gets no response from a parent, it soon goes to the registry. The next layer goes sooner."""
+    world = World(parent=parent, advice=repeat(UseParent("n2")))
+    assert world.request() == replace(GIVEN_UP, lost="n2")
+    assert settings.OUT_OF_REACH_S < world.now < settings.OUT_OF_REACH_S + 3
+    world.actions.clear()
+    assert (world.request(), world.opened) == (replace(GIVEN_UP, lost="n2"), ["n2"])
+
+
+@pytest.mark.parametrize(("pace_ms", "pause_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
+def test_time_limit_for_a_parent(pace_ms: int, pause_s: float) -> None:
+    """A parent may pause longer if the registry does, but a dead parent is always noticed."""
+    assert Candidate("n2", parent=UseParent("n2", pace_ms=pace_ms)).longest_pause_s == pause_s
+
+
+def test_parent_may_refuse() -> None:
+    """Refusals that the coordinator has allowed don't make a parent hopeless. After them, the node insists."""
+    world = World(advice=chain([UseParent("n2", may_refuse=True)] * 20, [UseParent("n2"), UseRegistry()]))
+    assert world.request(MANIFEST) == Leave(Why.FIRST, WaitEnd.UPSTREAM)
+    assert [action.insists for action in world.all(Open)] == [False] * 20 + [True]
+
+
+def test_parent_refuses_a_layer() -> None:
+    """If a parent keeps refusing a layer, the wait ends. After a few refusals, it is only avoided for a moment."""
+    world = World(advice=repeat(UseParent("n2")), last_byte_at=500)
+    assert world.request() == GIVEN_UP
+    assert world.now == pytest.approx(settings.DOUBT_S, abs=1)
+    world = World(advice=chain([UseParent("n2")], repeat(AskAgain())), last_byte_at=500)
+    assert world.request() == GIVEN_UP
+    assert world.now > 500
+    assert world.all(Ask)[:3] == [replace(each, failed=()) for each in (Ask(2), Ask(0.04, ("n2",)), Ask(2))]
+
+
+@pytest.mark.parametrize(("offset", "most"), [(0, 3), (5, 2)])
+@given(needs_slot=st.lists(st.booleans(), max_size=40), has_queue=st.booleans())
+def test_few_empty_responses(offset: int, most: int, needs_slot: list[bool], has_queue: bool) -> None:
+    """However often containerd needs its slot, a layer never gets so many empty responses that the pull fails."""
+    world = World(is_slot_needed=lambda now: any(needs_slot[int(now) // 4 :][:1]), has_queue=has_queue)
+    world.offset, world.last_byte_at = offset, 300
+    assert 0 < world.count_empty(LAYER) <= most
+
+
+_NODES = st.sampled_from(["n0", "n1", "other"])
+_ADVICE = (
+    st.builds(AskAgain, total=st.sampled_from([0, SIZE]), pause_ms=st.sampled_from([0, 2**62]))
+    | st.builds(UseParent, _NODES, may_refuse=st.booleans())
+    | st.builds(RootLost, _NODES)
+)
+
+
+@given(
+    st.lists(_PEERS, max_size=3),
+    _PEERS,
+    st.lists(_ADVICE, min_size=1, max_size=5),
+    st.sampled_from([LAYER, MANIFEST, UNKNOWN, ALONE]),
+    st.tuples(st.booleans(), st.booleans(), st.booleans()),
+)
+def test_each_request_ends(
+    holders: list[Peer], parent: Peer, advice: list[Advice], need: Need, flags: tuple[bool, bool, bool]
+) -> None:
+    """Whatever peers and coordinators do, content that nobody delivers goes to the registry before containerd gives up.
+
+    That happens after five minutes without a byte, or after four responses without one.
+    """
+    has_queue, needs_slot, works = flags
+    world = World({f"n{number}": peer for number, peer in enumerate(holders)}, parent=parent, advice=cycle(advice))
+    world.has_queue, world.is_slot_needed = has_queue, lambda _now: needs_slot
+    world.registry_works, world.registry_has_failed = works, not works
+    assert world.count_empty(need) < 4
+    assert world.now < 290

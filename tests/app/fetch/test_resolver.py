@@ -1,0 +1,110 @@
+"""The resolver, with real connections to peers on loopback."""
+
+from dataclasses import replace
+
+import gevent
+import pytest
+from gevent import socket
+from gevent.pool import Pool
+
+from app.fetch.plan import Searched, Trouble
+from app.fetch.race import RaceRules
+from app.fetch.resolver import CONFIRM_BYTES
+from app.local.body import HELD_BYTES
+from app.oci.key import Digest
+from tests import fake_peers
+from tests.app.fetch.clients import LONG, relay
+from tests.fake_peers import FakePeer, good, members, query_for, tag_query
+
+CONTENT, LAYER = b"a layer of an image", bytes(200_000)
+QUERY = query_for(CONTENT)
+
+
+def test_finds_a_holder() -> None:
+    """The winner comes first, and then the peers that were not asked. A 404 is reported to the directory."""
+    with relay(fake_peers.status(404), good(CONTENT), good(CONTENT)) as bench:
+        searched, hit = bench.resolver.search(QUERY)
+        assert (searched, hit.descriptor.size) == (Searched(members(bench.holders[1:])), len(CONTENT))
+        assert bench.directory.misses == [("peer-0", QUERY.key.fingerprint)]
+        assert [bench.count("rykte_probes_total", result=each) for each in ("hit", "miss")] == [1, 1]
+
+
+def test_known_peers_are_not_asked() -> None:
+    """Without new candidates, the resolver returns at once."""
+    with relay(good(CONTENT)) as bench:
+        assert bench.resolver.search(QUERY, ["peer-0"]) == (Searched((), []), None)
+        assert not bench.holders[0].requests
+
+
+@pytest.mark.parametrize(
+    ("behave", "trouble"),
+    [
+        (fake_peers.status(503), Trouble.BUSY),
+        (fake_peers.status(500), Trouble.WRONG),
+        (fake_peers.closing, Trouble.CLOSED),
+        (fake_peers.silent, Trouble.SLOW),
+        (None, Trouble.UNREACHABLE),
+    ],
+)
+def test_failed_probe(behave: fake_peers.Behaviour | None, trouble: Trouble) -> None:
+    """The plan learns why a peer that may have the content has not confirmed that."""
+    with relay(behave) as bench:
+        bench.resolver.rules = RaceRules(deadline_s=0.05 if trouble is Trouble.SLOW else LONG)
+        bench.directory.members = bench.directory.members if behave else [fake_peers.dead_member()]
+        assert bench.resolver.search(QUERY) == (Searched((), [(bench.directory.members[0], trouble)]), None)
+
+
+def test_first_peers_do_not_respond() -> None:
+    """If the first three peers don't respond within 20 ms, the next ones are asked."""
+    with relay(*[fake_peers.silent] * 3, good(CONTENT)) as bench:
+        bench.resolver.rules = RaceRules(deadline_s=LONG)
+        assert bench.resolver.search(QUERY)[0].holders[0].name == "peer-3"
+
+
+def test_peers_with_different_digests_for_a_tag() -> None:
+    """If peers have different digests for a tag, the one that the registry confirmed last is used. This is counted."""
+    old, new = good(b"old", extra={"Rykte-Tag-Age": "2000.5"}), good(b"new", extra={"Rykte-Tag-Age": "1000.5"})
+    with relay(old, new) as bench:
+        searched, hit = bench.resolver.search(replace(tag_query(), latest=True))
+        assert (searched.holders, hit.descriptor.digest) == ([bench.holders[1].member], Digest.of(b"new"))
+        assert hit.age_s == pytest.approx(1000.5, abs=100)
+        assert bench.count("rykte_tag_conflicts_total") == 1
+
+
+def test_the_number_of_probes_is_limited() -> None:
+    """If too many probes are running, further peers count as busy. `stop` ends the running ones."""
+    with relay(fake_peers.silent) as bench:
+        (peer,), bench.resolver.probes = bench.holders, Pool(1)
+        first = gevent.spawn(bench.resolver.search, QUERY)
+        peer.asked.wait()
+        assert bench.resolver.search(QUERY)[0].failed == [(peer.member, Trouble.BUSY)]
+        bench.resolver.stop()
+        assert first.get()[1] is None
+
+
+@pytest.mark.parametrize(
+    ("content", "span"), [(LAYER, (0, CONFIRM_BYTES)), (CONTENT, None), (b"", None)], ids=["large", "small", "empty"]
+)
+def test_confirm_requests_only_the_start(content: bytes, span: tuple[int, int] | None) -> None:
+    """A holder does not upload a whole layer to confirm it, but more than it holds back while it verifies one."""
+    with relay(good(content)) as bench:
+        (peer,) = bench.holders
+        assert bench.resolver.confirm(peer.member, query_for(content).key) == Digest.of(content)
+        assert [(each.method, each.span) for each in peer.requests] == [("HEAD", None), ("GET", span)]
+    assert CONFIRM_BYTES > HELD_BYTES
+
+
+@pytest.mark.parametrize(
+    ("on_get", "is_confirmed"),
+    [(fake_peers.status(503), True), (fake_peers.status(404), False), (fake_peers.closing, False)],
+    ids=["full", "refuses", "closes"],
+)
+def test_confirm_needs_more_than_a_head(on_get: fake_peers.Behaviour, is_confirmed: bool) -> None:
+    """A peer that responds to HEAD but sends no bytes is not confirmed, unless it only lacks an upload slot."""
+
+    def behave(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        return (on_get if request.method == "GET" else fake_peers.good(LAYER))(peer, connection, request)
+
+    with relay(behave) as bench:
+        (peer,) = bench.holders
+        assert (bench.resolver.confirm(peer.member, query_for(LAYER).key) is not None) is is_confirmed

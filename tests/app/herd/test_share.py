@@ -1,0 +1,161 @@
+"""What a request of containerd asks its coordinator, and what it tells the herd."""
+
+from collections.abc import Collection, Iterator
+
+import gevent
+import pytest
+
+from app.content.growth import Growth
+from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, Report, RootIs, UseParent, UseRegistry
+from app.herd.reporter import Reported, Reporter
+from app.herd.share import Share, Sharing
+from app.oci.key import Digest, Key
+from app.source import Client, Kind, Query
+from tests.app.herd.pulling import Pulling
+from tests.fake_peers import REGISTRY, REPOSITORY
+from tests.images import build_image, build_index
+
+CONTENT = b"new content"
+LAYER, OTHER = Digest.of(CONTENT), Digest.of(b"other")
+IMAGE = build_image([CONTENT])
+
+
+class Coordinator:
+    """Always gives the same advice."""
+
+    own = "n1"
+
+    def __init__(self) -> None:
+        self.advice: Advice | None = UseRegistry()
+        self.root = "n2"  # of all images, until it is replaced
+        self.asked: list[ParentRequest] = []
+        self.reports: list[Report] = []
+
+    def ask(self, request: ParentRequest) -> Advice | None:
+        self.asked.append(request)
+        return self.advice
+
+    def report(self, report: Report) -> None:
+        self.reports.append(report)
+
+    def replace_root(self, request: ReplaceRoot) -> RootIs:
+        if self.root in ("", request.lost):
+            self.root = request.node
+        return RootIs(self.root)
+
+
+class Bench(Pulling):
+    def __init__(self) -> None:
+        super().__init__()
+        self.coordinator = it = Coordinator()
+        self.reporter = Reporter(self.store, self.pulls, self.roots, Growth(), it, it, (), self.clock)
+        self.sharing = Sharing(it, it, self.roots, self.reporter, self.clock, self.metrics)
+
+    def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, *, in_chunks: bool = False) -> Share:
+        query = Query(kind, Key(REGISTRY, REPOSITORY, digest), start=0, client=Client(in_chunks=in_chunks))
+        self.pulls.requested(query)
+        return Share(self.sharing, query, digest, self.roots.pull_of(digest, REGISTRY))
+
+    def ask(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, failed: Collection[str] = ()) -> Share:
+        """Ask for a parent, and follow an advice to use the registry."""
+        share = self.share(digest, kind)
+        if isinstance(share.ask(0, 0.0, tuple(failed), failed, "", 0), UseRegistry):
+            share.use_registry()
+        return share
+
+
+@pytest.fixture
+def bench() -> Iterator[Bench]:
+    bench = Bench()
+    yield bench
+    bench.reporter.stop()
+
+
+@pytest.mark.parametrize(
+    ("other", "in_chunks", "is_needed"),
+    [
+        (Reported(REGISTRY, pending_at=0), False, True),
+        (Reported(REGISTRY), False, False),
+        (Reported(REGISTRY), True, True),
+        (Reported(REGISTRY, "n2"), True, False),
+    ],
+)
+def test_other_download_needs_the_slot(bench: Bench, other: Reported, in_chunks: bool, is_needed: bool) -> None:
+    """A download from the registry needs a slot if it has not begun, or comes in chunks."""
+    bench.begin(IMAGE)
+    bench.reporter.downloads[OTHER] = other
+    assert bench.share(in_chunks=in_chunks).needs_slot is is_needed
+
+
+def test_root_of_another_image(bench: Bench) -> None:
+    """The slot is needed while other nodes wait for another image from this node."""
+    bench.roots.set_root(bench.begin(build_image([b"other"])), "n1")
+    bench.begin(IMAGE)
+    assert bench.share().needs_slot
+
+
+@pytest.mark.parametrize("root", ["", "n2"])
+def test_private_image(bench: Bench, root: str) -> None:
+    """The layers of an image have a root, even if the mirror has left its manifest to the registry."""
+    pull, bench.coordinator.root = bench.begin(IMAGE), root
+    bench.ask()
+    assert [ask.root for ask in bench.coordinator.asked] == [root or "n1"]
+    pull.is_slow = True
+    assert bench.roots.must_hand_over(pull) is (not root)
+
+
+@pytest.mark.parametrize(
+    ("digest", "advice", "root"),
+    [(IMAGE.config.digest, AskAgain(), "n1"), (IMAGE.config.digest, UseParent("n2"), "n2"), (LAYER, AskAgain(), "n2")],
+    ids=["config", "a parent had the config", "layer"],
+)
+def test_take_over(bench: Bench, digest: Digest, advice: Advice, root: str) -> None:
+    """A node that has waited in vain shares its download. It replaces a root that has not even got the config."""
+    pull, bench.coordinator.advice = bench.begin(IMAGE), advice
+    bench.ask(digest).take_over()
+    assert bench.reporter.downloads == {digest: Reported(REGISTRY, pending_at=0)}
+    gevent.idle()
+    assert bench.coordinator.root == bench.roots.root(pull) == root
+
+
+def test_root_is_out_of_reach(bench: Bench) -> None:
+    """If only this node can't reach the root, it no longer waits for it. The other nodes keep their root."""
+    pull, bench.coordinator.advice = bench.begin(IMAGE), UseParent("n2")
+    bench.ask().take_over(lost="n2")
+    gevent.idle()
+    assert (bench.roots.root(pull), bench.coordinator.root) == ("n1", "n2")
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_root_does_not_deliver(bench: Bench, is_known: bool) -> None:
+    """If the root has failed to deliver the content to this node, this node becomes the root."""
+    bench.roots.set_root(bench.begin(IMAGE), "n2" if is_known else "")
+    bench.ask(failed=["n2"])
+    assert [ask.root for ask in bench.coordinator.asked] == ["n1"]
+
+
+@pytest.mark.parametrize(("advice", "root"), [(UseRegistry(), "n1"), (AskAgain("n2", pause_ms=5000), "n2")])
+def test_the_first_node_loses_no_time(bench: Bench, advice: Advice, root: str) -> None:
+    """The first node that requests an image waits for a coordinator only for the index, and not for the manifest."""
+    index, coordinator = build_index({"linux/amd64": IMAGE}), bench.coordinator
+    bench.ask(index.digest, Kind.MANIFEST)
+    bench.arrive(index.blobs[index.digest].content)
+    coordinator.advice = advice
+    bench.ask(IMAGE.digest, Kind.MANIFEST)
+    bench.arrive(IMAGE.manifest.content)
+    bench.ask()
+    assert [ask.digest for ask in coordinator.asked] == [index.digest]
+    gevent.idle()
+    assert [ask.digest for ask in coordinator.asked] == [index.digest, IMAGE.digest]
+    assert bench.roots.root(bench.roots.pull_of(LAYER, REGISTRY)) == root
+
+
+def test_end_of_a_wait(bench: Bench) -> None:
+    """A share counts as waiting until its wait ends. The metric and the coordinator hear of a cancelled one."""
+    bench.coordinator.advice = AskAgain()
+    share = bench.ask()
+    assert list(bench.sharing.waiting) == [share]
+    share.end_wait("cancelled")
+    share.cancelled()
+    assert (bench.sharing.waiting, [report.ended for report in bench.coordinator.reports]) == ({}, [True])
+    assert bench.metrics.registry.get_sample_value("rykte_herd_wait_seconds_count", {"outcome": "cancelled"}) == 1
