@@ -122,6 +122,14 @@ class Collector(Generic[T]):
         """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for those that were silent."""
         peers = self._update_peers()
         now = self.clock()
+        self._ask_those_due(peers, now)
+        for each in peers:
+            if each.asking is not None and each.state is not NodeState.SILENT and self.clock() < now + wait_s:
+                each.asking.wait(now + wait_s - self.clock())
+        return [self.own(), *peers]
+
+    def _ask_those_due(self, peers: list[Collected[T]], now: float) -> None:
+        """Queue a request for each peer whose turn has come. Busy ones come first, and more often."""
         busy = {each for each in peers if each.report is not None and self.is_busy(each.report)}
         for each in peers:
             turn_s = len(busy if each in busy else peers) / _PER_S
@@ -134,10 +142,6 @@ class Collector(Generic[T]):
         working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
         for _ in range(min(len(self._queue), _AT_ONCE - working)):
             self._workers.spawn(self._work)
-        for each in peers:
-            if each.asking is not None and each.state is not NodeState.SILENT and self.clock() < now + wait_s:
-                each.asking.wait(now + wait_s - self.clock())
-        return [self.own(), *peers]
 
     def stop(self) -> None:
         """End the requests. May be called twice."""

@@ -126,9 +126,14 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
             return replace(_silent(error, Diagnosis()), node=address[0])
 
     with ThreadPoolExecutor(_AT_ONCE) as pool:
-        responses = list(zip(addresses, pool.map(ask, addresses), strict=True))
-    # A pod can have an IPv4 and an IPv6 address. A mirror that responds at both is listed once. If mirrors respond only
-    # at addresses of one family, silent addresses of the other family are ignored.
+        return _each_node_once(list(zip(addresses, pool.map(ask, addresses), strict=True)))
+
+
+def _each_node_once(responses: list[tuple[Address, Examination]]) -> list[Examination]:
+    """Return one examination for each mirror, although a pod can have an IPv4 and an IPv6 address.
+
+    If mirrors respond only at addresses of one family, silent addresses of the other family are ignored.
+    """
     responding = {":" in host for (host, _), seen in responses if seen.member}
     nodes = {
         seen.member or host: replace(seen, node=seen.node or host)

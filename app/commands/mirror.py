@@ -149,9 +149,7 @@ def add(
     if watch:
         _watch(certs_dir, *later, *filter(None, (header_file, key_file)))
     mistakes: list[str] = []
-    parsed = parse_all("--registry", registries, Registry.parse, mistakes)
-    if len({each.host for each in parsed}) < len(set(parsed)):
-        mistakes.append("--registry names one host both as http:// and as https://: give one of them")
+    parsed = _registries(registries, mistakes)
     options = dict(parse_all("--mirror", mirrors, parse_mirror, mistakes))
     prefixes = parse_all("--private-registry", private_registries, private_registry, mistakes)
     parse_all("--dial-timeout", [settings["dial_timeout"]], duration("1ms", "5m"), mistakes)
@@ -203,6 +201,13 @@ def _private(texts: Sequence[str], prefixes: Sequence[str]) -> list[Registry]:
             written = text.rpartition("://")[2].partition("/")[0]
             found += [Registry(each, None) for each in dict.fromkeys((written, canonical(written)))]
     return found
+
+
+def _registries(given: Sequence[str], mistakes: list[str]) -> list[Registry]:
+    parsed = parse_all("--registry", given, Registry.parse, mistakes)
+    if len({each.host for each in parsed}) < len(set(parsed)):
+        mistakes.append("--registry names one host both as http:// and as https://: give one of them")
+    return parsed
 
 
 def _token(key_file: Path, mistakes: list[str]) -> str:

@@ -159,7 +159,8 @@ def _length(line: Line) -> int:
     return sum(len(text) if text.isascii() else cell_len(text) for text, _ in line)
 
 
-def _table(table: Table, width: int | None) -> Iterator[Line]:
+def _widths(table: Table, width: int | None) -> tuple[dict[int, int], list[str]]:
+    """Return the widths of the columns to show, by index, and the titles of those that have no room."""
     columns = table.columns
     widths, filled = {index: len(each.title) for index, each in enumerate(columns)}, set()
     for cells in table.rows:  # the lines are made twice, since those of 100,000 rows would take 150 MB
@@ -174,6 +175,11 @@ def _table(table: Table, width: int | None) -> Iterator[Line]:
         used = {index: each for index, each in widths.items() if index in filled}
         widths = _fit(columns, used, width)
         left_out = [columns[index].title for index in used if index not in widths and columns[index].title]
+    return widths, left_out
+
+
+def _table(table: Table, width: int | None) -> Iterator[Line]:
+    columns, (widths, left_out) = table.columns, _widths(table, width)
     titles = [[Styled(each.title, "bold")] for each in columns]
     for row in chain([titles], ([_line(cell) for cell in cells] for cells in table.rows)):
         line: Line = []

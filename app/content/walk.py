@@ -84,8 +84,8 @@ def media_type_of(content: bytes) -> str:
         return ""
 
 
-def parse_manifest(content: bytes, what: str) -> Manifest:
-    """Read a manifest or index. `what` is its name in errors. Raises `MalformedManifest`."""
+def _json_object(content: bytes, what: str) -> dict[str, Any]:
+    """Decode a document within the limits of a manifest. Raises `MalformedManifest`."""
     if len(content) > MAX_MANIFEST_BYTES:
         raise MalformedManifest(f"{what} has more than {MAX_MANIFEST_BYTES} bytes, too many for a manifest")
     if count_values(content) > MOST_VALUES:
@@ -97,6 +97,12 @@ def parse_manifest(content: bytes, what: str) -> Manifest:
         raise MalformedManifest(f"{what} is not JSON: {error}") from error
     if not isinstance(document, dict):
         raise MalformedManifest(f"{what} is not a JSON object")
+    return document
+
+
+def parse_manifest(content: bytes, what: str) -> Manifest:
+    """Read a manifest or index. `what` is its name in errors. Raises `MalformedManifest`."""
+    document = _json_object(content, what)
     manifests, layers = _list(document, "manifests"), _list(document, "layers")
     is_index = manifests is not None
     is_manifest = isinstance(document.get("config"), dict) and layers is not None

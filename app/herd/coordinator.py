@@ -262,11 +262,15 @@ class Coordinator:
             own.waits_since, own.wanted = now, ask.offset
         if parent := self._find_parent(herd, ask, now, waited_s=now - own.waits_since):
             return self._adopt(herd, ask.node, parent, now)
+        return self._without_parent(herd, ask, now)
+
+    def _without_parent(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream | Wait:
+        """Decide by the rules 2 to 5."""
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < MEMORY_S:
             return self._grant(herd, ask, now)
         if any(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
             return Wait()
-        if herd.has_more(own, now):
+        if herd.has_more(herd.rows[ask.node], now):
             return Wait()
         expected = self._resumed(ask, now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
@@ -450,13 +454,17 @@ class Coordinator:
         _, old = self._herds.popitem(last=False)
         self._rows -= len(old.rows)
 
+    def _make_room(self, herd: _Herd) -> None:
+        """Make room for another row of this herd."""
+        while self._rows >= MOST_ROWS and len(self._herds) > 1:
+            self._drop_oldest()
+        if self._rows >= MOST_ROWS:
+            self._forget(herd, next(iter(herd.rows)))
+
     def _update(self, herd: _Herd, node: str, now: float, offset: int, *, complete: bool = False) -> _Row:
         row = herd.rows.get(node)
         if row is None:
-            while self._rows >= MOST_ROWS and len(self._herds) > 1:
-                self._drop_oldest()
-            if self._rows >= MOST_ROWS:
-                self._forget(herd, next(iter(herd.rows)))
+            self._make_room(herd)
             row = herd.rows[node] = _Row(now, self._zone(node), grew_at=now)
             self._rows += 1
         if complete:

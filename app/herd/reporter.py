@@ -52,6 +52,11 @@ class Reported:
     #: Some of the nodes that wait for its first byte.
     awaited_by: Sequence[str] = ()
 
+    def grown_to(self, size: int) -> None:
+        """Record the size of its file."""
+        if self.pending_at is not None and size > self.pending_at:
+            self.pending_at = None
+
 
 @dataclass(eq=False)
 class Reporter:
@@ -205,8 +210,7 @@ class Reporter:
         size, grew_at, wanted_s = -1, 0.0, 0.0
         while self._store.problem is None and not file.abandoned:
             offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
-            if download.pending_at is not None and offset > download.pending_at:
-                download.pending_at = None
+            download.grown_to(offset)
             if offset > size:
                 size, grew_at, self._grew_at = offset, now, now
             if self._is_stuck(download, grew_at, is_small=is_small):

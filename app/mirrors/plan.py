@@ -249,6 +249,11 @@ def hosts_toml(registry: Registry, mirrors: Mirrors, existing: Existing) -> byte
     server = {} if last is None else {"server": last, **(mirrors.table(last) if last in mirrors.urls else {})}
     is_own = existing.content and not existing.moved_from
     head = generator_line(existing.content) + HEAD + INCLUDES if is_own else HEAD
+    return (head + _tables({**server, **document}, mirrors, existing)).encode()
+
+
+def _tables(document: dict[str, Any], mirrors: Mirrors, existing: Existing) -> str:
+    """Return the document with the mirrors as its first hosts, in a form that the node's containerd reads."""
     hosts = document.pop("host", {})
     ours = {url: {**hosts.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
     behind = {url: table for url, table in hosts.items() if url not in ours}
@@ -256,12 +261,12 @@ def hosts_toml(registry: Registry, mirrors: Mirrors, existing: Existing) -> byte
     was_dotted = any("[" in url for url in behind) and not BRACKETS.search((existing.content or b"").decode())
     was_dotted &= not mirrors.is_surely_2
     if not was_dotted and (mirrors.containerd > 1 or not any("[" in url for url in ours)):
-        return (head + tomli_w.dumps({**server, **document, "host": ours | behind})).encode()
-    parts = [head, tomli_w.dumps({**server, **document}), "\n[host]\n"]
+        return tomli_w.dumps({**document, "host": ours | behind})
+    parts = [tomli_w.dumps(document), "\n[host]\n"]
     parts += [_dotted(f'"{url}"', table) for url, table in (ours | behind if was_dotted else ours).items()]
     if behind and not was_dotted:
         parts += ["\n", tomli_w.dumps({"host": behind})]
-    return "".join(parts).encode()
+    return "".join(parts)
 
 
 def check_settings(url: str) -> str:

@@ -107,6 +107,10 @@ class Pulls:
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
         self.running.sort(key=lambda each: each is pull)
         pull.is_containerd = query.client.is_containerd
+        self._part_requested(pull, digest, query)
+
+    def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
+        key, now = query.key, self._clock()
         part, start = pull.parts.get(digest) or Part(), query.start or query.skips
         start = min(start, part.size or start)  # a client can ask for any range
         if part.origin is not None:

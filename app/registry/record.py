@@ -124,7 +124,7 @@ class Record:
 
     def _account(self, sent: int, problem: str | None, last_byte_s: float) -> None:
         recorder, metrics, query = self.recorder, self.recorder.metrics, self.query
-        source, content = self.found or ("none", None)
+        source, _ = self.found or ("none", None)
         outcome = self._outcome(problem)
         is_tag = isinstance(query.key.reference, Tag)
         kind = "blob" if query.kind is Kind.BLOB else "tag" if is_tag else "manifest"
@@ -137,6 +137,11 @@ class Record:
             metrics.request_latency.labels(kind, source, "first_byte").observe(self._first_byte_s)
         if problem is None:
             metrics.request_latency.labels(kind, source, "last_byte").observe(last_byte_s)
+        self._log(outcome, sent, problem, last_byte_s)
+
+    def _log(self, outcome: str, sent: int, problem: str | None, last_byte_s: float) -> None:
+        recorder, query = self.recorder, self.query
+        source, content = self.found or ("none", None)
         fields: dict[str, object] = {"method": self.method, "key": str(query.key), "outcome": outcome}
         fields |= {"source": source, "bytes": sent, "ms": round(last_byte_s * 1000, 1)}
         if sent:

@@ -126,12 +126,16 @@ class Listener:
             self._greenlets.spawn(self._handle, client, address)
             gevent.sleep(0)  # let other greenlets run
 
+    def _has_many_strangers(self, origin: str) -> bool:
+        """Return whether this client has as many connections without a credential as it may have."""
+        if len(self._connections) < self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
+            return False
+        strangers = sum(of == origin and not each.is_admitted for each, of in self._connections.items())
+        return strangers >= self.max_strangers
+
     def _handle(self, client: socket, address: tuple[Any, ...]) -> None:
         origin = _client_of(address[0])
-        strangers = 0
-        if len(self._connections) >= self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
-            strangers = sum(of == origin and not each.is_admitted for each, of in self._connections.items())
-        may_stay = strangers < self.max_strangers
+        may_stay = not self._has_many_strangers(origin)
         if not may_stay:
             head = _first_bytes(client)
             if head.startswith(TLS_HANDSHAKE):  # a check begins like this, and can't prove anything yet
