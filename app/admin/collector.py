@@ -46,7 +46,7 @@ _KEEP_S = 60.0
 T = TypeVar("T", bound=Document)
 
 
-class Ask(PeerMessage, frozen=True):
+class ReportRequest(PeerMessage, frozen=True):
     """Asks for a report. If its hash is `known`, the response is empty."""
 
     known: Name = ""
@@ -109,8 +109,8 @@ class Collector(Generic[T]):
     _dropping: "Greenlet[..., None] | None" = field(default=None, init=False)
 
     def answer(self, body: bytes) -> bytes:
-        """Respond to a peer's `Ask`. Raises `BadMessage`."""
-        ask: Ask = parse_message(body, Ask)
+        """Respond to a peer's `ReportRequest`. Raises `BadMessage`."""
+        ask: ReportRequest = parse_message(body, ReportRequest)
         with self._answering:  # `make` may let other requests run, and each would hold a half-made report
             report = to_json(self.make(ask.most_finished, True))
         return b"" if _hash(report) == ask.known else report
@@ -178,7 +178,7 @@ class Collector(Generic[T]):
                     asking.set()
 
     def _ask(self, entry: Collected[T]) -> None:
-        ask = Ask(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
+        ask = ReportRequest(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
         try:
             body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MOST_REPORT_BYTES, self.timeout_s)
             if body or not ask.known:

@@ -20,7 +20,7 @@ from app.access.access import PLATFORM, Access, Gate, containerd_token, http_key
 from app.access.key_file import parse_keys
 from app.admin import overview, reports
 from app.admin.bounds import read_document
-from app.admin.collector import Ask, Collected
+from app.admin.collector import Collected, ReportRequest
 from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
 from app.content.values import Descriptor
@@ -314,9 +314,9 @@ PEER_MESSAGES = (
     Wanted(is_pulled=True, size=10),
     SpeedReport("n1", "docker.io", 1, 10_000_000, 1000, known=Speed(5, 9)),
     Speed(5, 9, 2, 500),
-    Ask("a" * 64, 5),
+    ReportRequest("a" * 64, 5),
 )
-_PEER_MESSAGE = ToCoordinator | Wants | Advice | RootIs | Noted | Wanted | SpeedReport | Speed | Ask
+_PEER_MESSAGE = ToCoordinator | Wants | Advice | RootIs | Noted | Wanted | SpeedReport | Speed | ReportRequest
 
 
 def peer_message(data: bytes) -> None:

@@ -8,7 +8,7 @@ import gevent
 import pytest
 from gevent.event import Event
 
-from app.admin.collector import Ask, Collector
+from app.admin.collector import Collector, ReportRequest
 from app.admin.documents import Document, NodeState
 from app.json_size import MOST_VALUES
 from app.peers.errors import Declined, PeerError
@@ -214,11 +214,13 @@ def test_one_answer_at_a_time(crowd: Crowd) -> None:
         return Count(0)
 
     crowd.collector.make = make
-    gevent.joinall([gevent.spawn(crowd.collector.answer, Ask().to_json()) for _ in range(3)], raise_error=True)
+    gevent.joinall(
+        [gevent.spawn(crowd.collector.answer, ReportRequest().to_json()) for _ in range(3)], raise_error=True
+    )
     assert steps == ["begin", "end"] * 3
 
 
-@pytest.mark.parametrize("body", [b"", b"{}x", b'{"most_finished": -1}', Ask("x" * 256).to_json()], ids=len)
+@pytest.mark.parametrize("body", [b"", b"{}x", b'{"most_finished": -1}', ReportRequest("x" * 256).to_json()], ids=len)
 def test_invalid_request(crowd: Crowd, body: bytes) -> None:
     """A request that no mirror would send is refused."""
     with pytest.raises(BadMessage):
