@@ -468,6 +468,8 @@ class Plan:
         return not (self._need.is_lookup and holder.trouble is Trouble.SLOW and at.registry_works)
 
     def _drop(self, source: Candidate) -> None:
+        if source.trouble is Trouble.SLOW and self._at.now - self._quiet_since >= settings.LAST_SOURCE_S:
+            self._health.stayed_silent(source.name)
         self._queue = [each for each in self._queue if each is not source]
         self._dropped[source.name] = None
         self._why = self._why if source.trouble is Trouble.BUSY else Why.PEERS_FAILED

@@ -201,6 +201,13 @@ class PeerHealth:
             failures.back_off_s = min(max(2 * failures.back_off_s, _BACK_OFF_S), _LONGEST_BACK_OFF_S)
         failures.until = now + failures.back_off_s
 
+    def stayed_silent(self, name: str) -> None:
+        """Record that a request has given the peer up after `SILENT_S`, of which other peers may have taken a part."""
+        self.failed(name)
+        failures = self._record(name).failures
+        failures.awaited_s = max(failures.awaited_s, SILENT_S)
+        self.failed(name)
+
     # -- bodies --
 
     def began(self, name: str) -> None:

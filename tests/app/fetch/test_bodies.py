@@ -140,6 +140,15 @@ def test_busy_holder() -> None:
         assert ["rykte-insist" in each.headers for each in bench.holders[0].requests][:4] == [False, True, True, True]
 
 
+@pytest.mark.parametrize("works", [True, False])
+def test_silent_holder_is_asked_in_an_outage(works: bool) -> None:
+    """A holder that counts as silent is asked only if the registry has failed."""
+    with relay(good(SMALL)) as bench:
+        bench.registries.works = works
+        bench.health.stayed_silent("peer-0")
+        assert (bench.source.find(query_for(SMALL)) is None) is works
+
+
 def test_other_mirrors_are_not_served() -> None:
     """Requests of other mirrors are not forwarded."""
     with relay(good(SMALL)) as bench:

@@ -225,13 +225,14 @@ def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, af
 
 
 @pytest.mark.parametrize("holder", [Trouble.SLOW, STALLS, Trouble.UNREACHABLE])
-def test_a_silent_holder_delays_only_one_request(holder: Peer) -> None:
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_a_silent_holder_delays_only_one_request(holder: Peer, names: str) -> None:
     """The next request does not wait again, unless the registry has failed."""
-    world = World({"a": holder})
+    world = World(dict.fromkeys(names, holder))
     world.request(ALONE)
     began = world.now
     assert world.request(ALONE) == FAILED
-    assert world.now - began < 2.1
+    assert world.now - began < 1.1
     world.registry_has_failed, world.heals_at = True, world.now
     assert world.request(ALONE) == "a"
 
