@@ -11,6 +11,8 @@ from tests.clusters.pulls import Simulator
 from tests.clusters.pulls.scenario import MB, NO_DEADLINE, Fault, Host, Image, Mishap, Pull, Scenario
 
 _BEGIN_S = 10.0
+#: The model of containerd can't check registries. Without this option, each doctor would warn of that.
+_WELL = Host(options={"fallback_tags": "."})
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +30,7 @@ def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, ho
     """
     during, after = [_BEGIN_S + 0.1, _BEGIN_S + for_s - 2.5], _BEGIN_S + for_s + 30
     pulls, fault = [Pull(host, "app") for host in range(hosts)], Fault(mishap, _BEGIN_S, for_s, host=1)
-    outcome = simulator.run(Scenario([Host()] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after]))
+    outcome = simulator.run(Scenario([_WELL] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after]))
     assert not outcome.errors
     names = {f"n{host}" for host in range(hosts)}
 
@@ -39,7 +41,8 @@ def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, ho
     is_lost = mishap in (Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT)
     for asked in names - {"n1"}:
         for at_s in during:
-            assert blamed(at_s, asked).keys() == {"n1"} if is_lost else blamed(at_s, asked).keys() <= {"n1"}
+            found = blamed(at_s, asked)
+            assert found.keys() == {"n1"} if is_lost else found.keys() <= {"n1"}, found
     for asked in names:
         assert blamed(after, asked) == {}
         assert {each["node"] for each in outcome.seen[after, asked]["nodes"]} == names
