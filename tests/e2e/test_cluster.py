@@ -18,6 +18,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
+from app.oci.key import CHECK_REGISTRY
 from tests.chart.helm import CHART, rendered
 from tests.images import TestBlob
 from tests.kubernetes.api import CORE
@@ -100,6 +101,7 @@ def upstream_blocked(cluster: Cluster, *, refusing: bool = False) -> Iterator[No
 def without_mirror(node: Node) -> Iterator[None]:
     """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them."""
     written = {file: file.read_bytes() for file in node.certs.glob("*/hosts.toml")}
+    del written[node.certs / CHECK_REGISTRY / "hosts.toml"]  # the chart would replace it, and restore it at the end
     try:
         for file in written:
             file.write_text("server = ")
