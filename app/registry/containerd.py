@@ -18,8 +18,9 @@ from app.source import Query
 log = structlog.get_logger()
 
 _VERSION = re.compile(r"containerd/v?([0-9]{1,4})\.([0-9]{1,4})(?:\.([0-9]{1,4}))?", re.ASCII)
+BUILDKIT = "buildkit/"  # the start of its user agent
 #: Docker with the containerd image store, and its BuildKit, download with containerd's code. They share no slots.
-_DOCKER = re.compile(r"buildkit/|docker/.* containerd-client/")
+_DOCKER = re.compile(rf"{BUILDKIT}|docker/.* containerd-client/")
 #: From this version on, containerd has three download slots, which all its pulls share, and can download in chunks.
 _SHARES_SLOTS = (2, 1, 0)
 #: From this version on, containerd uses a single stream if a host ignores its range.

@@ -20,7 +20,7 @@ from app.access.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, TAG_
 from app.oci.key import Key, Tag
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
-from app.registry.containerd import ContainerdClient
+from app.registry.containerd import BUILDKIT, ContainerdClient
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, requested_span, unknown
 from app.registry.record import Record, RecordedBody, Recorder
 from app.source import CLIENT_LEFT, Client, Content, Kind, Query, Source, SourceGone, Span
@@ -96,7 +96,8 @@ class ContentHandler:
         if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
             return Query(kind, key, client=Client(is_measuring=True))
         if environ["REQUEST_METHOD"] != "GET" or "HTTP_IF_NONE_MATCH" in environ:
-            return Query(kind, key, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD")
+            client = Client(is_builder=user_agent.startswith(BUILDKIT))
+            return Query(kind, key, client=client, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD")
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
         client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False))
         query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)

@@ -38,6 +38,7 @@ class Referral:
     """
 
     at: float
+    may_leave_no_trace: bool = False  # see `Client.is_builder`
     attempts: int = 1  # several pods may pull the tag at once
     is_answered: bool = False
     manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
@@ -46,7 +47,7 @@ class Referral:
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
     def has_failed(self, now: float) -> bool:
-        return not self.is_answered and ANSWER_S <= now - self.at < MEMORY_S
+        return not (self.is_answered or self.may_leave_no_trace) and ANSWER_S <= now - self.at < MEMORY_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ class RegistryHealth:
 
     # -- real pulls --
 
-    def referred(self, tag: Key, now: float) -> None:
+    def referred(self, tag: Key, now: float, *, may_leave_no_trace: bool = False) -> None:
         """Record that containerd goes to the registry for this tag. Requests in quick succession share a referral."""
         self._settle(now)
         for each in self._of_repository(tag):
@@ -90,7 +91,7 @@ class RegistryHealth:
         known = self.referrals.get(tag)
         if known is None or known.is_overtaken:
             unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
-            self.referrals[tag] = Referral(now, awaited=frozenset().union(*unfinished))
+            self.referrals[tag] = Referral(now, may_leave_no_trace, awaited=frozenset().union(*unfinished))
         else:
             known.attempts += 1
 

@@ -66,9 +66,9 @@ class Registries:
 
     # -- real pulls; see `RegistryHealth` --
 
-    def referred(self, tag: Key) -> None:
+    def referred(self, tag: Key, *, may_leave_no_trace: bool = False) -> None:
         health = self._health[tag.registry] = self._of(tag)
-        health.referred(tag, self.clock())
+        health.referred(tag, self.clock(), may_leave_no_trace=may_leave_no_trace)
         if health not in self._watched and len(self._watched) < _MOST:
             self._watched.add(health)
             self._greenlets.spawn(self._watch, health)

@@ -122,7 +122,7 @@ class TagRule:
         key = query.key
         if isinstance(key.reference, Tag):
             if query.begins_pull and (not self.is_open or self._is_held(key)):
-                self.registries.referred(key)
+                self.registries.referred(key, may_leave_no_trace=query.client.is_builder)
             return
         tag, at = self._resolved.get((key.registry, key.repository), (key, -inf))
         if query.is_download and abs(self.clock() - at) < _LEADS_TO_S:

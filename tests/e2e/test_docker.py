@@ -35,7 +35,7 @@ def hosts(shared_lab: Lab) -> Iterator[Hosts]:
         for node, docker in hosts.items():
             docker.start(**{"insecure-registries": [NAME]})
             node.rykte.options = ("--containerd-namespace", "moby", "--docker-socket", str(docker.socket))
-            node.rykte.options += ("--fixed-tags", "^$")
+            node.rykte.options += ("--fixed-tags", "^$", "--fallback-tags", "/fallback")
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
         for docker in hosts.values():
@@ -90,6 +90,19 @@ def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> Non
         holder.namespace.full_speed()
     assert node.has_whole(image)
     eventually(lambda: handed_back() > before, 30, "the pull is counted as handed back")
+
+
+def test_fallback_tags(shared_lab: Lab, hosts: Hosts) -> None:
+    """Without CRI, a repeated pull gets a fallback tag from the peer while the registry is down."""
+    holder, node = hosts
+    image = held(shared_lab, hosts, pull, "fallback", 1)
+    wait_until_known(node, holder, f"{NAME}/fallback:v1")
+    shared_lab.upstream.process.kill()
+    try:
+        eventually(partial(pull, hosts[node], "fallback"), 20, "the cluster resolves the tag")
+    finally:
+        shared_lab.start_upstream()
+    assert node.has_whole(image)
 
 
 def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:

@@ -384,6 +384,13 @@ def test_docker_as_a_client(registry: Registry, agent: str, is_containerd: bool)
     assert (mirrored.is_containerd, mirrored.shares_slots, direct.is_containerd) == (is_containerd, False, False)
 
 
+@pytest.mark.parametrize(("agent", "is_builder"), [("buildkit/v0.25", True), ("containerd/v2.4.0", False)])
+def test_a_builder_in_the_query(registry: Registry, agent: str, is_builder: bool) -> None:
+    """The HEAD requests of BuildKit are marked, since the tag rule can't see how they end."""
+    registry.client().head(blob_path(b"new"), headers={"User-Agent": agent})
+    assert registry.peers.asked[-1].client.is_builder is is_builder
+
+
 def test_chunks_in_the_query(registry: Registry) -> None:
     """A containerd that offers chunks shares downloads only if it also accepts a single stream."""
     client, first = registry.client(), {"Range": "bytes=0-"}

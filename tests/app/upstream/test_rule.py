@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from app.content.values import Image
 from app.oci.key import Key, parse_image_name
-from app.source import Kind, Query
+from app.source import Client, Kind, Query
 from app.upstream.result import CheckResult
 from app.upstream.rule import Choice
 from tests.fake_store import FakeStore
@@ -105,6 +105,16 @@ def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
     for _ in range(3):
         assert bench.attempt() is Choice.REGISTRY
         bench.download(NEW) if sign == "download" else bench.record(OLD)
+        bench.wait()
+
+
+def test_a_build_never_looks_failed(make: Make) -> None:
+    """BuildKit requests no manifest that it has, and stores no tag. Its next build must still follow the registry."""
+    bench = make(fallback=".")
+    bench.upstream.result = CheckResult.UNKNOWN
+    for _ in range(3):
+        assert bench.rule.choose(TAG) is Choice.REGISTRY
+        bench.rule.not_found(Query(Kind.MANIFEST, TAG, client=Client(is_builder=True), begins_pull=True))
         bench.wait()
 
 
