@@ -110,7 +110,7 @@ def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
     node = shared_lab.nodes["n1"]
     node.rykte.add_to_containerd("_default")
     eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
-    assert [each["check"] for each in node.rykte.examine()["findings"]] == ["docker-outages-unnoticed"]
+    assert node.rykte.examine()["findings"] == []  # no notice about outages, since the mirror has fallback tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
     eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
     hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})

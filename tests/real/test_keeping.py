@@ -203,7 +203,7 @@ def test_no_links_to_change(lab: Lab):
 
 
 def test_node_that_does_not_discard(lab: Lab):
-    """If containerd keeps the layers itself, it gets no call that writes."""
+    """If containerd keeps the layers itself, the mirror writes only the confirmations of tags."""
     node = lab.nodes["plain"]
     for name in ("plain-1", "plain-2"):
         image = _push(lab, name)
@@ -213,7 +213,8 @@ def test_node_that_does_not_discard(lab: Lab):
     counters = re.findall(
         r'^grpc_server_started_total{grpc_method="(\w+)",grpc_service="containerd.* [1-9]', metrics, re.M
     )
-    assert {"Info"} <= set(counters) <= {"Info", "List", "Get", "Read", "Subscribe", "Version", "Plugins"}
+    assert {"Info"} <= set(counters) <= {"Info", "List", "Get", "Read", "Subscribe", "Version", "Plugins", "Update"}
+    assert set(re.findall(r"rykte\.(\w+)", node.containerd.ctr("content", "list"))) <= {"confirmed"}
     _wait_for_status(node, kept_bytes=0, incomplete_images=0)
 
 
