@@ -136,4 +136,4 @@ def test_api_serves_only_the_node(scene: Scene) -> None:
     for path in ("/api/v1/status", "/api/v1/explain?image=registry.example/app:1"):
         status, body = ask_from(scene.pod, path)
         assert status == 403
-        assert b"kubectl exec" in body
+        assert b"kubectl rykte" in body
