@@ -129,9 +129,10 @@ def test_tls_gets_a_plain_response(strangers: int) -> None:
     with listening(admitting, 1000, lambda *each: refused.append(each)) as listener, ExitStack() as opened:
         for _ in range(strangers):
             opened.enter_context(Client(listener.address))
-        clients = [opened.enter_context(socket.create_connection(listener.address)) for _ in range(150)]
-        for client in clients:
-            client.sendall(b"\x16\x03\x01" + bytes(10_000))  # it has no end of a line
+        clients = []
+        for _ in range(150):  # each sends at once, as containerd does: a silent one would be closed after 0.5 s
+            clients.append(opened.enter_context(socket.create_connection(listener.address)))
+            clients[-1].sendall(b"\x16\x03\x01" + bytes(10_000))  # it has no end of a line
         for client in clients:
             with client.makefile("rb") as response:
                 assert response.read().startswith(b"HTTP/1.1 400 ")
