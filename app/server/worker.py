@@ -147,10 +147,11 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
         except StartError as error:
             log.error("can't start: %s", error)
             sys.exit(Arbiter.WORKER_BOOT_ERROR)
+        finally:
+            gc.unfreeze()  # otherwise the frozen objects outlive the modules that their destructors need
 
     def _live(self, service: Service) -> None:
         with ExitStack() as ending:
-            ending.callback(gc.unfreeze)  # otherwise the frozen objects outlive the modules that their destructors need
             ending.callback(gevent.spawn(self._beat).kill)
             ending.callback(service.stop)
             admin = bind_admin(service, self.cfg)
