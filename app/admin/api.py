@@ -12,18 +12,18 @@ from app.admin import overview
 from app.admin.collector import Cluster, Collected, Collector, Post
 from app.admin.documents import (
     Document,
-    Examination,
-    Examinations,
+    ExaminationInfo,
+    ExaminationList,
     Explanation,
-    Images,
-    Members,
-    Nodes,
-    Pull,
-    Pulls,
+    ImageList,
+    MemberList,
+    NodeList,
+    PullInfo,
+    PullList,
     Status,
 )
 from app.admin.explain import Explainer
-from app.admin.reports import Holdings, Report
+from app.admin.reports import Holdings, StateReport
 from app.admin.status import NodeStatus
 from app.oci.key import InvalidName
 from app.peers.messages import BadMessage
@@ -54,7 +54,7 @@ class Scope(Parameters, frozen=True, kw_only=True):
     wait: _Wait = 4.0
 
 
-class PullList(Scope, frozen=True, kw_only=True):
+class PullSearch(Scope, frozen=True, kw_only=True):
     limit: _Limit = 200
 
 
@@ -63,7 +63,7 @@ class OnePull(Parameters, frozen=True, kw_only=True):
     wait: _Wait = 4.0
 
 
-class ImageList(Scope, frozen=True, kw_only=True):
+class ImageSearch(Scope, frozen=True, kw_only=True):
     q: Annotated[str, Meta(max_length=500, description="A part of a name or digest, or a name like `redis:7`.")] = ""
     last_copies: Annotated[bool, Meta(description="Only the images that exactly one node has completely.")] = False
     limit: _Limit = 10_000
@@ -76,7 +76,7 @@ class OneImage(Parameters, frozen=True, kw_only=True):
 class OwnReports(Protocol):
     """See `Reports`."""
 
-    def report(self, most_finished: int, for_peer: bool, /) -> Report: ...
+    def report(self, most_finished: int, for_peer: bool, /) -> StateReport: ...
     def holdings(self, most_finished: int, for_peer: bool, /) -> Holdings: ...
 
 
@@ -95,10 +95,12 @@ class Api:
 
     def __post_init__(self) -> None:
         others = self.cluster, self.post, self.clock
-        self._reports = Collector("state", Report, self.own.report, *others, 0.5, lambda report: bool(report.running))
+        self._reports = Collector(
+            "state", StateReport, self.own.report, *others, 0.5, lambda report: bool(report.running)
+        )
         self._holdings = Collector("images", Holdings, self.own.holdings, *others, 2.0)
         self._examinations = Collector(
-            "doctor", Examination, lambda *_: self.doctor(Parameters()), *others, 2.0, timeout_s=_EXAMINATION_S
+            "doctor", ExaminationInfo, lambda *_: self.doctor(Parameters()), *others, 2.0, timeout_s=_EXAMINATION_S
         )
         self._collectors = self._reports, self._holdings, self._examinations
 
@@ -106,27 +108,27 @@ class Api:
         """The state and the settings of this node."""
         return self.node.status()
 
-    def members(self, _: Parameters) -> Members:
+    def members(self, _: Parameters) -> MemberList:
         """The members of the gossip."""
         return self.node.members()
 
-    def doctor(self, _: Parameters) -> Examination:
+    def doctor(self, _: Parameters) -> ExaminationInfo:
         """Examine this node now."""
-        return msgspec.convert(msgspec.to_builtins(self.examine()), Examination)
+        return msgspec.convert(msgspec.to_builtins(self.examine()), ExaminationInfo)
 
-    def doctors(self, asked: Scope) -> Examinations:
+    def doctors(self, asked: Scope) -> ExaminationList:
         """Examine the nodes now."""
         return overview.examinations_of(_collect(self._examinations, asked))
 
-    def nodes(self, asked: Scope) -> Nodes:
+    def nodes(self, asked: Scope) -> NodeList:
         """The health and the traffic of the nodes."""
         return overview.nodes_of(_collect(self._reports, asked), self.wall_clock(), is_cluster=asked.scope == "cluster")
 
-    def pulls(self, asked: PullList) -> Pulls:
+    def pulls(self, asked: PullSearch) -> PullList:
         """The running pulls, and the latest finished ones."""
         return overview.pulls_of(_collect(self._reports, asked), self.wall_clock(), asked.limit)
 
-    def pull(self, asked: OnePull) -> Pull:
+    def pull(self, asked: OnePull) -> PullInfo:
         """One pull of any node."""
         # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
         if found := overview.find_pull(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
@@ -137,7 +139,7 @@ class Api:
             " pulled. Its log also has older pulls",
         )
 
-    def images(self, asked: ImageList) -> Images:
+    def images(self, asked: ImageSearch) -> ImageList:
         """The images, with the number of their copies."""
         return overview.images_of(_collect(self._holdings, asked), asked.q, asked.last_copies, asked.limit)
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 
-from app.admin.documents import Part, Pull, Stretch
+from app.admin.documents import PartInfo, PullInfo, StretchInfo
 from app.admin.units import duration, rate, size
 from app.doctor.diagnosis import join_names
 
@@ -18,7 +18,7 @@ _FAILOVER_SHARE = 0.25
 _MAIN_SHARE = 0.6
 
 
-def cause(pull: Pull, others: Sequence[Pull]) -> str | None:
+def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentence, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.took_s is None:
         return None
@@ -41,11 +41,11 @@ def cause(pull: Pull, others: Sequence[Pull]) -> str | None:
     return f"{duration(seconds)} of {duration(pull.took_s)} went to {text()}. {failover}".rstrip()
 
 
-def _stretches(pull: Pull, source: str | None = None) -> list[Stretch]:
+def _stretches(pull: PullInfo, source: str | None = None) -> list[StretchInfo]:
     return [each for part in pull.parts for each in part.stretches if source in (None, each.source)]
 
 
-def _covered_s(stretches: Iterable[Stretch]) -> float:
+def _covered_s(stretches: Iterable[StretchInfo]) -> float:
     """Return for how long at least one of the stretches has run."""
     total, until = 0.0, 0.0
     for each in sorted(stretches, key=lambda each: each.began_s):
@@ -53,18 +53,18 @@ def _covered_s(stretches: Iterable[Stretch]) -> float:
     return total
 
 
-def _senders(stretches: Iterable[Stretch]) -> str:
+def _senders(stretches: Iterable[StretchInfo]) -> str:
     names = {name for each in stretches for name in (each.peers if each.source == "peers" else ["the registry"])}
     return join_names(list(names)) or "a peer"
 
 
-def _amount(stretches: Sequence[Stretch]) -> str:
+def _amount(stretches: Sequence[StretchInfo]) -> str:
     """Return the bytes of the stretches, and their speed together."""
     count, seconds = sum(each.bytes for each in stretches), _covered_s(stretches)
     return f"{size(count)} at {rate(count / seconds)}" if count and seconds else size(count)
 
 
-def _hand_back(pull: Pull) -> str | None:
+def _hand_back(pull: PullInfo) -> str | None:
     rest = [each for part in pull.parts if part.why == "deadline" for each in part.stretches[-1:]]
     if not (rest := [each for each in rest if each.source == "registry"]):
         return None
@@ -76,7 +76,7 @@ def _hand_back(pull: Pull) -> str | None:
     )
 
 
-def _failover(pull: Pull) -> tuple[float, str]:
+def _failover(pull: PullInfo) -> tuple[float, str]:
     """Return the longest time from a failover to the end of its part, with a sentence. That is empty without one."""
     found = [
         (part.stretches[-1].ended_s - before.ended_s, before, part.stretches[number:])
@@ -95,7 +95,7 @@ def _failover(pull: Pull) -> tuple[float, str]:
     return seconds, f"{stopped}; {_senders(rest)}{pause} sent the layer's other {_amount(rest)}."
 
 
-def _waiting(pull: Pull, others: Sequence[Pull]) -> str:
+def _waiting(pull: PullInfo, others: Sequence[PullInfo]) -> str:
     part = max(pull.parts, key=lambda each: each.wait_s or 0.0, default=None)
     if part is None or not part.stretches:
         return "waiting for bytes"
@@ -107,13 +107,13 @@ def _waiting(pull: Pull, others: Sequence[Pull]) -> str:
     return f"waiting, longest for a {part.kind} from {_senders([first])}{origin}"
 
 
-def _from_registry(pull: Pull) -> str:
-    largest: Part | None = max(pull.parts, key=lambda part: part.from_registry, default=None)
+def _from_registry(pull: PullInfo) -> str:
+    largest: PartInfo | None = max(pull.parts, key=lambda part: part.from_registry, default=None)
     reason = f" ({largest.why_text})" if largest and largest.why_text else ""
     return f"the download: the registry sent {_amount(_stretches(pull, 'registry'))}{reason}"
 
 
-def _from_peers(pull: Pull, others: Sequence[Pull]) -> str:
+def _from_peers(pull: PullInfo, others: Sequence[PullInfo]) -> str:
     stretches = _stretches(pull, "peers")
     seconds: Counter[str] = Counter()
     for each in stretches:
@@ -126,7 +126,7 @@ def _from_peers(pull: Pull, others: Sequence[Pull]) -> str:
     return f"the download: {_senders(stretches)} sent {_amount(stretches)}{origin or longest}"
 
 
-def _origin(pull: Pull, senders: Sequence[str], span: tuple[float, float], others: Sequence[Pull]) -> str:
+def _origin(pull: PullInfo, senders: Sequence[str], span: tuple[float, float], others: Sequence[PullInfo]) -> str:
     """Return a remark if a sender was pulling the image itself for most of this span of the pull. Else it is empty."""
     begin, end = (pull.began_at + each for each in span)
     meanwhile = [

@@ -46,7 +46,7 @@ class Failure(Document, frozen=True):
 
 
 class Traffic(Document, frozen=True):
-    """Numbers of bytes. In `Status` they count since the start of the mirror, and in `Nodes` since its `since_at`.
+    """Numbers of bytes. In `Status` they count since the start of the mirror, and in `NodeList` since its `since_at`.
 
     `from_peers` and `from_registries` are what containerd has got. `saved_share` is the part of that, from 0 to 1,
     which did not come from a registry; null before the first byte. `across_zones` is a part of `from_peers`.
@@ -150,13 +150,13 @@ class GossipMember(Document, frozen=True):
     misses: dict[str, int] | None
 
 
-class Members(Document, frozen=True):
+class MemberList(Document, frozen=True):
     """The members of the gossip as this node sees them, also those that have left."""
 
     members: list[GossipMember]
 
 
-class Finding(Document, frozen=True):
+class FindingInfo(Document, frozen=True):
     """A fault that the doctor has found. `check` is its name, and `what` says what exactly was found.
 
     `about` names the other nodes that have the fault. It is empty if the node that has the finding is at fault.
@@ -171,26 +171,26 @@ class Finding(Document, frozen=True):
     about: list[str] = []
 
 
-class Unchecked(Document, frozen=True):
+class UncheckedTopic(Document, frozen=True):
     """A topic that the doctor could not examine."""
 
     topic: str
     reason: str
 
 
-class Examination(Document, frozen=True):
+class ExaminationInfo(Document, frozen=True):
     """What the doctor finds now, errors first. `node` and `member` are null until the gossip has started."""
 
-    findings: list[Finding]
-    unchecked: list[Unchecked]
+    findings: list[FindingInfo]
+    unchecked: list[UncheckedTopic]
     node: str | None = None
     member: str | None = None
 
 
-class Examinations(Document, frozen=True):
+class ExaminationList(Document, frozen=True):
     """What the doctors of the nodes find now. A node without a response has the finding `node-silent`."""
 
-    nodes: list[Examination]
+    nodes: list[ExaminationInfo]
 
 
 # -- nodes --
@@ -214,7 +214,7 @@ class NodeState(StrEnum):
     WELL = "well"
 
 
-class Node(Document, frozen=True):
+class NodeInfo(Document, frozen=True):
     """One node. `problem` explains a state that its findings don't. Without a report, most fields are empty."""
 
     node: str
@@ -226,7 +226,7 @@ class Node(Document, frozen=True):
     started_at: Amount | None = None
     traffic: Traffic | None = None
     pulling: Count = 0
-    findings: list[Finding] = []
+    findings: list[FindingInfo] = []
 
 
 class Outage(Document, frozen=True):
@@ -244,7 +244,7 @@ class Sample(Document, frozen=True):
     from_registries: Count
 
 
-class Nodes(Document, frozen=True):
+class NodeList(Document, frozen=True):
     """The nodes, the worst first, and their sums. `node` is the one that was asked.
 
     All bytes count since `since_at`, which is at most a day ago. They include those of mirrors that have ended since.
@@ -256,7 +256,7 @@ class Nodes(Document, frozen=True):
 
     node: str
     now_at: float
-    nodes: list[Node]
+    nodes: list[NodeInfo]
     traffic: Traffic
     outages: list[Outage]
     history: list[Sample]
@@ -269,7 +269,7 @@ class Nodes(Document, frozen=True):
 # -- pulls --
 
 
-class Stretch(Document, frozen=True):
+class StretchInfo(Document, frozen=True):
     """Bytes of a part from one source. Its times count from the pull's `began_at`, and are exact to 0.2 s.
 
     `peers` are the nodes that have sent them. `follows_failure`: a peer has failed since the stretch before.
@@ -283,7 +283,7 @@ class Stretch(Document, frozen=True):
     follows_failure: bool = False
 
 
-class Part(Document, frozen=True):
+class PartInfo(Document, frozen=True):
     """A manifest, config or layer of a pull.
 
     - `digest` is cut after 12 digits, since a whole one would give access to a private layer.
@@ -311,10 +311,10 @@ class Part(Document, frozen=True):
     wait_s: Amount | None = None
     bytes_per_s: Amount | None = None
     requested_s: Amount | None = None
-    stretches: Annotated[list[Stretch], msgspec.Meta(max_length=16)] = []
+    stretches: Annotated[list[StretchInfo], msgspec.Meta(max_length=16)] = []
 
 
-class Pull(Document, frozen=True):
+class PullInfo(Document, frozen=True):
     """One pull of an image by a node's containerd.
 
     - `digest` is that of the image's manifest, or null if the mirror has not seen it.
@@ -343,7 +343,7 @@ class Pull(Document, frozen=True):
     remaining_s: Amount | None
     handed_back: bool
     slowest_peer: str | None
-    parts: list[Part]
+    parts: list[PartInfo]
     resolving_s: Amount = 0
     unpacking_s: Amount | None = None
     took_s: Amount | None = None
@@ -351,7 +351,7 @@ class Pull(Document, frozen=True):
     cause: str | None = None
 
 
-class Pulls(Document, frozen=True):
+class PullList(Document, frozen=True):
     """The running pulls, the oldest first, and the finished ones, the latest first. Each list ends at `limit`.
 
     `running_total` counts those beyond the limit too. `unknown_nodes` counts the nodes that have sent no report.
@@ -359,16 +359,16 @@ class Pulls(Document, frozen=True):
 
     node: str
     now_at: float
-    running: list[Pull]
+    running: list[PullInfo]
     running_total: int
-    finished: list[Pull]
+    finished: list[PullInfo]
     unknown_nodes: int
 
 
 # -- images --
 
 
-class Image(Document, frozen=True):
+class ImageInfo(Document, frozen=True):
     """An image for one platform. `digest` is what its names point to: an index or a manifest.
 
     `copies` counts the nodes that have all its parts. `nodes` names the first eight of them, and `zones` has the zones
@@ -385,14 +385,14 @@ class Image(Document, frozen=True):
     zones: list[str]
 
 
-class Images(Document, frozen=True):
+class ImageList(Document, frozen=True):
     """The images by name, up to `limit`. `total` counts all that match, and `last_copies` those of them with one copy.
 
     `unknown_nodes` counts the nodes that have sent no report. They may have further copies.
     """
 
     node: str
-    images: list[Image]
+    images: list[ImageInfo]
     total: int
     last_copies: int
     unknown_nodes: int
@@ -444,4 +444,4 @@ class Explanation(Document, frozen=True):
     local: int | None
     from_peers: int | None
     from_registry: int | None
-    obstacles: list[Finding]
+    obstacles: list[FindingInfo]

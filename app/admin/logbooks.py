@@ -17,7 +17,7 @@ from gevent.pool import Group
 
 from app.admin.bounds import read_document
 from app.admin.collector import Cluster, Post
-from app.admin.documents import Amount, Count, Document, Pull, Sample, Traffic, to_json
+from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name, registry_port
@@ -51,7 +51,7 @@ class Details(Document, frozen=True):
     """The part of a logbook that only later runs on the same node read. The latest pull is the first."""
 
     history: list[Sample]
-    finished: list[Pull]
+    finished: list[PullInfo]
 
 
 class Logbook(Document, frozen=True):

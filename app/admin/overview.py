@@ -11,23 +11,23 @@ from app.admin.causes import cause
 from app.admin.collector import Collected
 from app.admin.documents import (
     MOST,
-    Examination,
-    Examinations,
-    Finding,
-    Image,
-    Images,
-    Node,
-    Nodes,
+    ExaminationInfo,
+    ExaminationList,
+    FindingInfo,
+    ImageInfo,
+    ImageList,
+    NodeInfo,
+    NodeList,
     NodeState,
     Outage,
-    Pull,
-    Pulls,
+    PullInfo,
+    PullList,
     Sample,
     Traffic,
-    Unchecked,
+    UncheckedTopic,
 )
 from app.admin.logbooks import Totals, counted_since
-from app.admin.reports import HISTORY_S, STEP_S, Holdings, Report
+from app.admin.reports import HISTORY_S, STEP_S, Holdings, StateReport
 from app.admin.status import findings_of
 from app.background import in_turns
 from app.doctor import diagnosis
@@ -41,7 +41,7 @@ _NAMED_NODES = 8
 _MOST_BLAMES = 100
 
 
-def nodes_of(collected: Sequence[Collected[Report]], now: float, *, is_cluster: bool) -> Nodes:
+def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
     """`is_cluster`: the sums include the nodes that are gone."""
     reports = [each.report for each in collected if each.report is not None]
     ended = _ended_runs(collected, is_cluster)
@@ -52,11 +52,11 @@ def nodes_of(collected: Sequence[Collected[Report]], now: float, *, is_cluster: 
     for entry in collected:
         if entry.report is None and (entry.member.state.takes_part or entry.member.name not in ended):
             incomplete.add(node_name(entry.member))
-    runs: list[Report | Totals] = [*reports, *ended.values()]
+    runs: list[StateReport | Totals] = [*reports, *ended.values()]
     outages = Counter(registry for report in reports for registry in set(report.outages))
     findings = _findings_by_node(collected)
     nodes = (_node(each, findings[each], earlier[node_name(each.member)]) for each in collected)
-    return Nodes(
+    return NodeList(
         node=node_name(collected[0].member),
         now_at=round(now, 3),
         nodes=sorted(nodes, key=lambda node: (_RANKS[node.state], node.node, node.host)),
@@ -70,7 +70,7 @@ def nodes_of(collected: Sequence[Collected[Report]], now: float, *, is_cluster: 
     )
 
 
-def _ended_runs(collected: Sequence[Collected[Report]], is_cluster: bool) -> dict[str, Totals]:
+def _ended_runs(collected: Sequence[Collected[StateReport]], is_cluster: bool) -> dict[str, Totals]:
     """Return the latest sums of each run that does not report them itself, by its name in the gossip."""
     own, reporting = node_name(collected[0].member), {each.member.name for each in collected if each.report}
     found: dict[str, Totals] = {}
@@ -80,7 +80,7 @@ def _ended_runs(collected: Sequence[Collected[Report]], is_cluster: bool) -> dic
     return found
 
 
-def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[Report], list[Finding]]:
+def _findings_by_node(collected: Sequence[Collected[StateReport]]) -> dict[Collected[StateReport], list[FindingInfo]]:
     """Give each finding to the nodes that it is about. A node gets a fault once, however many others report it.
 
     A finding about no listed node stays with its reporter. A notice about others is dropped, since their state says
@@ -88,8 +88,8 @@ def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[
     """
     named = {node_name(entry.member): entry for entry in collected}
     reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
-    found: defaultdict[Collected[Report], list[Finding]] = defaultdict(list)
-    blames: Counter[Collected[Report]] = Counter()
+    found: defaultdict[Collected[StateReport], list[FindingInfo]] = defaultdict(list)
+    blames: Counter[Collected[StateReport]] = Counter()
     for reporter, each in in_turns(sorted(reported, key=lambda pair: bool(pair[1].about))):
         if each.about and each.severity == Severity.NOTICE:
             continue
@@ -104,14 +104,14 @@ def _findings_by_node(collected: Sequence[Collected[Report]]) -> dict[Collected[
     return found
 
 
-def _node(entry: Collected[Report], findings: list[Finding], earlier: list[Traffic]) -> Node:
+def _node(entry: Collected[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
     member, report = entry.member, entry.report
     if report is None:
         traffic = Traffic.sum(earlier) if earlier else None
-        return Node(node_name(member), member.host, zone(member), entry.state, entry.problem, traffic=traffic)
+        return NodeInfo(node_name(member), member.host, zone(member), entry.state, entry.problem, traffic=traffic)
     severities = {each.severity for each in findings if not each.about}
     state = NodeState.WARNING if Severity.WARNING in severities else NodeState.WELL
-    return Node(
+    return NodeInfo(
         node=node_name(member),
         host=member.host,
         zone=zone(member),
@@ -125,7 +125,7 @@ def _node(entry: Collected[Report], findings: list[Finding], earlier: list[Traff
     )
 
 
-def _history(reports: Sequence[Report], now: float) -> list[Sample]:
+def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
     peers: Counter[int] = Counter()
     registries: Counter[int] = Counter()
     for report in in_turns(reports):
@@ -137,32 +137,32 @@ def _history(reports: Sequence[Report], now: float) -> list[Sample]:
     return [Sample(at, min(peers[at], MOST), min(registries[at], MOST)) for at in sorted(peers)]
 
 
-def examinations_of(collected: Sequence[Collected[Examination]]) -> Examinations:
-    def examination(entry: Collected[Examination]) -> Examination:
+def examinations_of(collected: Sequence[Collected[ExaminationInfo]]) -> ExaminationList:
+    def examination(entry: Collected[ExaminationInfo]) -> ExaminationInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
-        found = entry.report or Examination([], [Unchecked(Topic.NODE, reason)])
+        found = entry.report or ExaminationInfo([], [UncheckedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.SILENT):
-            found = Examination(findings_of(Diagnosis((diagnosis.Finding("node-silent", reason),))), [])
+            found = ExaminationInfo(findings_of(Diagnosis((diagnosis.Finding("node-silent", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
-    return Examinations(sorted(map(examination, collected), key=lambda each: each.node or ""))
+    return ExaminationList(sorted(map(examination, collected), key=lambda each: each.node or ""))
 
 
-def pulls_of(collected: Sequence[Collected[Report]], now: float, limit: int) -> Pulls:
+def pulls_of(collected: Sequence[Collected[StateReport]], now: float, limit: int) -> PullList:
     running = sorted((pull for pull in _pulls(collected) if pull.state == "running"), key=lambda pull: pull.began_at)
     finished = (pull for pull in _pulls(collected) if pull.state != "running")
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
     own = node_name(collected[0].member)
-    return Pulls(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))
+    return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))
 
 
-def find_pull(collected: Sequence[Collected[Report]], pull_id: str) -> Pull | None:
+def find_pull(collected: Sequence[Collected[StateReport]], pull_id: str) -> PullInfo | None:
     """Return a pull with its cause."""
     pulls = list(_pulls(collected))
     return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
 
 
-def _pulls(collected: Sequence[Collected[Report]]) -> Iterator[Pull]:
+def _pulls(collected: Sequence[Collected[StateReport]]) -> Iterator[PullInfo]:
     for entry in collected:
         if entry.report is not None:
             node = node_name(entry.member)  # no node speaks for another
@@ -182,7 +182,7 @@ class _Copies:
     incomplete: int = 0
 
 
-def images_of(collected: Sequence[Collected[Holdings]], search: str, only_last: bool, limit: int) -> Images:
+def images_of(collected: Sequence[Collected[Holdings]], search: str, only_last: bool, limit: int) -> ImageList:
     """`search` is a part of a name or digest, or a name as people type it. `only_last`: those with one copy."""
     texts = {search.strip().lower()}
     with suppress(InvalidName):
@@ -192,10 +192,12 @@ def images_of(collected: Sequence[Collected[Holdings]], search: str, only_last: 
         if any(text in name.lower() for name in (digest, *each.names) for text in texts):
             nodes, zones, names = sorted(each.nodes)[:_NAMED_NODES], sorted(each.zones - {""}), sorted(each.names)
             platforms = sorted(each.platforms)
-            images.append(Image(names, digest, platforms, each.size, len(each.nodes), each.incomplete, nodes, zones))
+            images.append(
+                ImageInfo(names, digest, platforms, each.size, len(each.nodes), each.incomplete, nodes, zones)
+            )
     last = [image for image in images if image.copies == 1]
     shown = sorted(last if only_last else images, key=lambda image: (image.names, image.digest, image.platforms))
-    return Images(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
+    return ImageList(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
 
 
 def _count_copies(collected: Sequence[Collected[Holdings]]) -> dict[tuple[str, str], _Copies]:
@@ -218,5 +220,5 @@ def _count_copies(collected: Sequence[Collected[Holdings]]) -> dict[tuple[str, s
     return found
 
 
-def _unknown(collected: Sequence[Collected[Report]] | Sequence[Collected[Holdings]]) -> int:
+def _unknown(collected: Sequence[Collected[StateReport]] | Sequence[Collected[Holdings]]) -> int:
     return sum(each.report is None for each in collected)

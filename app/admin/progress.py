@@ -22,21 +22,16 @@ _SOURCES: dict[Origin | None, Literal["peers", "registry"]] = {Origin.PEERS: "pe
 _SHORTEST_S = 0.01
 
 
-def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.Pull:
+def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullInfo:
     """Return the document of a pull. `now` is of the record's clock, which showed 0 at the Unix time `epoch`."""
     seconds = max(0.0, pull.seconds(now))
     parts = [_describe_part(pull, digest, part, pull.began_at + seconds) for digest, part in pull.parts.items()]
     wanted = [part for part in parts if part.state != "present"]
     size, received = sum(part.size for part in wanted), sum(part.received for part in wanted)
-    # before the first layer, the time goes to round trips
-    moving_s = seconds if pull.layers_at == inf else pull.began_at + seconds - pull.layers_at
-    # Of a pull without requests, only the ends of its downloads are known.
-    is_timed = any(part.requested_at is not None for part in pull.parts.values())
-    speed = pull.received / max(moving_s, _SHORTEST_S) if is_timed else 0
-    has_speed = speed and pull.ending is None and any(part.kind == "layer" and part.bytes_per_s for part in parts)
-    unpacking_s = None if pull.ready_at is None else max(0.0, pull.ready_at - pull.began_at - seconds)
-    took_s = pull.resolve_s + seconds + (unpacking_s or 0) if is_timed and pull.manifest is not None else None
-    return documents.Pull(
+    speed = _speed(pull, seconds)
+    unpacking_s = None if pull.ready_at is None else round(max(0.0, pull.ready_at - pull.began_at - seconds), 3)
+    is_seen = _is_timed(pull) and pull.manifest is not None
+    return documents.PullInfo(
         id=pull.id,
         node=node,
         image=pull.name,
@@ -49,28 +44,38 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.Pull:
         from_peers=_count(pull.from_peers),
         from_registry=_count(pull.from_registry),
         bytes_per_s=_count(speed),
-        remaining_s=min(round((size - received) / speed, 1), documents.MOST) if has_speed else None,
+        remaining_s=_remaining_s(pull, parts, size - received, speed),
         handed_back=pull.was_late,
         slowest_peer=pull.slowest_peer,
         parts=parts,
         resolving_s=round(pull.resolve_s, 3),
-        unpacking_s=unpacking_s and round(unpacking_s, 3),
-        took_s=took_s and round(took_s, 3),
+        unpacking_s=unpacking_s,
+        took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
         problem=pull.problem,
     )
 
 
-def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.Part:
-    size, moved = _count(max(part.size, part.offset)), part.from_peers + part.from_registry
-    wait_s = speed = None
+def _is_timed(pull: Pull) -> bool:
+    """Of a pull without requests, only the ends of its downloads are known."""
+    return any(part.requested_at is not None for part in pull.parts.values())
+
+
+def _speed(pull: Pull, seconds: float) -> float:
+    """Return the mean speed since the first layer. Before that, the time goes to round trips."""
+    moving_s = seconds if pull.layers_at == inf else pull.began_at + seconds - pull.layers_at
+    return pull.received / max(moving_s, _SHORTEST_S) if _is_timed(pull) else 0
+
+
+def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, speed: float) -> float | None:
+    has_speed = speed and any(part.kind == "layer" and part.bytes_per_s for part in parts)
+    return min(round(missing / speed, 1), documents.MOST) if has_speed and pull.ending is None else None
+
+
+def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
+    size, wait_s = _count(max(part.size, part.offset)), None
     if part.requested_at is not None:
         wait_s = round(max(0.0, (part.first_byte_at or part.complete_at or until) - part.requested_at), 3)
-    if part.first_byte_at is not None and moved:
-        # Small content arrives in one piece, so only the time since its request gives a speed.
-        end = part.complete_at or until
-        start = part.first_byte_at if end - part.first_byte_at > _SHORTEST_S else part.requested_at or end
-        speed = _count(moved / max(end - start, _SHORTEST_S))
-    return documents.Part(
+    return documents.PartInfo(
         digest=documents.cut_digests(str(digest)),
         kind="layer" if part.is_layer else "config" if digest == pull.config else "manifest",
         size=size,
@@ -84,10 +89,10 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         why=None if part.why is None else part.why.value,
         why_text=None if part.why is None else _WHY[part.why],
         wait_s=wait_s,
-        bytes_per_s=speed,
+        bytes_per_s=_part_speed(part, until),
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
         stretches=[
-            documents.Stretch(
+            documents.StretchInfo(
                 source=_SOURCES[each.origin],
                 began_s=_since(pull, each.began_at),
                 ended_s=_since(pull, each.ended_at),
@@ -98,6 +103,15 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
             for number, each in enumerate(part.stretches)
         ],
     )
+
+
+def _part_speed(part: Part, until: float) -> int | None:
+    moved, end = part.from_peers + part.from_registry, part.complete_at or until
+    if part.first_byte_at is None or not moved:
+        return None
+    # Small content arrives in one piece, so only the time since its request gives a speed.
+    start = part.first_byte_at if end - part.first_byte_at > _SHORTEST_S else part.requested_at or end
+    return _count(moved / max(end - start, _SHORTEST_S))
 
 
 def _since(pull: Pull, at: float) -> float:

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from app import __version__
-from app.admin.documents import MOST, Amount, Count, Document, Finding, Pull, Sample, Traffic
+from app.admin.documents import MOST, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
 from app.admin.logbooks import HOUR_S, Details, Hour, Logbooks, Totals, counted_since
 from app.admin.progress import describe
 from app.admin.status import NodeStatus, findings_of
@@ -38,7 +38,7 @@ _SAVED_PULLS = 20
 _FEW = msgspec.Meta(max_length=1000)
 
 
-class Report(Document, frozen=True):
+class StateReport(Document, frozen=True):
     """The state of a node. `not_ready` is the reason, if any. `outages` are the registries that it finds down.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
@@ -51,9 +51,9 @@ class Report(Document, frozen=True):
     traffic: Traffic = Traffic()
     history: Annotated[list[Sample], _FEW] = msgspec.field(default_factory=list)
     outages: Annotated[list[str], _FEW] = msgspec.field(default_factory=list)
-    findings: Annotated[list[Finding], _FEW] = msgspec.field(default_factory=list)
-    running: Annotated[list[Pull], _FEW] = msgspec.field(default_factory=list)
-    finished: Annotated[list[Pull], _FEW] = msgspec.field(default_factory=list)
+    findings: Annotated[list[FindingInfo], _FEW] = msgspec.field(default_factory=list)
+    running: Annotated[list[PullInfo], _FEW] = msgspec.field(default_factory=list)
+    finished: Annotated[list[PullInfo], _FEW] = msgspec.field(default_factory=list)
     earlier: Annotated[list[Totals], _FEW] = msgspec.field(default_factory=list)
 
 
@@ -91,7 +91,7 @@ class Reports:
         self._is_running = False
         self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
         self._hours: dict[int, Traffic] = {}
-        self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, Pull]] = WeakKeyDictionary()
+        self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, PullInfo]] = WeakKeyDictionary()
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=STEP_S)
@@ -142,11 +142,11 @@ class Reports:
         self._counted = counted
         return at + STEP_S - now
 
-    def report(self, most_finished: int, for_peer: bool) -> Report:
+    def report(self, most_finished: int, for_peer: bool) -> StateReport:
         """Return the node's state, with all running pulls and the latest finished ones."""
         # A request for an image that does not exist leaves a record too.
         running = (pull for pull in self.pulls.running if pull.received or pull.missing or pull.held)
-        return Report(
+        return StateReport(
             version=__version__,
             started_at=self._started_at,
             not_ready=self.node.not_ready(),
@@ -165,15 +165,15 @@ class Reports:
         latest = sorted((each for each in samples if each.at > since), key=astuple)
         return latest[-HISTORY_S // STEP_S :]
 
-    def _finished_pulls(self, most: int, for_peer: bool) -> list[Pull]:
+    def _finished_pulls(self, most: int, for_peer: bool) -> list[PullInfo]:
         own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
-        earlier: dict[str, Pull] = {}
+        earlier: dict[str, PullInfo] = {}
         for run in self.logbooks.earlier_details():
             for pull in run.finished[:_SAVED_PULLS]:
                 earlier.setdefault(pull.id, pull)
         return list(islice(chain(own, earlier.values()), most))
 
-    def _describe(self, pull: record.Pull) -> Pull:
+    def _describe(self, pull: record.Pull) -> PullInfo:
         """Return the document of a pull. That of a finished one changes only when its image is unpacked."""
         ready_at, found = self._finished.get(pull, (None, None))
         if found is None or ready_at != pull.ready_at:

@@ -8,7 +8,17 @@ from dataclasses import astuple, dataclass, field
 import msgspec
 
 from app import __version__
-from app.admin.documents import Checked, Finding, Gossip, GossipMember, Members, Status, Store, Traffic, cut_digests
+from app.admin.documents import (
+    Checked,
+    FindingInfo,
+    Gossip,
+    GossipMember,
+    MemberList,
+    Status,
+    Store,
+    Traffic,
+    cut_digests,
+)
 from app.background import in_turns
 from app.config.config import Config
 from app.content.store import ContentStore
@@ -89,9 +99,9 @@ class NodeStatus:
         """Return the registries that this node finds down."""
         return [name for name, state in self.registries().items() if state == "down"]
 
-    def members(self) -> Members:
+    def members(self) -> MemberList:
         rows = map(self._member, in_turns(self.membership.members()))
-        return Members(sorted(rows, key=lambda row: (row.node, row.name)))
+        return MemberList(sorted(rows, key=lambda row: (row.node, row.name)))
 
     def members_by_state(self) -> Iterable[tuple[str, int]]:
         """Count the members, without the earlier starts of each node."""
@@ -116,5 +126,5 @@ class NodeStatus:
         )
 
 
-def findings_of(diagnosis: Diagnosis | None) -> list[Finding]:
-    return msgspec.convert(msgspec.to_builtins((diagnosis or Diagnosis()).to_json()["findings"]), list[Finding])
+def findings_of(diagnosis: Diagnosis | None) -> list[FindingInfo]:
+    return msgspec.convert(msgspec.to_builtins((diagnosis or Diagnosis()).to_json()["findings"]), list[FindingInfo])

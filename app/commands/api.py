@@ -72,7 +72,7 @@ def explained_errors(address: str, flag: str, remedy: str = "") -> Iterator[None
         raise ApiError(f"no usable response from {address} ({reason_of(error)}): {remedy}") from error
 
 
-class Api:
+class ApiClient:
     """Sends requests to a node. Methods raise `ApiError`.
 
     `address` is a URL or `host:port`. Without it, `find_tunnel` may return a way to a Kubernetes cluster. It is called
@@ -197,7 +197,7 @@ def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callabl
 
         # Options and the plugin take precedence over the variable.
         is_overruled = is_wanted and running.get_parameter_source("address") is ParameterSource.ENVIRONMENT
-        command(api=Api(None if is_overruled else address, timeout, find_tunnel), **more)
+        command(api=ApiClient(None if is_overruled else address, timeout, find_tunnel), **more)
 
     return called
 

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import Examination, Examinations
-from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, cluster_option, finish
+from app.admin.documents import ExaminationInfo, ExaminationList
+from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
 from app.commands.wording import advice, at_fault, by_check, counted, headline, with_advice
@@ -56,7 +56,9 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @_place("--containerd-config")
 @_place("--certs-dir")
 @_place("--docker-socket")
-def doctor(api: Api, as_json: bool, cluster: bool, nodes: str | None, key_file: Path | None, **places: Any) -> None:
+def doctor(
+    api: ApiClient, as_json: bool, cluster: bool, nodes: str | None, key_file: Path | None, **places: Any
+) -> None:
     """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
 
     The mirror examines itself. If it does not respond, this command examines the containerd that the options describe.
@@ -66,24 +68,24 @@ def doctor(api: Api, as_json: bool, cluster: bool, nodes: str | None, key_file: 
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.WELL, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is None:
-        all_seen = api.collect("/api/v1/doctors", Examinations, cluster=True).nodes
+        all_seen = api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes
     else:
         all_seen = _examine_all(nodes, api.timeout_s, key_file)
     code = _exit_code(all_seen)
     finish({"healthy": code is Exit.WELL, "nodes": all_seen}, _text_of_all(all_seen), code, as_json=as_json)
 
 
-def _exit_code(all_seen: Sequence[Examination]) -> Exit:
+def _exit_code(all_seen: Sequence[ExaminationInfo]) -> Exit:
     return Exit.of(
         has_fault=any(each.severity != Severity.NOTICE for seen in all_seen for each in seen.findings),
         is_incomplete=any(seen.unchecked for seen in all_seen),
     )
 
 
-def _examine(api: Api, places: dict[str, Any]) -> tuple[Examination, bool]:
+def _examine(api: ApiClient, places: dict[str, Any]) -> tuple[ExaminationInfo, bool]:
     """Let the node examine itself, and return whether it has. If it does not respond, examine containerd from here."""
     try:
-        return api.get("/api/v1/doctor", Examination), True
+        return api.get("/api/v1/doctor", ExaminationInfo), True
     except ApiError as error:
         if api.tunnel or sys.platform != "linux":
             raise
@@ -93,13 +95,13 @@ def _examine(api: Api, places: dict[str, Any]) -> tuple[Examination, bool]:
         return _silent(error, found), False
 
 
-def _silent(error: ApiError, found: Diagnosis) -> Examination:
+def _silent(error: ApiError, found: Diagnosis) -> ExaminationInfo:
     """Return the examination of a node that does not respond, with what was found without it."""
     diagnosis = Diagnosis((Finding("node-silent", error.message), *found.findings), found.unchecked)
-    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), Examination)
+    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), ExaminationInfo)
 
 
-def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Examination]:
+def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[ExaminationInfo]:
     """Let the nodes behind HOST:PORT examine themselves. A node that does not respond is named by its address."""
     try:
         access = Access(() if key_file is None else read_http_keys(key_file), time.time)
@@ -117,11 +119,11 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
         missing = f"nodes may be missing: a DNS response has no room for more than {len(addresses)} addresses"
         click.echo(f"warning: {missing}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
 
-    def ask(address: Address) -> Examination:
+    def ask(address: Address) -> ExaminationInfo:
         host = host_port(*address)
         signed = {"Authorization": access.sign("GET", host, EXAMINATION, {}), FORWARDED_BY: "rykte-doctor"}
         try:
-            return Api(host, timeout_s).get(EXAMINATION, Examination, signed)
+            return ApiClient(host, timeout_s).get(EXAMINATION, ExaminationInfo, signed)
         except ApiError as error:
             return replace(_silent(error, Diagnosis()), node=address[0])
 
@@ -129,7 +131,7 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
         return _each_node_once(list(zip(addresses, pool.map(ask, addresses), strict=True)))
 
 
-def _each_node_once(responses: list[tuple[Address, Examination]]) -> list[Examination]:
+def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[ExaminationInfo]:
     """Return one examination for each mirror, although a pod can have an IPv4 and an IPv6 address.
 
     If mirrors respond only at addresses of one family, silent addresses of the other family are ignored.
@@ -143,14 +145,14 @@ def _each_node_once(responses: list[tuple[Address, Examination]]) -> list[Examin
     return list(nodes.values())
 
 
-def _text(seen: Examination) -> Iterator[Block]:
+def _text(seen: ExaminationInfo) -> Iterator[Block]:
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
     if not seen.findings:
         yield Paragraph("nothing wrong was found") if seen.unchecked else Paragraph("all is well", "green")
 
 
-def _text_of_all(nodes: Sequence[Examination]) -> Iterator[Block]:
+def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
     for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
         first = found[0][1]

@@ -12,7 +12,7 @@ import msgspec
 
 from app.admin.documents import ExplainedPart, Explanation, Status
 from app.admin.units import duration, rate, size
-from app.commands.api import EXIT_CODES, Api, Exit, asks_node, finish
+from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
 from app.commands.wording import PEERS, REGISTRY, counted, short_digest, some, with_advice
@@ -48,7 +48,7 @@ _SOURCE_STYLES = {"peers": PEERS, "registry": REGISTRY}
 @serve_option("--key-file", type=click.Path(path_type=Path))
 @partial(asks_node, timeout_s=30.0)
 def explain(
-    api: Api, as_json: bool, image: str, measure: bool, mirror: str | None, layers: bool, key_file: Path | None
+    api: ApiClient, as_json: bool, image: str, measure: bool, mirror: str | None, layers: bool, key_file: Path | None
 ) -> None:
     """Show where the layers of IMAGE would come from if the node pulled it now, and why.
 
@@ -95,7 +95,7 @@ def _exit_code(told: Explanation) -> Exit:
     return Exit.of(has_fault=told.obstacles)
 
 
-def _registry_address(api: Api) -> str:
+def _registry_address(api: ApiClient) -> str:
     """Return the address of the node's registry port. If it listens at all addresses, that of `--api` is used."""
     host, _, port = api.get("/api/v1/status", Status).addresses.get("registry", "").rpartition(":")
     if host in ("", "0.0.0.0", "[::]") and port.isdecimal():  # noqa: S104 - compared, not bound

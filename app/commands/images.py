@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import click
 
-from app.admin.documents import Image, Images
+from app.admin.documents import ImageInfo, ImageList
 from app.admin.units import size
-from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
+from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Paragraph, Styled, Table
 from app.commands.wording import counted, missing_reports, short_digest, short_name, some
 
@@ -30,18 +30,20 @@ _NAMED = 3
 @cluster_option
 @click.option("--last-copies", is_flag=True, help="Show only images that one node alone has. Implies --cluster.")
 @asks_node
-def images(api: Api, as_json: bool, cluster: bool, last_copies: bool, name: str | None) -> None:
+def images(api: ApiClient, as_json: bool, cluster: bool, last_copies: bool, name: str | None) -> None:
     """List the images of the node. With --cluster, list those of all nodes, and count the complete copies.
 
     NAME selects images: by a name such as `redis:7`, or by a part of a name or digest.
     """
     cluster = cluster or last_copies or api.is_any_node
-    found = api.collect("/api/v1/images", Images, cluster=cluster, q=name, last_copies="true" if last_copies else None)
+    found = api.collect(
+        "/api/v1/images", ImageList, cluster=cluster, q=name, last_copies="true" if last_copies else None
+    )
     text = _text(found, name, cluster=cluster, last_copies=last_copies)
     finish(found, text, Exit.of(is_incomplete=found.unknown_nodes), as_json=as_json)
 
 
-def _text(found: Images, name: str | None, *, cluster: bool, last_copies: bool) -> Iterator[Block]:
+def _text(found: ImageList, name: str | None, *, cluster: bool, last_copies: bool) -> Iterator[Block]:
     if found.images:
         rows = [row for each in found.images for row in _rows(each)]
         yield Table(_COLUMNS, rows) if cluster else _of_one_node(rows)
@@ -59,7 +61,7 @@ def _text(found: Images, name: str | None, *, cluster: bool, last_copies: bool) 
     yield from missing_reports(found.unknown_nodes)
 
 
-def _rows(image: Image) -> Iterator[list[Cell]]:
+def _rows(image: ImageInfo) -> Iterator[list[Cell]]:
     """Yield a row for each tag, so that `grep` finds them all. A name with a digest counts only if there is no tag."""
     tags = [each for each in image.names if "@" not in each]
     for name in tags or image.names or [""]:

@@ -10,9 +10,9 @@ from urllib.parse import quote
 import click
 from msgspec.structs import replace
 
-from app.admin.documents import Part, Pull, Pulls
+from app.admin.documents import PartInfo, PullInfo, PullList
 from app.admin.units import duration, rate, size, span
-from app.commands.api import EXIT_CODES, Api, ApiError, Exit, asks_node, cluster_option, finish, json_text
+from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Line, Paragraph, Styled, Table, Terminal
 from app.commands.waterfall import (
     LEGEND,
@@ -64,7 +64,7 @@ _FINISHED = (
 @click.option("--rollout", is_flag=True, help="Show the pull ID beside those of the same image on other nodes.")
 @cluster_option
 @asks_node
-def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, rollout: bool, pull_id: str | None) -> None:
+def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, pull_id: str | None) -> None:
     """Show the running pulls of the node, and below them the latest finished ones.
 
     With ID, show where the time of that pull has gone, and each layer on a time axis. The pull may be of any node.
@@ -73,10 +73,10 @@ def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, rollout: bool, pu
         _show_rollout(api, pull_id, watch=watch, as_json=as_json)
     cluster = cluster or api.is_any_node
 
-    def ask() -> Pull | Pulls:
+    def ask() -> PullInfo | PullList:
         if pull_id:
-            return api.collect(f"/api/v1/pulls/{quote(pull_id, safe='', errors='replace')}", Pull, cluster=False)
-        return api.collect("/api/v1/pulls", Pulls, cluster=cluster)
+            return api.collect(f"/api/v1/pulls/{quote(pull_id, safe='', errors='replace')}", PullInfo, cluster=False)
+        return api.collect("/api/v1/pulls", PullList, cluster=cluster)
 
     terminal = Terminal()
     text = partial(_text, cluster=cluster, latest=_LATEST if terminal.is_interactive else None)
@@ -91,8 +91,8 @@ def pulls(api: Api, as_json: bool, cluster: bool, watch: bool, rollout: bool, pu
         raise click.exceptions.Exit(_exit_code(last).value)
 
 
-def _exit_code(answer: Pull | Pulls) -> Exit:
-    if isinstance(answer, Pull):
+def _exit_code(answer: PullInfo | PullList) -> Exit:
+    if isinstance(answer, PullInfo):
         return Exit.of(has_fault=answer.state == "failed")
     return Exit.of(is_incomplete=answer.unknown_nodes)
 
@@ -100,15 +100,15 @@ def _exit_code(answer: Pull | Pulls) -> Exit:
 # -- --watch --
 
 #: The latest answer, and the error of the latest request if that has failed.
-_Update = tuple[Pull | Pulls, str | None]
+_Update = tuple[PullInfo | PullList, str | None]
 
 
-def _follow(ask: Callable[[], Pull | Pulls]) -> Iterator[_Update]:
+def _follow(ask: Callable[[], PullInfo | PullList]) -> Iterator[_Update]:
     """Ask again and again, until a single pull has ended. Only the first request can raise `ApiError`."""
     answer, problem = ask(), None
     while True:
         yield answer, problem
-        if isinstance(answer, Pull) and answer.state != "running":
+        if isinstance(answer, PullInfo) and answer.state != "running":
             return
         time.sleep(_INTERVAL_S)
         try:
@@ -118,8 +118,8 @@ def _follow(ask: Callable[[], Pull | Pulls]) -> Iterator[_Update]:
 
 
 def _redraw(
-    updates: Iterable[_Update], text: Callable[[Pull | Pulls], Iterable[Block]], terminal: Terminal
-) -> Pull | Pulls:
+    updates: Iterable[_Update], text: Callable[[PullInfo | PullList], Iterable[Block]], terminal: Terminal
+) -> PullInfo | PullList:
     """Show each answer in the place of the one before. Returns the last one."""
     with terminal.live() as show:
         for answer, problem in updates:
@@ -127,7 +127,7 @@ def _redraw(
     return answer
 
 
-def _append(updates: Iterable[_Update], show: Callable[[Pull | Pulls], None]) -> Pull | Pulls:
+def _append(updates: Iterable[_Update], show: Callable[[PullInfo | PullList], None]) -> PullInfo | PullList:
     """Show each answer below the one before, and each new problem on stderr. Returns the last answer."""
     known = None
     for answer, problem in updates:
@@ -139,14 +139,14 @@ def _append(updates: Iterable[_Update], show: Callable[[Pull | Pulls], None]) ->
     return answer
 
 
-def _printer(cluster: bool) -> Callable[[Pull | Pulls], None]:
+def _printer(cluster: bool) -> Callable[[PullInfo | PullList], None]:
     """Return a function that prints the running pulls, and each finished pull once."""
     terminal = Terminal()
     printed: set[str] | None = None
 
-    def show(answer: Pull | Pulls) -> None:
+    def show(answer: PullInfo | PullList) -> None:
         nonlocal printed
-        if isinstance(answer, Pulls):
+        if isinstance(answer, PullList):
             before, printed = printed, {each.id for each in answer.finished}
             answer = replace(answer, finished=[each for each in answer.finished if each.id not in (before or ())])
             if before is not None and not (answer.running or answer.finished):
@@ -159,8 +159,8 @@ def _printer(cluster: bool) -> Callable[[Pull | Pulls], None]:
 # -- the list --
 
 
-def _text(answer: Pull | Pulls, *, cluster: bool, latest: int | None) -> Iterator[Block]:
-    if isinstance(answer, Pull):
+def _text(answer: PullInfo | PullList, *, cluster: bool, latest: int | None) -> Iterator[Block]:
+    if isinstance(answer, PullInfo):
         yield from _story(answer)
         return
     where = "in the cluster" if cluster else f"on {answer.node}"
@@ -186,7 +186,7 @@ def _table(columns: Sequence[Column], rows: list[list[Cell]], cluster: bool) -> 
     return Table(columns, rows) if cluster else Table([columns[0], *columns[2:]], [[row[0], *row[2:]] for row in rows])
 
 
-def _running(pull: Pull) -> list[Cell]:
+def _running(pull: PullInfo) -> list[Cell]:
     done, total = (percent(pull.received / pull.size), size(pull.size)) if pull.size else (None, None)
     moving = [each for each in pull.parts if each.state == "running"]
     peers = [name for each in moving if each.source == "peers" for name in each.peers[-1:] or ["peers"]]
@@ -195,7 +195,7 @@ def _running(pull: Pull) -> list[Cell]:
     return [pull.id, pull.node, short_name(pull.image), _bar(pull), done, total, rate(pull.bytes_per_s), source, left]
 
 
-def _finished(pull: Pull, now_at: float) -> list[Cell]:
+def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
     saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
     result, ago = Styled(pull.state, _STATE_STYLES.get(pull.state, "")), span(now_at - pull.began_at - pull.seconds)
@@ -203,7 +203,7 @@ def _finished(pull: Pull, now_at: float) -> list[Cell]:
     return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
 
 
-def _bar(pull: Pull) -> Line:
+def _bar(pull: PullInfo) -> Line:
     """Return a bar that has the bytes from peers and from the registry in their colours."""
     filled = min(_BAR_WIDTH, _BAR_WIDTH * pull.received // pull.size) if pull.size else 0
     registry = round(filled * pull.from_registry / max(1, pull.from_peers + pull.from_registry))
@@ -219,7 +219,7 @@ def _sources(peers: Sequence[str], *, registry: bool, shown: int) -> Line:
 # -- one pull --
 
 
-def _story(pull: Pull) -> Iterator[Block]:
+def _story(pull: PullInfo) -> Iterator[Block]:
     if pull.problem:
         failed = Styled(f"failed: {pull.problem}", _STATE_STYLES["failed"])
         yield Fields([("image", pull.image), ("node", pull.node), ("state", failed)])
@@ -258,7 +258,7 @@ def _story(pull: Pull) -> Iterator[Block]:
         yield from (BLANK, Paragraph(f"From the registry: {', '.join(digests)}", REGISTRY), Paragraph(text, indent=2))
 
 
-def _waterfall(pull: Pull) -> Table:
+def _waterfall(pull: PullInfo) -> Table:
     axis = Axis(start_of(pull), end_of(pull))
     columns = (
         Column("PART"),
@@ -280,7 +280,7 @@ def _waterfall(pull: Pull) -> Table:
     return Table(columns, [*row("tag", tag_step(pull)), *parts, *row("unpacking", unpacking_step(pull))])
 
 
-def _part(part: Part, timeline: Line) -> list[Cell]:
+def _part(part: PartInfo, timeline: Line) -> list[Cell]:
     state = percent(part.received / part.size) if part.state == "running" and part.size else part.state
     return [
         part.kind,
@@ -299,10 +299,10 @@ def _part(part: Part, timeline: Line) -> list[Cell]:
 # -- --rollout --
 
 
-def _show_rollout(api: Api, pull_id: str | None, *, watch: bool, as_json: bool) -> NoReturn:
+def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: bool) -> NoReturn:
     if watch or not pull_id:
         raise click.UsageError("--rollout needs the ID of one of its pulls, and can't be used with --watch")
-    known = api.collect("/api/v1/pulls", Pulls, cluster=True, limit=str(_MOST_OF_ROLLOUT))
+    known = api.collect("/api/v1/pulls", PullList, cluster=True, limit=str(_MOST_OF_ROLLOUT))
     if not (found := rollout_of(pull_id, [*known.running, *known.finished])):
         raise ApiError(f"no node reports a pull {pull_id!r}: `rykte pulls --cluster` lists the latest ones")
     axis = Axis(min(map(start_of, found)), max(map(end_of, found)))

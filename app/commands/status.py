@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from app.admin.documents import Gossip, Node, Nodes, NodeState, Status
+from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, Store
 from app.admin.units import size, span
-from app.commands.api import EXIT_CODES, Api, Exit, asks_node, cluster_option, finish
+from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
 from app.commands.wording import at_fault, by_check, counted, headline, percent
 from app.doctor.diagnosis import join_names
@@ -40,14 +40,14 @@ _COLUMNS = (
 @click.command(epilog=EXIT_CODES)
 @cluster_option
 @asks_node
-def status(api: Api, as_json: bool, cluster: bool) -> None:
+def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     """Show whether the node is well, and how many of containerd's bytes came from peers instead of a registry.
 
     With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
     before a restart of the mirrors.
     """
     cluster = cluster or api.is_any_node
-    nodes = api.collect("/api/v1/nodes", Nodes, cluster=cluster)
+    nodes = api.collect("/api/v1/nodes", NodeList, cluster=cluster)
     codes = {_STATES[each.state][1] for each in nodes.nodes}
     code = Exit.of(has_fault=Exit.FAULT in codes, is_incomplete=Exit.NO_ANSWER in codes)
     if cluster:
@@ -56,7 +56,7 @@ def status(api: Api, as_json: bool, cluster: bool) -> None:
     finish(own, _node(own, nodes), code if own.ready else Exit.FAULT, as_json=as_json)
 
 
-def _cluster(nodes: Nodes) -> Iterator[Block]:
+def _cluster(nodes: NodeList) -> Iterator[Block]:
     yield Table(_COLUMNS, [_row(each, nodes.now_at) for each in nodes.nodes])
     yield BLANK
     counts = Counter(each.state for each in nodes.nodes)
@@ -72,7 +72,7 @@ def _cluster(nodes: Nodes) -> Iterator[Block]:
     yield from _problems(nodes, "`rykte doctor --cluster` names the remedies.")
 
 
-def _row(node: Node, now_at: float) -> list[Cell]:
+def _row(node: NodeInfo, now_at: float) -> list[Cell]:
     traffic = node.traffic
     sizes = [*map(size, (traffic.from_peers, traffic.from_registries, traffic.to_peers))] if traffic else [None] * 3
     uptime = None if node.started_at is None else span(now_at - node.started_at)
@@ -80,11 +80,11 @@ def _row(node: Node, now_at: float) -> list[Cell]:
     return [node.node, _state(node), node.host, node.zone, node.version, uptime, *sizes, findings]
 
 
-def _state(node: Node) -> Styled:
+def _state(node: NodeInfo) -> Styled:
     return Styled(node.state.value, _STATES[node.state][0])
 
 
-def _traffic(nodes: Nodes) -> list[tuple[str, str | Styled]]:
+def _traffic(nodes: NodeList) -> list[tuple[str, str | Styled]]:
     traffic, period = nodes.traffic, f"in the last {span(nodes.now_at - nodes.since_at)}"
     across = f", {size(traffic.across_zones)} of it from other zones" if traffic.across_zones else ""
     saved: str | Styled = f"nothing yet: containerd has pulled nothing {period}"
@@ -100,7 +100,7 @@ def _traffic(nodes: Nodes) -> list[tuple[str, str | Styled]]:
     ]
 
 
-def _problems(nodes: Nodes, remedy: str) -> Iterator[Block]:
+def _problems(nodes: NodeList, remedy: str) -> Iterator[Block]:
     """Yield each problem once, with the nodes that have it. Yields nothing if there is none."""
     problems: dict[tuple[NodeState, str], list[str]] = {}
     for node in nodes.nodes:
@@ -122,9 +122,7 @@ def _problems(nodes: Nodes, remedy: str) -> Iterator[Block]:
         yield Paragraph(remedy)
 
 
-def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
-    store, kept, incomplete = status.store, status.store.kept_bytes, status.store.incomplete_images
-    dropped = counted(store.dropped_layers, "layer")
+def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
     members = ", ".join(f"{number:,} {state}" for state, number in status.members.items())
     yield Fields(
         [
@@ -140,13 +138,7 @@ def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
             *((label, ", ".join(status.sharing.get(key, ()))) for key, label in _SHARING.items()),
             ("requests", f"{status.requests_running} running"),
             *(("upstream", f"{name} is {state}") for name, state in status.registries.items()),
-            ("store", f"{store.kind}, {counted(store.images, 'image')}, {counted(store.keys, 'blob')}"),
-            *(("problem", Styled(each, "bold red")) for each in (store.problem, store.files_problem) if each),
-            ("damaged", f"{store.damaged}, not served: see the log of the node" if store.damaged else None),
-            ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
-            ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
-            ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
-            ("checked", f"{store.checked.done} of {store.checked.total} blobs" if store.checked else None),
+            *_store(status.store),
             ("access", "open to every client, see --open" if status.open else "by credential"),
             ("engine", status.engine),
             *_gossip(status.gossip),
@@ -154,6 +146,19 @@ def _node(status: Status, nodes: Nodes) -> Iterator[Block]:
         ]
     )
     yield from _problems(nodes, "`rykte doctor` names the remedies.")
+
+
+def _store(store: Store) -> Sequence[tuple[str, str | Styled | None]]:
+    kept, incomplete, dropped = store.kept_bytes, store.incomplete_images, counted(store.dropped_layers, "layer")
+    return [
+        ("store", f"{store.kind}, {counted(store.images, 'image')}, {counted(store.keys, 'blob')}"),
+        *(("problem", Styled(each, "bold red")) for each in (store.problem, store.files_problem) if each),
+        ("damaged", f"{store.damaged}, not served: see the log of the node" if store.damaged else None),
+        ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
+        ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
+        ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
+        ("checked", f"{store.checked.done} of {store.checked.total} blobs" if store.checked else None),
+    ]
 
 
 def _gossip(gossip: Gossip | None) -> Sequence[tuple[str, str]]:

@@ -7,7 +7,7 @@ from contextlib import suppress
 import click
 
 from app.admin.documents import Status
-from app.commands.api import Api, ApiError, finds_node
+from app.commands.api import ApiClient, ApiError, finds_node
 
 #: How often to look whether the port still leads to a pod.
 _CHECK_S = 1.0
@@ -17,7 +17,7 @@ _CHECK_S = 1.0
 @click.option("--port", type=click.IntRange(1, 65535), help="The local port for a cluster's page; else a free one.")
 @click.option("--browser/--no-browser", default=True, help="Whether to open a browser, or only to print the address.")
 @finds_node
-def ui(api: Api, port: int | None, browser: bool) -> None:
+def ui(api: ApiClient, port: int | None, browser: bool) -> None:
     """Open the page that shows the pulls, nodes and images of the whole cluster.
 
     For a Kubernetes cluster, the command runs until Ctrl-C. If its mirror goes away, it continues with another one.

@@ -5,8 +5,8 @@ from collections import Counter
 import click
 
 from app import __version__
-from app.admin.documents import Nodes
-from app.commands.api import Api, ApiError, Exit, asks_node, finish
+from app.admin.documents import NodeList
+from app.commands.api import ApiClient, ApiError, Exit, asks_node, finish
 from app.commands.terminal import Fields
 from app.commands.wording import counted
 
@@ -14,12 +14,12 @@ from app.commands.wording import counted
 @click.command()
 @click.option("--client", is_flag=True, help="Show only the version of this command, and ask no mirror.")
 @asks_node
-def version(api: Api, as_json: bool, client: bool) -> None:
+def version(api: ApiClient, as_json: bool, client: bool) -> None:
     """Show the version of this command, and those of the mirrors if one responds."""
     mirrors: Counter[str] = Counter()
     if not client:
         try:
-            nodes = api.collect("/api/v1/nodes", Nodes, cluster=True).nodes
+            nodes = api.collect("/api/v1/nodes", NodeList, cluster=True).nodes
             mirrors.update(each.version or "unknown" for each in nodes)
         except ApiError as error:
             click.echo(f"warning: the versions of the mirrors are unknown: {error.message}", err=True)

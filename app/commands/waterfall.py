@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from math import ceil
 
-from app.admin.documents import Part, Pull
+from app.admin.documents import PartInfo, PullInfo
 from app.admin.units import duration
 from app.commands.terminal import Column, Line, Paragraph, Styled
 from app.commands.wording import PEERS, REGISTRY
@@ -27,23 +27,23 @@ _GAP_S = 20
 Step = tuple[str, float, float]
 
 
-def start_of(pull: Pull) -> float:
+def start_of(pull: PullInfo) -> float:
     return pull.began_at - pull.resolving_s
 
 
-def end_of(pull: Pull) -> float:
+def end_of(pull: PullInfo) -> float:
     return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
 
 
-def tag_step(pull: Pull) -> Step:
+def tag_step(pull: PullInfo) -> Step:
     return "registry", start_of(pull), pull.began_at
 
 
-def unpacking_step(pull: Pull) -> Step:
+def unpacking_step(pull: PullInfo) -> Step:
     return "unpacking", pull.began_at + pull.seconds, end_of(pull)
 
 
-def part_steps(pull: Pull, part: Part) -> list[Step]:
+def part_steps(pull: PullInfo, part: PartInfo) -> list[Step]:
     if part.requested_s is None:
         return []
     end_s = part.stretches[-1].ended_s if part.stretches and part.state == "complete" else pull.seconds
@@ -51,17 +51,17 @@ def part_steps(pull: Pull, part: Part) -> list[Step]:
     return [] if part.state == "present" else [(kind, pull.began_at + a, pull.began_at + b) for kind, a, b in steps]
 
 
-def pull_steps(pull: Pull) -> list[Step]:
+def pull_steps(pull: PullInfo) -> list[Step]:
     """Return the steps of a whole pull, in the order in which they cover each other."""
     layers = [step for part in pull.parts if part.kind == "layer" for step in part_steps(pull, part)]
     steps = [("waiting", start_of(pull), pull.began_at + pull.seconds), *layers]
     return sorted(steps + [unpacking_step(pull)] * bool(pull.unpacking_s), key=lambda it: list(_MARKS).index(it[0]))
 
 
-def rollout_of(pull_id: str, pulls: Sequence[Pull]) -> list[Pull]:
+def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
     """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown."""
     images = {each.image for each in pulls if each.id == pull_id}
-    found: list[Pull] = []
+    found: list[PullInfo] = []
     ended_at = 0.0
     for each in sorted((each for each in pulls if each.image in images), key=start_of):
         if start_of(each) > ended_at + _GAP_S:

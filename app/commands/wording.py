@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from app.admin.documents import Finding
+from app.admin.documents import FindingInfo
 from app.commands.terminal import Block, Paragraph
 from app.doctor.diagnosis import FAULTS, join_names
 
@@ -40,33 +40,33 @@ def short_digest(digest: str) -> str:
     return digest.rpartition(":")[2][:12]
 
 
-def by_check(findings: Iterable[tuple[str, Finding]]) -> list[list[tuple[str, Finding]]]:
+def by_check(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
     """Group pairs of a node and its finding by the fault, the most serious first, then in the doctor's order."""
-    groups: dict[str, list[tuple[str, Finding]]] = {}
+    groups: dict[str, list[tuple[str, FindingInfo]]] = {}
     for node, each in sorted(findings, key=lambda pair: _rank(pair[1])):
         groups.setdefault(each.check, []).append((node, each))
     return list(groups.values())
 
 
-def at_fault(found: Iterable[tuple[str, Finding]]) -> str:
+def at_fault(found: Iterable[tuple[str, FindingInfo]]) -> str:
     """Return the nodes that have a fault, from pairs of a node and its finding."""
     return join_names(list({name for node, each in found for name in each.about or [node]}))
 
 
-def _rank(finding: Finding) -> tuple[bool, bool, int]:
+def _rank(finding: FindingInfo) -> tuple[bool, bool, int]:
     return finding.severity != "error", finding.severity != "warning", _ORDER.get(finding.check, len(_ORDER))
 
 
-def headline(finding: Finding, text: str) -> Paragraph:
+def headline(finding: FindingInfo, text: str) -> Paragraph:
     return Paragraph(f"{finding.severity}: {finding.check}: {text}", _SEVERITY_STYLES.get(finding.severity, "bold"))
 
 
-def advice(finding: Finding) -> Iterator[Block]:
+def advice(finding: FindingInfo) -> Iterator[Block]:
     yield Paragraph(finding.meaning, indent=2)
     yield Paragraph(f"Remedy: {finding.remedy}", indent=2)
 
 
-def with_advice(findings: Sequence[Finding]) -> Iterator[Block]:
+def with_advice(findings: Sequence[FindingInfo]) -> Iterator[Block]:
     for each in findings:
         yield headline(each, each.what)
         yield from advice(each)

@@ -56,9 +56,14 @@ class ContainerdClient:
             self._uses_chunks = self._uses_chunks or has_range
         if not has_range or self._uses_chunks is False:
             return query
-        # Without `start`, only complete content is used: a file that is still growing may lack the requested bytes.
-        if version < _ACCEPTS_WHOLE:
-            return replace(query, start=None)
-        if query.start:
-            return replace(query, start=None, skips=query.start)
-        return replace(query, client=replace(client, in_chunks=True))
+        return _for_chunk(query, version)
+
+
+def _for_chunk(query: Query, version: tuple[int, ...]) -> Query:
+    """Return the query for a request with a range, of a containerd that may download in chunks."""
+    # Without `start`, only complete content is used: a file that is still growing may lack the requested bytes.
+    if version < _ACCEPTS_WHOLE:
+        return replace(query, start=None)
+    if query.start:
+        return replace(query, start=None, skips=query.start)
+    return replace(query, client=replace(query.client, in_chunks=True))

@@ -40,7 +40,7 @@ Collected = TypeVar("Collected", CounterMetricFamily, GaugeMetricFamily)
 
 
 @dataclass(frozen=True, slots=True)
-class Traffic:
+class ByteCounts:
     """Bytes since the start of this mirror. `across_zones` is the part of `from_peers` that came from other zones."""
 
     from_peers: int = 0
@@ -62,12 +62,12 @@ class Metrics:
         self._declare_relay()
         self._declare_state()
 
-    def traffic(self) -> Traffic:
+    def traffic(self) -> ByteCounts:
         """Return the bytes that pulls got from peers and from registries, and those that other mirrors got."""
         self._catch_up()
         to_peers = total(self.sent_bytes, to="peer")
         counts = total(self.peer_bytes), total(self.registry_bytes), to_peers, total(self.cross_zone_bytes)
-        return Traffic(*map(int, counts))
+        return ByteCounts(*map(int, counts))
 
     def add_registry(self, registry: str) -> None:
         """Create the time series of this registry's requests at 0, so that `increase()` sees the first ones."""

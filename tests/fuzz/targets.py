@@ -339,7 +339,7 @@ def peer_message(data: bytes) -> None:
 
 _PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=990.0)
 REPORTS = (
-    reports.Report("1", 5.0, history=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
+    reports.StateReport("1", 5.0, history=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
     reports.Holdings("linux/amd64", [held_image("a.test/app:1")]),
 )
 
@@ -348,7 +348,7 @@ def report(data: bytes) -> None:
     """Decode the report of two peers, and merge it. The commands must be able to decode the responses."""
     members = [fake_mirror(number).member for number in range(2)]
     try:
-        told: Document = read_document(data, reports.Holdings if b'"platform"' in data else reports.Report)
+        told: Document = read_document(data, reports.Holdings if b'"platform"' in data else reports.StateReport)
     except (ValueError, RecursionError):
         return
     collected: list[Collected[Any]] = [Collected(each, told) for each in members]

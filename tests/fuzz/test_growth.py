@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from app.admin.bounds import MOST_CHARACTERS, MOST_RESPONSE_BYTES
 from app.admin.collector import MOST_REPORT_BYTES
-from app.admin.documents import Document, Finding, to_json
-from app.admin.reports import Report
+from app.admin.documents import Document, FindingInfo, to_json
+from app.admin.reports import StateReport
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.directory import DirectoryError, antientropy
 from app.directory.bloom import MAX_LOG2, Bloom
@@ -116,8 +116,8 @@ def responses(body: bytes) -> None:
 @pytest.mark.parametrize("valid", REPORTS, ids=lambda each: type(each).__name__)
 def test_reports(valid: Document) -> None:
     """No report makes the API need much memory, and no response has a long text of it."""
-    if isinstance(valid, Report):
-        valid = replace(valid, not_ready="starting", findings=[Finding(*"abcdef")], finished=[])
+    if isinstance(valid, StateReport):
+        valid = replace(valid, not_ready="starting", findings=[FindingInfo(*"abcdef")], finished=[])
     for body in blown_up(json.loads(to_json(valid)), MOST_REPORT_BYTES):
         assert growth(partial(responses, body)) < ALLOWED_BYTES, body[:300]
 

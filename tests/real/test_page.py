@@ -16,7 +16,7 @@ from gevent.pywsgi import WSGIServer
 from msgspec.structs import replace
 from selenium.webdriver import Keys
 
-from app.admin.documents import Finding
+from app.admin.documents import FindingInfo
 from bench.client import pull
 from bench.nodes import LoopbackNode
 from tests.app.admin.fakes import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull, held_image
@@ -208,7 +208,7 @@ def test_a_hostile_name_runs_no_script(page: Page) -> None:
     hostile = "\"'><img src=x onerror=window.hacked=1><script>window.hacked=1<\\script>"
     mirror = fake_mirror(1, hostile)
     running = fake_pull(hostile, hostile, 0.5, f"{hostile}2")
-    finding = Finding(hostile, f"`{hostile}`", hostile, hostile, hostile, hostile)
+    finding = FindingInfo(hostile, f"`{hostile}`", hostile, hostile, hostile, hostile)
     mirror.state = replace(mirror.state, version=hostile, running=[running], findings=[finding], outages=[hostile])
     mirror.images.append(held_image(hostile))
     page.serve(FakeFleet([fake_mirror(0), mirror]))
@@ -248,7 +248,7 @@ def test_every_view_is_accessible(page: Page) -> None:
     """axe-core finds nothing serious in the light and the dark scheme, and each view fits a phone."""
     fleet = fake_cluster(nodes=5, images=3, pulling=3)
     for mirror, severity in zip(fleet.mirrors[1:], ("error", "warning", "notice"), strict=False):
-        finding = Finding(f"some-{severity}", "what", "node", severity, "It means this.", "Run `that`.")
+        finding = FindingInfo(f"some-{severity}", "what", "node", severity, "It means this.", "Run `that`.")
         mirror.state = replace(mirror.state, findings=[finding], outages=["registry.example"])
     fleet.mirrors[4].fail()
     page.serve(fleet)

@@ -10,9 +10,9 @@ from gevent.event import Event
 
 from app import __version__
 from app.admin.api import Api
-from app.admin.documents import Part, Pull, Sample, Stretch, Traffic
+from app.admin.documents import PartInfo, PullInfo, Sample, StretchInfo, Traffic
 from app.admin.explain import Explainer
-from app.admin.reports import STEP_S, HeldImage, Holdings, Report
+from app.admin.reports import STEP_S, HeldImage, Holdings, StateReport
 from app.admin.status import NodeStatus
 from app.admin.views import create_admin
 from app.config.config import Config
@@ -36,7 +36,7 @@ class FakeMirror:
     """
 
     member: Member
-    state: Report
+    state: StateReport
     images: list[HeldImage] = field(default_factory=list)
     fault: str = ""
     body: bytes = b""  # if not empty, it is sent instead of any report
@@ -45,7 +45,7 @@ class FakeMirror:
     def name(self) -> str:
         return self.member.tags["node"]
 
-    def report(self, _most_finished: int, _for_peer: bool) -> Report:
+    def report(self, _most_finished: int, _for_peer: bool) -> StateReport:
         return self.state
 
     def holdings(self, _most_finished: int, _for_peer: bool) -> Holdings:
@@ -132,7 +132,7 @@ def fake_mirror(number: int, name: str = "") -> FakeMirror:
     """Return a node that is well, and has no images."""
     tags = {"node": name or f"node-{number}", "http": "7950", "zone": f"zone-{'abc'[number % 3]}", "since": "1"}
     member = Member(f"member-{number}", f"10.0.{number // 250}.{number % 250}", 7946, MemberState.ALIVE, tags)
-    return FakeMirror(member, Report(__version__, round(time.time()) - 3600))
+    return FakeMirror(member, StateReport(__version__, round(time.time()) - 3600))
 
 
 def held_image(name: str, size: int = 50 * MB, *, is_complete: bool = True) -> HeldImage:
@@ -140,7 +140,7 @@ def held_image(name: str, size: int = 50 * MB, *, is_complete: bool = True) -> H
     return HeldImage([name], digest, digest, size, is_complete)
 
 
-def fake_pull(node: str, image: str, share: float, parent: str | None = None, layers: int = 6) -> Pull:
+def fake_pull(node: str, image: str, share: float, parent: str | None = None, layers: int = 6) -> PullInfo:
     """Return a pull that has got this share of its bytes, from the node `parent` or from the registry."""
     parts, sizes = [], [Random(f"{image} {number}").randint(2, 60) * MB for number in range(layers)]
     left = received = round(share * sum(sizes))
@@ -148,22 +148,22 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
         got, left = min(size, left), max(0, left - size)
         digest = str(Digest.of(f"{image} {number}".encode()))[:19]
         if not got:
-            parts.append(Part(digest, "layer", size, 0, "waiting"))
+            parts.append(PartInfo(digest, "layer", size, 0, "waiting"))
             continue
         peers, why = ([parent], None) if parent else ([], "first")
         text = why and "no other node had it, so this node downloaded it for all"
         began_s = (received - left - got) / (20 * MB)
-        stretch = Stretch("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
+        stretch = StretchInfo("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
         counts = (got, 0) if parent else (0, got)
         parts.append(
-            Part(
+            PartInfo(
                 *(digest, "layer", size, got, "complete" if got == size else "running"),
                 *("peers" if parent else "registry", *counts, peers, 0, why, text, 0.02, 20.0 * MB),
                 *(began_s, [stretch]),
             )
         )
     seconds = received / (20 * MB)
-    return Pull(
+    return PullInfo(
         id=Digest.of(f"{node} {image}".encode()).hex[:8],
         node=node,
         image=image,
@@ -203,7 +203,7 @@ def fake_cluster(
         history = [Sample(at - STEP_S * step, rng.randint(1, 90) * MB, rng.randint(0, 12) * MB) for step in steps]
         got = sum(each.from_peers for each in history), sum(each.from_registries for each in history)
         rollout = fake_pull(mirror.name, "registry.example/shop/web:2.0", 0.8 - 0.5 * number / nodes, parent)
-        mirror.state = Report(
+        mirror.state = StateReport(
             __version__,
             mirror.state.started_at,
             traffic=Traffic.of(*got, rng.randint(0, 2000) * MB, got[0] // 5),

@@ -4,19 +4,19 @@ import pytest
 from msgspec.structs import replace
 
 from app.admin.causes import cause
-from app.admin.documents import Part, Pull, Stretch
+from app.admin.documents import PartInfo, PullInfo, StretchInfo
 from tests.app.admin.fakes import MB, fake_pull
 
 
-def _pull(*layers: list[Stretch], node: str = "n1", resolving_s: float = 0, unpacking_s: float = 0) -> Pull:
-    parts = [Part("", "layer", 0, 0, "complete", wait_s=each[0].began_s, stretches=each) for each in layers]
+def _pull(*layers: list[StretchInfo], node: str = "n1", resolving_s: float = 0, unpacking_s: float = 0) -> PullInfo:
+    parts = [PartInfo("", "layer", 0, 0, "complete", wait_s=each[0].began_s, stretches=each) for each in layers]
     seconds = max(each[-1].ended_s for each in layers)
     times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": resolving_s + seconds + unpacking_s}
     return replace(fake_pull(node, "app", 1), began_at=100, seconds=seconds, parts=parts, **times)
 
 
-def _sent(peer: str, began_s: float, ended_s: float, megabytes: int, *, follows_failure: bool = False) -> Stretch:
-    return Stretch("peers", began_s, ended_s, megabytes * MB, [peer], follows_failure)
+def _sent(peer: str, began_s: float, ended_s: float, megabytes: int, *, follows_failure: bool = False) -> StretchInfo:
+    return StretchInfo("peers", began_s, ended_s, megabytes * MB, [peer], follows_failure)
 
 
 _SENTENCES = {
@@ -44,7 +44,7 @@ def test_the_largest_cause_comes_first(sentence: str) -> None:
 @pytest.mark.parametrize(("began_at", "is_named"), [(99, True), (80, False)])
 def test_a_sender_that_was_pulling_too(began_at: float, is_named: bool) -> None:
     """The registry's speed is named only if the sender was downloading during the wait."""
-    root = replace(_pull([Stretch("registry", 0, 8, 16 * MB)], node="n2"), began_at=began_at)
+    root = replace(_pull([StretchInfo("registry", 0, 8, 16 * MB)], node="n2"), began_at=began_at)
     assert ("the registry sent n2 16.0 MB at 2.0 MB/s" in cause(_pull([_sent("n2", 7, 8, 16)]), [root])) == is_named
 
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from app.admin.documents import Pull, to_json
+from app.admin.documents import PullInfo, to_json
 from app.admin.progress import describe
 from app.oci.key import Key, Tag
 from app.pulls.record import Origin, Why
@@ -13,7 +13,7 @@ from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query
 FIRST, SECOND, THIRD = IMAGE.layers
 
 
-def described(scene: PullScene) -> Pull:
+def described(scene: PullScene) -> PullInfo:
     return describe((scene.pulls.running or scene.pulls.finished)[-1], "node-1", scene.clock.now, epoch=1000.0)
 
 
@@ -81,7 +81,7 @@ def test_a_range_beyond_the_end(knows_size: bool) -> None:
         scene.begin()
     for start in (0, 10**18 - 1):
         scene.requested(query(Kind.BLOB, FIRST.digest, start))
-    document = msgspec.json.decode(to_json(described(scene)), type=Pull)
+    document = msgspec.json.decode(to_json(described(scene)), type=PullInfo)
     assert document.from_registry < 11 * MB or not knows_size
 
 

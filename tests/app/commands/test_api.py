@@ -7,8 +7,8 @@ import pytest
 from gevent import socket
 from msgspec.structs import replace
 
-from app.admin.documents import Finding, Outage
-from app.commands.api import EXIT_CODES, Api, ApiError
+from app.admin.documents import FindingInfo, Outage
+from app.commands.api import EXIT_CODES, ApiClient, ApiError
 from tests.app.admin.fakes import FakeFleet, fake_mirror, fake_pull, held_image
 from tests.app.commands.node_api import NodeApi, run, serving, without_colours
 
@@ -17,7 +17,7 @@ _DOCUMENT = Outage("a", 1)
 
 
 def _get(base: str, path: str = "/api/v1/status", timeout_s: float = 10.0, **query: str) -> Outage:
-    return Api(base, timeout_s).get(path, Outage, None, **query)
+    return ApiClient(base, timeout_s).get(path, Outage, None, **query)
 
 
 def test_the_document_is_returned(node: NodeApi) -> None:
@@ -135,7 +135,7 @@ def test_hostile_names(columns: int) -> None:
     """Control characters, rich's markup and emoji codes from other machines have no effect in any view."""
     name, shown = "[/x][red]:smile:\x1b[2J\x9b\u202e\r\n", "[/x][red]:smile:?[2J????"
     own, peer = fake_mirror(0), fake_mirror(1, name)
-    pull, finding = fake_pull(name, name, 0.5, name), Finding(*[name] * 6)
+    pull, finding = fake_pull(name, name, 0.5, name), FindingInfo(*[name] * 6)
     peer.state = replace(peer.state, version=name, not_ready=name, findings=[finding], outages=[name], running=[pull])
     peer.images.append(held_image(name))
     with serving(FakeFleet([own, peer], float)) as api:

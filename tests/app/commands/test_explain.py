@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import ExplainedPart, Explanation, Finding, Holder
+from app.admin.documents import ExplainedPart, Explanation, FindingInfo, Holder
 from app.oci.key import Digest
 from tests.app.commands.fake_mirror import CONFIG, INDEX, LAYER, Registry
 from tests.app.commands.node_api import NodeApi, run, words
@@ -62,7 +62,7 @@ def test_explanation(node: NodeApi) -> None:
 
 def test_obstacle(node: NodeApi) -> None:
     """A fault that keeps containerd from the mirror is shown with its remedy. The exit code is 1."""
-    node.answers(replace(_TOLD, obstacles=[Finding("hosts-missing", "none", "hosts", "error", "Bad.", "Add it.")]))
+    node.answers(replace(_TOLD, obstacles=[FindingInfo("hosts-missing", "none", "hosts", "error", "Bad.", "Add it.")]))
     result = run(node.url, "explain", "redis:7")
     assert (result.exit_code, words(result)[-3:]) == (1, ["error: hosts-missing: none", "Bad.", "Remedy: Add it."])
 

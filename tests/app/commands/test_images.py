@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Image, Images
+from app.admin.documents import ImageInfo, ImageList
 from tests.app.admin.fakes import FakeFleet, held_image
 from tests.app.commands.node_api import NodeApi, run, words
 
@@ -61,8 +61,10 @@ def test_selection(api: str) -> None:
 
 def test_incomplete_list(node: NodeApi) -> None:
     """Each tag has a line. If nodes or images are left out, the command says so. Missing nodes lead to exit code 3."""
-    image = Image(["a.test/b:1", "a.test/b:2", f"a.test/b@{_WEB.digest}"], _WEB.digest, [], 5, 9, 0, list("uvwx"), [])
-    node.answers(Images("n1", [image], 12_000, 0, 2))
+    image = ImageInfo(
+        ["a.test/b:1", "a.test/b:2", f"a.test/b@{_WEB.digest}"], _WEB.digest, [], 5, 9, 0, list("uvwx"), []
+    )
+    node.answers(ImageList("n1", [image], 12_000, 0, 2))
     assert run(node.url, "images", "--cluster").exit_code == 3
     assert _lines(node.url, "--cluster")[1:] == [
         "a.test/b:1 - 5 B 9 - - u,v,w,+6",

@@ -7,29 +7,29 @@ from collections.abc import Callable, Iterator
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Part, Pull, Pulls, Stretch
+from app.admin.documents import PartInfo, PullInfo, PullList, StretchInfo
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
 _PARTS = [
-    Part("sha256:aaaaaaaaaaaa", "config", 900, 900, "present"),
-    Part(
+    PartInfo("sha256:aaaaaaaaaaaa", "config", 900, 900, "present"),
+    PartInfo(
         "sha256:bbbbbbbbbbbb", "layer", 40 * MB, 40 * MB, "complete", "peers", 40 * MB, 0, ["n2"], 0, None, None, 0.02
     ),
-    Part(
+    PartInfo(
         *("sha256:cccccccccccc", "layer", 80 * MB, 20 * MB, "running", "registry", 5 * MB, 15 * MB, ["n2", "n3"], 2),
         *("peers_failed", "the nodes failed", 1.5, 4e6),
     ),
 ]
-_RUNNING = Pull(
+_RUNNING = PullInfo(
     *("1a2b3c4d", "n1", "docker.io/library/redis:7", "sha256:dd", "running", 990, 10, 120 * MB, 60 * MB),
     *(45 * MB, 15 * MB, 6e6, 9.2, True, "n3", _PARTS),
 )
 _DONE = replace(_RUNNING, id="5e6f7a8b", state="done", began_at=900, remaining_s=None, took_s=10)
 
 
-def _pulls(running: list[Pull], finished: list[Pull]) -> Pulls:
-    return Pulls("n1", 1000, running, len(running), finished, 0)
+def _pulls(running: list[PullInfo], finished: list[PullInfo]) -> PullList:
+    return PullList("n1", 1000, running, len(running), finished, 0)
 
 
 def test_list(node: NodeApi) -> None:
@@ -84,10 +84,10 @@ def test_one_pull(node: NodeApi) -> None:
     ]
 
 
-def _timed(node: str, began_at: float, source: str, seconds: float) -> Pull:
+def _timed(node: str, began_at: float, source: str, seconds: float) -> PullInfo:
     """Return a pull that has 2 s for the tag, waits for 3 s, gets a layer, and unpacks it in 10 s."""
     counts = {"from_peers": 0, "from_registry": 0, f"from_{source}": 120 * MB}
-    stretches = [Stretch(source, 3, seconds, 120 * MB)]
+    stretches = [StretchInfo(source, 3, seconds, 120 * MB)]
     layer = replace(_PARTS[1], size=120 * MB, requested_s=0, stretches=stretches, **counts)
     times = {"began_at": began_at, "resolving_s": 2, "seconds": seconds, "unpacking_s": 10, "took_s": seconds + 12}
     return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause="That is why.", **times, **counts)

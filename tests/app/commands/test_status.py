@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from app import __version__
-from app.admin.documents import Checked, Finding, Gossip, Node, Nodes, NodeState, Status, Store, Traffic
+from app.admin.documents import Checked, FindingInfo, Gossip, NodeInfo, NodeList, NodeState, Status, Store, Traffic
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
@@ -23,12 +23,12 @@ _STATUS = Status(
 def _answer(node: NodeApi, **told: Any) -> None:
     node.answers(replace(_STATUS, **told))
     traffic = told.get("traffic", _STATUS.traffic)
-    own = Node("n1", "10.0.0.1", "", NodeState.WELL)
-    node.documents["/api/v1/nodes"] = repeat(Nodes("n1", 1000, [own], traffic, [], [], 0, 0, 400, 0))
+    own = NodeInfo("n1", "10.0.0.1", "", NodeState.WELL)
+    node.documents["/api/v1/nodes"] = repeat(NodeList("n1", 1000, [own], traffic, [], [], 0, 0, 400, 0))
 
 
-def _finding(severity: str) -> Finding:
-    return Finding(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The remedy.")
+def _finding(severity: str) -> FindingInfo:
+    return FindingInfo(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The remedy.")
 
 
 def test_a_node_that_is_well(node: NodeApi) -> None:

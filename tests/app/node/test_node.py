@@ -19,7 +19,7 @@ from app.peers.health import PeerState
 from app.peers.tags import sharing_since
 from app.server.listener import Listener
 from app.server.worker import StartError
-from app.telemetry.metrics import Traffic, total
+from app.telemetry.metrics import ByteCounts, total
 from gossip.membership import MemberState
 from tests.app.admin.schemas import check_response
 from tests.app.server.test_connection import settings
@@ -142,10 +142,10 @@ def test_pull_of_another_client(tmp_path: Path) -> None:
     with cluster(tmp_path, [IMAGE, None], zones=("a", "b")) as (first, second):
         wait(lambda: second.ask("manifests/1.0", method="HEAD").status == 200)
         for agent in ("rykte/1.0", "curl/8"):
-            assert (second.node.pulls.running, second.node.metrics.traffic()) == ([], Traffic())
+            assert (second.node.pulls.running, second.node.metrics.traffic()) == ([], ByteCounts())
             for path in ("manifests/1.0", *(f"blobs/{blob.digest}" for blob in (IMAGE.config, *IMAGE.layers))):
                 assert second.ask(path, agent=agent).status == 200
-        wait(lambda: second.node.metrics.traffic() == Traffic(from_peers=size, across_zones=size))
+        wait(lambda: second.node.metrics.traffic() == ByteCounts(from_peers=size, across_zones=size))
         wait(lambda: first.node.metrics.traffic().to_peers > 2 * size)
         pull = [*second.node.pulls.finished, *second.node.pulls.running][0]
         assert (pull.name, pull.manifest, pull.slowest_peer) == (NAME, IMAGE.digest, "node-1")
