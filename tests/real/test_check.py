@@ -51,6 +51,7 @@ class Registry:
 
     def __init__(self) -> None:
         self.credentials: set[str] = set()
+        self.stuck = 0  # how many downloads of this repository have begun
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         _, kind, name, *rest = environ["PATH_INFO"].split("/")
@@ -66,8 +67,11 @@ class Registry:
             status, headers = "401", {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'}
         elif name == "layer":
             status, body = ("200", bytes(5_000_000)) if rest[0] == "blobs" else ("404", b"")
-        elif name in ("closes", "silent"):
-            gevent.sleep(60 * (name == "silent"))
+        elif name == "stuck" and environ["REQUEST_METHOD"] == "HEAD":
+            status = "200"
+        elif name in ("closes", "silent", "stuck"):
+            self.stuck += name == "stuck"
+            gevent.sleep(60 * (name != "closes"))
             raise gevent.GreenletExit
         start_response(f"{status} Status", [*headers.items(), ("Content-Length", str(len(body)))])
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
@@ -79,7 +83,7 @@ class Scene:
     def __init__(self, lab: Lab, ending: ExitStack) -> None:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.node.rykte.add_to_containerd()
-        api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
+        self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = RegistryCheck(api.try_pull, self.node.containerd.certs, lambda _token: False)
         gate = Gate(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
         layer = RedirectLayer(self.check, gate)
@@ -105,7 +109,9 @@ class Scene:
                 server.start()
             ending.callback(server.stop, 0)
         (self.node.containerd.certs / f"{HOST}:{PLAIN}").mkdir()
-        (self.node.containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"')
+        (self.node.containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(
+            f'server = "http://{HOST}:{PLAIN}"\n[host]'
+        )
 
 
 @pytest.fixture(scope="module")
@@ -142,6 +148,12 @@ def test_checks(shared_lab: Lab) -> None:
         assert scene.registry.credentials == {"", "Bearer guest"}
         scene.node.collect_garbage()
         assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
+
+        # From containerd 2.1 on, these pulls hold all download slots. That is just when the deadline needs a check.
+        others = [gevent.spawn(scene.api.pull, f"{HOST}:{PLAIN}/stuck@sha256:{digit * 64}", 60) for digit in "123"]
+        ending.callback(gevent.killall, others)
+        eventually(lambda: scene.registry.stuck == len(others), 30, "three downloads hang")
+        assert check(tag("200"), 15) is CheckResult.WORKS
 
         hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
         hosts.write_text(hosts.read_text().replace("[host]", '[header]\nX-Key = "secret"\n[host]'))

@@ -41,6 +41,8 @@ from app.oci.key import Digest
 _WAIT_S = 30.0
 _CALL_S = 5.0
 _LIST_S = 60.0
+# After this time, and then less and less often, `try_pull` looks whether its pull has begun to download.
+_FIRST_LOOK_S = 0.05
 # Each waiting call takes one of the ten threads of gevent's pool, which the verifier and DNS look-ups need too.
 _PARALLEL_CALLS = 8
 # containerd sends a few MiB in one message. Larger requests would only use more memory here.
@@ -283,6 +285,9 @@ class ContainerdApi:
 
         The pull has no credential, not even one of containerd's configuration. Any number of these calls may wait at
         once: as futures, they share one thread.
+
+        It ends as soon as containerd has resolved the name, which must have a digest. From 2.1 on, the manifest's
+        download would then wait for one of the slots that all pulls share, for as long as other pulls hold them.
         """
         request = pb.CriPullRequest(image=StringValue(value=name), auth=StringValue())
         with self._translated():
@@ -292,7 +297,9 @@ class ContainerdApi:
                 response_deserializer=Empty.FromString,
             ).future(request, timeout=timeout_s, metadata=self._metadata)
             try:
-                call.result()
+                pause_s = _FIRST_LOOK_S
+                while not _has_ended(call, pause_s) and not self._has_ingest(name.rpartition("@")[2]):
+                    pause_s *= 1.5
             except grpc.RpcError:
                 if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
                     raise
@@ -303,6 +310,10 @@ class ContainerdApi:
             finally:
                 call.cancel()
         return ""
+
+    def _has_ingest(self, digest: str) -> bool:
+        request = pb.Filters(filters=[f'ref~="{digest}"'])
+        return bool(self._call("content.v1.Content/ListStatuses", request, BytesValue).value)
 
     def _plugins(self, plugin_type: str) -> Sequence[pb.Plugin]:
         request = pb.Filters(filters=[f"type=={plugin_type}"])
@@ -490,3 +501,11 @@ def to_links(info: pb.Info) -> Links:
         elif name.startswith(_DROPPED_LABEL):
             dropped.add(digest)
     return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources, frozenset(dropped))
+
+
+def _has_ended(call: "grpc.Future[Empty]", wait_s: float) -> bool:
+    """Wait for a call, and raise its error."""
+    with suppress(grpc.FutureTimeoutError):
+        call.result(wait_s)
+        return True
+    return False

@@ -153,6 +153,7 @@ class Containerd:
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
         self.checks = 0
+        self.resolved_checks: set[str] = set()  # the digests of those that wait for a slot
         self.subscribers: list[Callable[[str], None]] = []
         for name in "ingest", "blobs/sha256":
             (root / name).mkdir(parents=True)
@@ -201,8 +202,14 @@ class Containerd:
             status = _head(url)[0] if status == 307 else status
         except OSError as error:
             return f'failed to resolve reference: Head "{url}": dial tcp: {error}'
-        known = {200: "failed to copy: not found", 404: "failed to resolve reference: not found"}
-        return known.get(status, f"failed to resolve reference: unexpected status: {status} Fault")
+        if status != 200:
+            return f"failed to resolve reference: {'not found' if status == 404 else f'status: {status} Fault'}"
+        self.resolved_checks.add(digest)
+        try:
+            with self._shared_slots:
+                return "failed to copy: not found"
+        finally:
+            self.resolved_checks.remove(digest)
 
     def collect_garbage(self) -> None:
         """Delete the files of cancelled downloads."""
@@ -369,15 +376,20 @@ class Channel:
         pass
 
     def _check(self, request: pb.CriPullRequest, timeout: float, **_: object) -> SimpleNamespace:
-        """Return the finished future of a pull, which has failed."""
-        refusal = _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
-        with gevent.Timeout(timeout, False):
-            refusal = _Refusal(grpc.StatusCode.UNKNOWN, self.containerd.check(request.image.value))
+        """Return the future of a pull, which will fail."""
 
-        def result() -> None:
-            raise refusal
+        def run() -> _Refusal:
+            with gevent.Timeout(timeout, False):
+                return _Refusal(grpc.StatusCode.UNKNOWN, self.containerd.check(request.image.value))
+            return _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
 
-        return SimpleNamespace(result=result, code=refusal.code, details=refusal.details, cancel=lambda: None)
+        def result(wait_s: float) -> None:
+            pull.join(wait_s)
+            raise pull.get() if pull.dead else grpc.FutureTimeoutError
+
+        pull = gevent.spawn(run)
+        code, details = lambda: pull.get().code(), lambda: pull.get().details()
+        return SimpleNamespace(result=result, code=code, details=details, cancel=lambda: pull.kill(block=False))
 
     def _respond(self, method: str, request: Any) -> Any:
         containerd = self.containerd
@@ -397,6 +409,8 @@ class Channel:
                 return pb.ListImagesResponse(images=[containerd.images[request.value]])
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
+            case "Content/ListStatuses":
+                return BytesValue(value=b"1" * any(each in request.filters[0] for each in containerd.resolved_checks))
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])
             case "Content/Update" if request.info.digest in containerd.contents:
