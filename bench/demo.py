@@ -70,7 +70,6 @@ def form(nodes: list[LoopbackNode]) -> None:
     for node in nodes:
         wait_for(f"{node.name} sees all {len(nodes)} nodes", partial(sees, node, nodes))
     say(f"gossip   all {len(nodes)} nodes see each other, {time.monotonic() - begun:.2f} s after the first was started")
-    say(f"page     {nodes[1].metrics}/")
 
 
 def demonstrate(nodes: list[LoopbackNode]) -> list[Pulled]:
@@ -178,7 +177,7 @@ def main(arguments: list[str]) -> int:
             demonstrate(nodes)
             if not once:
                 point_the_way(nodes)
-                say(f"running  until Ctrl-C; watch it at {nodes[1].metrics}/")
+                say(f"page     {nodes[1].metrics}/ until Ctrl-C")
                 Show(nodes).run()
         except (NodeFailed, PullFailed) as error:
             say(f"FAILED   {error}")
