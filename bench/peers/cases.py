@@ -47,6 +47,7 @@ class Stage:
         self.candidate = candidate
         self.nodes = candidate.nodes
         self.size = content.size
+        self.holders = [candidate.holder]
         if isinstance(content.source, Image):
             lab.upstream.push(content.source, _REPOSITORY, _TAG)
         else:
@@ -60,20 +61,21 @@ class Stage:
             yield
 
     def seed(self) -> None:
-        """Let the first node pull the image, if there is a mirror that can profit from it."""
-        if self.candidate.processes:
-            self.nodes[0].pull(_IMAGE, 300)
+        """Let the first node and all further holders pull the image, if there is a mirror that can profit from it."""
+        for node in (self.nodes[0], *self.holders[1:]) if self.candidate.processes else ():
+            node.pull(_IMAGE, 300)
             self._registry_bytes()
             time.sleep(_SPREAD_S)
 
-    def pull(self, nodes: Sequence[Node], limit_s: float = 600, fault: Callable[[], None] | None = None) -> Result:
-        """Let these nodes pull at the same time. `fault` is called when the holder has sent half of the image."""
-        holder = self.candidate.holder.namespace
-        sent, half, cpu = self.upstream.namespace.sent_bytes(), holder.sent_bytes() + self.size / 2, self._cpu_s()
+    def pull(self, nodes: Sequence[Node], limit_s: float = 600, fault: Callable[[Node], None] | None = None) -> Result:
+        """Let these nodes pull at the same time. When half of the image is sent, `fault` gets the busiest holder."""
+        before = {holder: holder.namespace.sent_bytes() for holder in self.holders}
+        sent, cpu = self.upstream.namespace.sent_bytes(), self._cpu_s()
         pulls = [node.start_pull(_IMAGE, limit_s) for node in nodes]
         while fault and not all(pull.is_done() for pull in pulls):
-            if holder.sent_bytes() > half:
-                fault()
+            served = {holder: holder.namespace.sent_bytes() - before[holder] for holder in self.holders}
+            if sum(served.values()) > self.size / 2:
+                fault(max(served, key=served.__getitem__))
                 break
             time.sleep(0.02)
         outcomes = [pull.outcome() for pull in pulls]
@@ -114,19 +116,26 @@ def _held(stage: Stage) -> Result:
         return stage.pull(stage.nodes[1:2])
 
 
-def _holder_fails(stage: Stage, fault: Callable[[], None]) -> Result:
+def _holder_fails(stage: Stage, fault: Callable[[Node], None]) -> Result:
     with stage.uplink():
         stage.seed()  # over the slow uplink, or Rykte would leave the slow holder before the fault
-        stage.candidate.holder.namespace.slow_down(_UPLINK_MBIT)
+        for holder in stage.holders:
+            holder.namespace.slow_down(_UPLINK_MBIT)
         return stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S, fault)
 
 
 def _holder_killed(stage: Stage) -> Result:
-    return _holder_fails(stage, lambda: stage.candidate.processes[stage.candidate.holder].kill())
+    return _holder_fails(stage, lambda holder: stage.candidate.processes[holder].kill())
+
+
+def _one_of_two_killed(stage: Stage) -> Result:
+    if stage.nodes[2] in stage.candidate.processes:  # there is only one cache
+        stage.holders.append(stage.nodes[2])
+    return _holder_killed(stage)
 
 
 def _holder_cut(stage: Stage) -> Result:
-    return _holder_fails(stage, stage.candidate.holder.namespace.cut)
+    return _holder_fails(stage, lambda holder: holder.namespace.cut())
 
 
 def _outage(stage: Stage, *, is_new: bool = False) -> Result:
@@ -193,6 +202,7 @@ CASES = {
     "held-real": Case("Another node has the image ({image})", _held, ("seconds", "cpu_s")),
     "discards": Case("Another node has the image, but containerd discards layers ({image})", _held, discards=True),
     "holder-killed": Case("The holder's mirror is killed in the middle ({image})", _holder_killed),
+    "one-of-two-killed": Case("One of two holders is killed in the middle ({image})", _one_of_two_killed),
     "holder-cut": Case("The holder's machine dies in the middle ({image})", _holder_cut),
     "outage": Case("The registry is down, and another node has the image ({image})", _outage, ("seconds",)),
     "outage-new-node": Case(
