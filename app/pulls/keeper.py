@@ -22,7 +22,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
-from weakref import WeakSet
 
 import structlog
 from gevent.lock import BoundedSemaphore
@@ -92,7 +91,6 @@ class Keeper:
         self._is_on = is_on
         self._min_free_percent = min_free_percent
         self._spareness = spareness
-        self._handled: WeakSet[Pull] = WeakSet()  # pulls whose further requests need not wait
         # These three have at most one entry for each blob on the disk.
         self._arrived: dict[Digest, float] = {}  # blobs to look at -> when the store got them
         self._discarded: dict[Digest, _Discarded] = {}
@@ -113,17 +111,16 @@ class Keeper:
 
     def requested(self, query: Query) -> None:
         """Call this after `Pulls.requested`. It blocks an attempt for `HOLD_S` at most, and raises no `StoreError`."""
-        digest, repository = query.key.reference, query.key.repository
-        if query.kind is Kind.MANIFEST and query.forwarded_by is None:  # each attempt begins with such a request
-            self._handled.difference_update(pull for pull in self._pulls.running if pull.key.repository == repository)
+        digest = query.key.reference
         if not (self._is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
             return
-        if pulls := [pull for pull in self._pulls.with_part(digest) if pull not in self._handled]:
+        if pulls := [pull for pull in self._pulls.with_part(digest) if not pull.is_kept]:
             job = self._jobs.spawn(self._link_images, pulls, digest)
             job.join(HOLD_S)
             if not job.ready():
                 log.warning("containerd is slow, the pull continues before its layers are kept", blob=str(digest))
-                self._handled.update(pulls)
+                for pull in pulls:
+                    pull.is_kept = True
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store has or gets. Never blocks."""
@@ -191,7 +188,7 @@ class Keeper:
                 self._report(error)
                 for manifest in manifests:
                     self.arrived(manifest)  # `catch_up` tries again, and no pull waits for that
-            self._handled.add(pull)
+            pull.is_kept = True
 
     def _manifests(self, pull: Pull, blob: Digest) -> Sequence[Digest]:
         """Return a pull's manifest. If it is unknown, the pull may repeat one from before the mirror's start."""

@@ -160,6 +160,8 @@ class Pull:
     #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and
     #: waits even for silent peers.
     needs_peers: bool = False
+    #: In this attempt, the keeper has linked the layers or given up. So further requests need not wait for it.
+    is_kept: bool = False
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
     ending: Ending | None = None

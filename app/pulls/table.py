@@ -213,6 +213,7 @@ class Pulls:
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
             pull.needs_peers = pull.needs_peers or (is_same and pull.registry == key.registry and pull.is_refused)
+            pull.is_kept = pull.is_kept and pull.key.repository != key.repository
 
     def _of_manifest(self, key: Key, digest: Digest) -> Pull:
         """Return the pull of a requested manifest. It continues the pull of an index that lists the manifest."""
