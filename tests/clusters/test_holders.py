@@ -6,7 +6,18 @@ from dataclasses import replace
 import pytest
 
 from tests.clusters.pulls import Run
-from tests.clusters.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from tests.clusters.pulls.scenario import (
+    MB,
+    NEW,
+    NO_DEADLINE,
+    OLD,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Pull,
+    Scenario,
+)
 
 #: The holders have pulled the image by this time, and the other hosts begin.
 AT_S = 30.0
@@ -27,6 +38,13 @@ def test_no_deadline_without_a_registry(run: Run, release: str) -> None:
     """A pull stays with a slow holder if the registry can't be reached."""
     faults = Fault(Mishap.SLOW, AT_S - 1, 60, host=0), Fault(Mishap.BLOCK, AT_S - 9, 90, host=1)
     assert run(held([Host(link=25 * MB)], [Host(release)], *faults)).pulls[1].seconds < 26
+
+
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> None:
+    """The check before the hand-back does not wait for one of them."""
+    outcome = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.SLOW, AT_S - 1, 60, host=0)))
+    assert outcome.pulls[1].seconds < 2 * 6 + 2
 
 
 def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:

@@ -152,3 +152,12 @@ def test_no_pull_is_handed_back_to_nothing(simulator: Simulator, status: int) ->
     assert simulator.run(scenario).pulls[1].registry_bytes > 0
     outcome = simulator.run(replace(scenario, registry_faults=[refusal]))
     assert (outcome.errors, outcome.pulls[1].failures) == ([], [])
+
+
+def test_the_only_holder_restarts_in_a_known_outage(simulator: Simulator) -> None:
+    """If an earlier pull has shown that the registry is down, a pull waits for a holder that refuses connections."""
+    images = [Image("earlier", [1000]), Image("app", [10 * MB] * 6)]
+    pulls = [Pull(0, "earlier", by_tag=True), Pull(0, "app"), Pull(1, "earlier", 10, by_tag=True), Pull(1, "app", 30)]
+    scenario = Scenario([Host(), Host()], images, pulls, [Fault(Mishap.CRASH, 30.1, 5, host=0)])
+    outcome = simulator.run(replace(scenario, registry_faults=[RegistryFault(503, 9, FOREVER_S)]))
+    assert (outcome.errors, outcome.pulls[-1].failures) == ([], [])
