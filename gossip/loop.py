@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from _thread import LockType
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ class _Stream:
     number: int
     connection: socket.socket
     is_connecting: bool
+    client: str = ""  # the host that has connected, if this node has accepted the connection
     unsent: bytes = b""
     is_closing: bool = False  # `Swim` has ended the stream, but some data may be unsent
 
@@ -201,14 +203,29 @@ class SocketLoop:
             self._timers.at(again_at, lambda _now: self._watch(self._tcp.fileno(), self._accept))
             return
         connection = _Socket(self._tcp.family, socket.SOCK_STREAM, fileno=descriptor)
-        if sum(number < 0 for number in self._streams) >= self._settings.stream_limit:
+        if not self._make_room(peer[0]):
             connection.close()
             return
         connection.setblocking(False)
         number = next(self._accepted_numbers)
-        self._add(_Stream(number, connection, is_connecting=False))
+        self._add(_Stream(number, connection, is_connecting=False, client=peer[0]))
         with self._lock:
             self._swim.streams.accepted(number, peer[:2], time.monotonic())
+
+    def _make_room(self, client: str) -> bool:
+        """Return whether this host may have another stream. At the limit, close the oldest of the host with the most.
+
+        So a stranger's idle connections can't keep members from joining.
+        """
+        counts = Counter(each.client for each in self._streams.values() if each.client)
+        if counts.total() < self._settings.stream_limit:
+            return True
+        ((busiest, most),) = counts.most_common(1)
+        if counts[client] + 1 >= most:
+            return False
+        oldest = next(each for each in self._streams.values() if each.client == busiest)
+        self._fail(oldest.number, ConnectionAbortedError("too many streams"))
+        return True
 
     def _open(self, number: int, to: Address) -> None:
         """Start to connect. `Swim` closes the stream if the whole exchange takes too long."""

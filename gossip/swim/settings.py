@@ -61,9 +61,11 @@ class Settings:
     stream_timeout_s: float = 10.0
     """Time for a whole exchange on a stream (memberlist's `TCPTimeout`)."""
     stream_limit: int = 128
-    """Maximum number of accepted streams at a time. More are closed (memberlist's `maxPushPullRequests`)."""
+    """Maximum number of accepted streams at a time (memberlist's `maxPushPullRequests`). Ours: the host with the most
+    streams makes way.
+    """
     stream_buffer_bytes: int = 32 << 20
-    """Ours: limit for the incomplete messages of all streams together. The stream that exceeds it is closed."""
+    """Ours: limit for the incomplete messages of all streams together. The host with the most bytes makes way."""
 
     eager_delay_s: float = 0.0
     """Ours: a new user event is sent to `gossip_nodes` members after this time, instead of in the next round. Of 500

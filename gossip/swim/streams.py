@@ -4,6 +4,7 @@ Push/pulls, pings on streams and user messages all work like this (memberlist `n
 `sendAndReceiveState`, `sendPingAndWaitForAck`).
 """
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
@@ -60,6 +61,7 @@ class Streams(Component):
         exchange = self._open.pop(stream, None)
         if exchange is not None:
             exchange.timer.cancel()
+            exchange.decoder.close()
             self._outbox.put(CloseStream(stream))
 
     def accepted(self, stream: int, peer: Address, now: float) -> None:
@@ -91,8 +93,7 @@ class Streams(Component):
         reply: bytes | None = None
         reason = ""
         try:
-            if sum(each.received_bytes for each in self._open.values()) > self._settings.stream_buffer_bytes:
-                raise WireError(f"incomplete messages take more than {self._settings.stream_buffer_bytes} bytes")
+            self._make_room(stream, now)
             message = exchange.decoder.feed(data)
             if message is None:
                 if exchange.decoder.busy:  # continue after other input had a turn
@@ -116,6 +117,21 @@ class Streams(Component):
         exchange = self._open.get(stream)
         if reason or exchange is None or not exchange.decoder.busy:
             self._end(stream, None, reason or "closed without a reply", now)
+
+    def _make_room(self, stream: int, now: float) -> None:
+        """Close streams of the host with the most bytes until all fit. Raises `WireError` if `stream` is one of them.
+
+        Only a complete message shows whether its sender has the key. So strangers must not be able to take all room.
+        """
+        while sum(each.received_bytes for each in self._open.values()) > self._settings.stream_buffer_bytes:
+            problem = f"incomplete messages take more than {self._settings.stream_buffer_bytes} bytes"
+            by_host: Counter[str] = Counter()
+            for each in self._open.values():
+                by_host[each.peer[0]] += each.received_bytes
+            ((host, _),) = by_host.most_common(1)
+            if host == self._open[stream].peer[0]:
+                raise WireError(problem)
+            self._end(next(number for number, each in self._open.items() if each.peer[0] == host), None, problem, now)
 
     def _decoder(self, *, reply: bool) -> StreamDecoder:
         return StreamDecoder(security=self._security, reply=reply, is_known=self._is_known)

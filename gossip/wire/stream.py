@@ -6,6 +6,7 @@ the whole message by default. With encryption, the whole message is encrypted. T
 """
 
 from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -114,6 +115,11 @@ class StreamDecoder:
             raise WireError(f"invalid msgpack data on the stream: {error}") from error
         return None
 
+    def close(self) -> None:
+        """Free an incomplete message. Its generator refers to the decoder, so it would stay until a collection."""
+        if self._steps is not None:
+            self._steps.close()
+
     def _begin(self, kind: int) -> Steps[Message]:
         """Return the generator that decodes the part after the type byte."""
         self._max_bytes = self._limits.message_bytes
@@ -183,12 +189,12 @@ class StreamDecoder:
         """Decode the message inside a compressed or encrypted one. `content` must be complete."""
         if content[:1] == bytes((wrapper,)):
             raise WireError(f"{wrapper.name.lower()} twice")
-        decoder = StreamDecoder(self._limits, is_known=self._is_known)
-        message = decoder.feed(content)
-        while message is None and decoder.busy:
-            self.busy = True
-            yield
-            message = decoder.feed(b"")
+        with closing(StreamDecoder(self._limits, is_known=self._is_known)) as decoder:
+            message = decoder.feed(content)
+            while message is None and decoder.busy:
+                self.busy = True
+                yield
+                message = decoder.feed(b"")
         if message is None:
             raise WireError(f"the {wrapper.name.lower()} message is incomplete: it has {len(content)} bytes")
         return message

@@ -233,6 +233,18 @@ def test_streams_are_bounded() -> None:
     running.stop()
 
 
+def test_one_host_cannot_take_all_streams() -> None:
+    """At the limit, the oldest connection of the host with the most makes way for another host."""
+    running = Running(stream_limit=2)
+    with running.connect() as first, running.connect():
+        wait(lambda: len(running.core.told) == 2)
+        with socket.create_connection((running.host, PORT), timeout=20, source_address=(fresh_host(), 0)):
+            assert first.recv(1) == b""
+            wait(lambda: ("accepted", -3) in running.core.told)
+            assert ("closed", -1, "too many streams") in running.core.told
+    running.stop()
+
+
 def test_no_free_file_descriptors(running: Running) -> None:
     """Without a free descriptor, new connections wait. Datagrams are still received."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -154,6 +154,16 @@ def test_limited_size_of_incomplete_messages(fixture: Fixture) -> None:
     assert written(fixture.effects(), -3) == Ack(7)
 
 
+def test_one_host_cannot_take_all_memory(fixture: Fixture) -> None:
+    """The incomplete messages of the host with the most bytes make way for another host."""
+    fixture.streams.accepted(-1, ("10.0.1.66", 1), 0.0)
+    fixture.streams.received(-1, encode_stream(UserMessage(b"x" * 2000))[:1500], 0.0)
+    fixture.streams.accepted(-2, PEER, 0.0)
+    fixture.streams.received(-2, PING, 0.0)
+    effects = fixture.effects()
+    assert (written(effects, -2), closed(effects)) == (Ack(7), [-1, -2])
+
+
 @pytest.mark.parametrize("how", ["silent", "ends", "breaks"])
 def test_silent_stream(fixture: Fixture, how: str) -> None:
     """An accepted stream that is silent or ends early is closed."""
