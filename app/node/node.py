@@ -276,7 +276,8 @@ class Node:
         self._access = Access((), time.time)
         self._keys = KeyFile(config.key_file, self._access, encrypts_gossip=config.encrypts_gossip)
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
-        self.peers = Peers(config.node_name, self._access)
+        doubts_members = config.key_file is not None and not config.encrypts_gossip
+        self.peers = Peers(config.node_name, self._access, doubts_members=doubts_members)
         self._rechecks = Rechecks(self.store, self._history, self.membership, self.peers)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_digest
+from app.limited_dict import LimitedDict
 from app.net.address import Address, host_port
 from app.peers.connection import PeerConnection, PeerStream
 from app.peers.errors import Declined, NoConnection, PeerError
@@ -22,6 +23,8 @@ from gossip.membership import Member
 
 #: A healthy peer misses shorter time limits on a busy machine.
 _TELLING_S = 1.0
+#: How long a member's proof of the key counts, since keys and the owners of addresses change, and for how many members.
+_PROVEN_S, _MOST_PROVEN = 60.0, 4096
 
 
 def address_of(member: Member) -> Address:
@@ -50,6 +53,9 @@ class Peers:
     access: Access
     #: Gets the outcome of each request.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
+    #: Whether members may lack the key, because this node does not encrypt the gossip. Requests name images and
+    #: digests, so each member must then prove the key before it gets one.
+    doubts_members: bool = False
     #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
     #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
     source: str = field(default="", init=False)
@@ -62,6 +68,7 @@ class Peers:
     most_idle: int = 256  # maximum number of idle connections to all peers together
     #: Idle connections. Those that have been idle the longest come first.
     idle: list[PeerConnection] = field(default_factory=list, init=False)
+    _proven_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MOST_PROVEN), init=False)
     _closed: bool = field(default=False, init=False)
 
     def head(
@@ -121,17 +128,11 @@ class Peers:
     ) -> PeerStream:
         """Sign and send a request. Return when the head of a response that can be trusted has arrived."""
         address = address_of(member)
-        host = host_port(*address)
-        authorization = self.access.sign(method, host, path, headers)
-        signed = {**headers, FORWARDED_BY: self.node_name}
-        if authorization:
-            signed["Authorization"] = authorization
-        try:
-            message = write_request(method, host, path, signed, body)
-        except MessageError as error:
-            raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
+        authorization, message = self._signed(method, member, path, headers, body)
         asked_at = time.monotonic()
         try:
+            if self.doubts_members and asked_at >= self._proven_until.get(address, -inf):
+                self._demand_proof(member, timeout_s, connect_s)
             connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
             if _is_telling(error, method, timeout_s):
@@ -148,6 +149,30 @@ class Peers:
             self.health.failed(member.name)
             raise
         return PeerStream(member, head, connection, early, length, self._settle)
+
+    def _signed(
+        self, method: str, member: Member, path: str, headers: Mapping[str, str], body: bytes = b""
+    ) -> tuple[str, bytes]:
+        """Return the signature of a request, and the whole request."""
+        host = host_port(*address_of(member))
+        authorization = self.access.sign(method, host, path, headers)
+        signed = {**headers, FORWARDED_BY: self.node_name}
+        if authorization:
+            signed["Authorization"] = authorization
+        try:
+            return authorization, write_request(method, host, path, signed, body)
+        except MessageError as error:
+            raise PeerError("protocol", member.name, f"the request is not valid: {error}") from error
+
+    def _demand_proof(self, member: Member, timeout_s: float, connect_s: float) -> None:
+        """Send a request that reveals nothing. Raises `PeerError` unless the response has a proof."""
+        address, (authorization, message) = address_of(member), self._signed("HEAD", member, "/v2/", {})
+        connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
+        self._settle(connection, head.status == 200 and head.keeps_alive and not early)
+        self._check(member.name, authorization, head)
+        if head.status != 200:
+            raise Declined(member.name, head.status, "did not prove that it has a key of this cluster")
+        self._proven_until[address] = time.monotonic() + _PROVEN_S
 
     def _check(self, peer: str, authorization: str, head: ResponseHead) -> None:
         """Raise `PeerError` if this response must not be used. `authorization` is the signature of the request."""

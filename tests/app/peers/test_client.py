@@ -104,6 +104,27 @@ def test_response_without_a_proof() -> None:
     client.close()
 
 
+@pytest.mark.parametrize("status", [200, 404, 503])
+def test_a_stranger_is_told_nothing(status: int) -> None:
+    """If members may lack the key, one that does not prove it gets no path and no body."""
+    client = Peers("node-x", Access([b"key"], lambda: 1000.0), doubts_members=True, connect_timeout_s=LONG)
+    with FakePeer(fake_peers.status(status)) as peer:
+        with pytest.raises(PeerError, match="prove"):
+            client.post(peer.member, "/message", b"secret", 0, LONG)
+        with pytest.raises(PeerError, match="prove"):
+            client.get(peer.member, "/v2/secret", {}, LONG)
+    client.close()
+    assert [(each.target, each.body) for each in peer.requests] == [("/v2/", b"")] * 2
+
+
+def test_one_proof_is_enough(peers: Peers) -> None:
+    """A member that has passed the test gets the next requests at once, on the same connection."""
+    peers.doubts_members = True
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        assert read_body(peers, peer.member) == read_body(peers, peer.member) == CONTENT
+    assert ([each.method for each in peer.requests], peer.connections) == (["HEAD", "GET", "GET"], 1)
+
+
 def test_busy_peer_needs_no_proof() -> None:
     """An error response needs no proof, since a peer with too many connections sends it before any access check."""
     client = Peers("node-x", Access([b"key"], lambda: 1000.0))
