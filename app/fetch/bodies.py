@@ -323,7 +323,8 @@ class SplicedBody:
         fetch.means.metrics.relay_striped.inc()
         stripes, stop = _Stripes(fetch, holders, fetch.plan.well_holders()), fetch.offset + fetch.left
         fetch.close()
-        spans = [Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size)]
+        # No list, since a peer can claim any size.
+        spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
         downloads = Pool(len(holders))
         # One stripe less, because the one that is being sent is in memory too.
         results = downloads.imap(stripes.download, spans, maxsize=len(holders) * settings.STRIPES_PER_HOLDER - 1)

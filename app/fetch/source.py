@@ -97,6 +97,8 @@ class Relay:
             self._leave(self._why)
             return None
         part.size = part.size or descriptor.size
+        if self.query.start and self.query.start >= descriptor.size:  # the client gets a 416, so nobody opens the body
+            self.close()
         return Content(descriptor, self._open, self.fetch.age_s, self._peers, self._manifest)
 
     def _describe(self) -> Descriptor | None:

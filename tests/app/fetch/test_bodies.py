@@ -21,6 +21,7 @@ from app.source import VERIFIED_BYTES, Interrupted, SourceGone, Span
 from tests import fake_peers
 from tests.app.fetch.clients import LONG, MIB, receive, relay
 from tests.fake_peers import Behaviour, Breaking, FakePeer, Request, Served, good, query_for
+from tests.fuzz.test_growth import ALLOWED_BYTES, growth
 
 SMALL, LARGE = Random(1).randbytes(300_000), Random(2).randbytes(VERIFIED_BYTES + 300_000)
 BOTH = pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
@@ -274,6 +275,28 @@ def test_stripes(second: Behaviour, most: int, is_striped: bool) -> None:
         assert receive(bench.open(HUGE)) == (HUGE, None)
         assert bench.count("rykte_relay_striped_total") <= is_striped
         assert bool(bench.holders[1].asked_for("GET")) >= is_striped
+
+
+def _claims_terabytes(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+    if request.span:
+        return fake_peers.status(404)(peer, connection, request)
+    connection.sendall(fake_peers.write_head(200, {"Content-Length": 2**42}))
+    for _ in range(2 * (request.method == "GET")):
+        connection.sendall(bytes(MIB))
+        peer.stopping.wait(SAMPLE_S + 0.1)
+    return request.method == "HEAD"
+
+
+def test_stripes_of_a_huge_body() -> None:
+    """The size that a peer claims takes no memory."""
+    with relay(_claims_terabytes, _claims_terabytes) as bench:
+        assert growth(lambda: receive(bench.open(LARGE))) < ALLOWED_BYTES
+
+
+def test_range_after_the_end() -> None:
+    """A request whose range begins at the end of the peer's content leaves nothing open."""
+    with relay(good(SMALL)) as bench:
+        assert bench.source.find(replace(query_for(SMALL), start=len(SMALL))) is not None
 
 
 def test_client_stops_reading_stripes() -> None:
