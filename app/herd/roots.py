@@ -39,9 +39,12 @@ class Roots:
         self._roots: LimitedDict[tuple[str, Digest], _Root] = LimitedDict(_MOST_IMAGES)
 
     def pull_of(self, digest: Digest, registry: str) -> Pull | None:
-        """Return the latest pull with this part, or None if the part's manifest is unknown."""
+        """Return the latest pull with this part, or None if the part's manifest is unknown or excluded.
+
+        An excluded image may have a layer in common with another one, and messages about a root name the manifest.
+        """
         pull = self._pulls.find(digest, registry)
-        return None if pull is None or pull.manifest is None else pull
+        return None if pull is None or pull.manifest is None or self._pulls.is_excluded(pull) else pull
 
     def root(self, pull: Pull | None) -> str:
         """Return the node that downloads this image from the registry. Empty if it is unknown."""

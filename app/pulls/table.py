@@ -78,6 +78,10 @@ class Pulls:
         """Yield the running pulls that have this part, from any registry."""
         return (pull for pull in self.running[:] if self._has(pull, digest))
 
+    def is_excluded(self, pull: Pull) -> bool:
+        """Return whether other nodes must learn nothing about this pull."""
+        return not self._admission.admits(pull.key.registry, pull.key.repository)
+
     def is_pulling(self, tag: Key) -> bool:
         """Return whether a pull of this tag is running, or has all its content and no image yet: it unpacks."""
         store, since = self._store, self._clock() - _STALLED_S

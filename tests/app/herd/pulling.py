@@ -18,11 +18,11 @@ from tests.images import TestImage
 class Pulling:
     """A node whose containerd requests what the test says."""
 
-    def __init__(self) -> None:
+    def __init__(self, admission: Admission | None = None) -> None:
         self.store = FakeStore()
         self.clock = FakeClock()
         self.metrics = Metrics()
-        self.pulls = Pulls(self.store, self.clock, self.metrics, Admission(), Random(1))
+        self.pulls = Pulls(self.store, self.clock, self.metrics, admission or Admission(), Random(1))
         self.roots = Roots(self.pulls, self.clock)
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:

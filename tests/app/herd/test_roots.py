@@ -1,13 +1,16 @@
 """Which node downloads an image from the registry."""
 
+import re
+
 import pytest
 
 from app.content.values import Ingest
 from app.herd.settings import STALLED_S
-from app.oci.key import Digest
-from app.source import Kind
+from app.oci.admission import Admission
+from app.oci.key import Digest, Key
+from app.source import Kind, Query
 from tests.app.herd.pulling import Pulling
-from tests.fake_peers import REGISTRY
+from tests.fake_peers import REGISTRY, REPOSITORY
 from tests.images import build_image, build_index
 
 IMAGE = build_image([b"one", b"two"])
@@ -24,6 +27,15 @@ def test_unknown_image(node: Pulling) -> None:
     pull = node.request(FIRST)
     node.roots.set_root(pull, "n2")
     assert (node.roots.pull_of(FIRST, REGISTRY), node.roots.root(pull)) == (None, "")
+
+
+def test_an_excluded_image_has_no_root() -> None:
+    """If another repository has a layer of an excluded image too, no message about that layer can name the image."""
+    node = Pulling(Admission(filters=[re.compile(f"/{REPOSITORY}$")]))
+    pull = node.request(IMAGE.digest, Kind.MANIFEST)
+    node.arrive(IMAGE.manifest.content)
+    node.pulls.requested(Query(Kind.BLOB, Key(REGISTRY, "public", FIRST), start=0))
+    assert (node.pulls.find(FIRST, REGISTRY), node.roots.pull_of(FIRST, REGISTRY)) == (pull, None)
 
 
 def test_each_registry_has_its_own_root(node: Pulling) -> None:
