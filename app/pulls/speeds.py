@@ -196,10 +196,20 @@ class Speeds:
         pause_s = max(REPORT_S, self._pauses.next_s(now))
         if now >= known.counted_at + REPORT_S:  # not for each report, since there may be thousands of nodes
             known.count(now)
+        self._make_room()
         known.record(report, now + 2 * pause_s)
         is_scout = known.admit(report, now, now + 2 * pause_s)
         nodes, pause_ms = len(known.nodes), int(1000 * pause_s)
         return Speed(int(known.alone), int(known.shared), nodes, pause_ms, int(known.latest), is_scout)
+
+    def _make_room(self) -> None:
+        """Keep `_MOST_NODES` for all registries together. Those without new reports never forget their nodes."""
+        tables = [table for each in self._registries.values() for table in (each.nodes, each.scouts) if table]
+        excess = sum(map(len, tables)) - _MOST_NODES
+        for table in tables:
+            while excess > 0 and table:
+                table.popitem(last=False)
+                excess -= 1
 
     def known(self, most: int) -> Iterator[tuple[str, Speed]]:
         """Yield the registries that were used last, with their speeds."""

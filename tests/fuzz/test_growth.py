@@ -4,6 +4,7 @@ Each test takes a valid message, and blows up one value after another until the 
 is tried as soon as it has a value in the samples. `test_bombs.py` has inputs that are made by hand.
 """
 
+import gc
 import json
 import tracemalloc
 import zlib
@@ -27,14 +28,19 @@ from app.directory.bloom import MAX_LOG2, Bloom
 from app.directory.versions import FilterSnapshot, Version, origin_of
 from app.json_size import MOST_VALUES, count_values
 from app.peers.messages import MAX_BYTES, PeerMessage
+from app.pulls.speeds import SpeedReport, Speeds
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
+from gossip.wire import codec
 from gossip.wire.codec import ENTRY
 from gossip.wire.fields import pack
-from gossip.wire.messages import NodeEntry, WireState
+from gossip.wire.keyring import Keyring
+from gossip.wire.messages import Alive, NodeEntry, WireState
+from gossip.wire.security import Security
 from gossip.wire.stream import StreamLimits, encode_push_pull
 from tests.app.admin.fakes import fake_cluster
 from tests.fuzz.targets import PEER_MESSAGES, REPORTS, peer_message
+from tests.gossip.wire.encryption import KEYS
 
 #: Less than 50 MB, since Python's own count leaves out what the allocator wastes.
 ALLOWED_BYTES = 42_000_000
@@ -129,6 +135,17 @@ def test_small_messages(valid: PeerMessage) -> None:
         assert growth(partial(peer_message, body)) < 1_000_000, body[:300]
 
 
+def test_speeds_of_invented_nodes() -> None:
+    """The timekeeper's memory is limited for all registries together."""
+    speeds = Speeds(float)
+
+    def flood() -> None:
+        for number in range(40_000):
+            speeds.report(SpeedReport(f"\N{BOMB}{number:x<250}", f"registry-{number // 10_000}"))
+
+    assert growth(flood) < ALLOWED_BYTES
+
+
 def parse(content: bytes) -> None:
     with suppress(MalformedManifest):
         parse_manifest(content, "the manifest")
@@ -189,6 +206,38 @@ def test_push_pulls(name: str) -> None:
     swim.streams.accepted(-1, ("10.0.0.2", 7946), 0.0)
     assert growth(partial(swim.streams.received, -1, data, 0.0)) < ALLOWED_BYTES
     assert (len(swim.members()) > 500) == ("members" in name)
+
+
+@pytest.mark.parametrize("has_key", [False, True], ids=["a stranger", "a member"])
+def test_incomplete_streams(has_key: bool) -> None:
+    """The memory of a message that never ends is free when its stream is closed, without a garbage collection."""
+    security = Security(Keyring(KEYS[:1]))
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security)
+    swim.start(0.0)
+    incomplete = encode_push_pull(False, [], bytes(StreamLimits().state_bytes))[:-1]
+    data = security.wrap_stream(incomplete, reply=False)[: None if has_key else -1]
+
+    def flood() -> None:
+        for stream in range(-40, 0):
+            swim.streams.accepted(stream, ("10.0.0.2", 7946), 0.0)
+            swim.streams.received(stream, data, 0.0)
+            swim.streams.closed(stream, "", 0.0)
+
+    gc.disable()
+    try:
+        assert growth(flood) < ALLOWED_BYTES
+    finally:
+        gc.enable()
+
+
+def test_datagrams() -> None:
+    """The largest datagram needs little memory, whether it has new members or values that nobody reads."""
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
+    swim.start(0.0)
+    members = [codec.encode(Alive(1, f"{each:x}", bytes((10, 1, 0, each)), 1, tags(32))) for each in range(255)]
+    for data in (codec.pack(members), b"\4" + small_maps(65_000), b"\x08\3" + small_maps(65_000)):
+        assert growth(partial(swim.receive_datagram, data, ("10.0.0.2", 7946), 0.0)) < ALLOWED_BYTES / 10
+    assert len(swim.members()) == 256
 
 
 def test_filters() -> None:
