@@ -118,6 +118,11 @@ class RegistryHealth:
         self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
         self._responded(tag, now)
 
+    def has_just_named(self, manifest: Key, now: float) -> bool:
+        """Return whether the registry has just resolved a tag to this manifest, and no check has failed since."""
+        recent = (each for each in self._of_repository(manifest) if each.is_answered and now - each.at < ANSWER_S)
+        return any(manifest.reference in each.manifests for each in recent) and not self._streak(None, now)
+
     def unanswered_at(self, now: float) -> float:
         """Return when the latest pull began that has got no digest."""
         self._settle(now)

@@ -133,12 +133,17 @@ class Registries:
         return self._of(key).is_down(key, self.clock())
 
     def can_deliver(self, key: Key) -> bool:
-        """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check."""
+        """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check.
+
+        A check of a distant registry takes a second, which a small pull can't spare. Until it ends, the pull's own tag
+        counts, if the registry has just resolved it.
+        """
         result, until = self._results.get(key, (CheckResult.SILENT, -inf))
         if self.clock() >= until:
-            self._results[key] = CheckResult.SILENT, inf
+            result, until = self._results[key] = CheckResult.SILENT, inf
             self._greenlets.spawn(self._check_content, key)
-            return False
+        if until == inf:
+            return self._of(key).has_just_named(key, self.clock())
         if result not in (CheckResult.DENIES, CheckResult.UNKNOWN):
             return result is CheckResult.WORKS
         # The check does not show what a pull would get. So the last real pull counts, if there was one.

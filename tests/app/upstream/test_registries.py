@@ -6,7 +6,7 @@ import gevent
 import pytest
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANSWER_S
+from app.upstream.health import ANSWER_S, PAUSE_S
 from app.upstream.result import CheckResult
 from tests.fake_upstream import FakeUpstream
 
@@ -94,3 +94,16 @@ def test_can_deliver(upstream: FakeUpstream, result: CheckResult, last_pull: boo
     gevent.idle()
     assert upstream.registries.can_deliver(MANIFEST) is can_deliver
     assert upstream.checked.count(MANIFEST) == 1
+
+
+def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(upstream: FakeUpstream) -> None:
+    """That holds only for the tag's own manifest, and not again after a check has failed."""
+    registries, upstream.result = upstream.registries, CheckResult.FAILS
+    registries.referred(TAG)
+    registries.came_back(MANIFEST, DIGEST)
+    assert registries.can_deliver(MANIFEST)
+    assert not registries.can_deliver(Key("a.test", "app", Digest.of(b"other")))
+    gevent.idle()
+    assert not registries.can_deliver(MANIFEST)
+    upstream.clock.now += PAUSE_S
+    assert not registries.can_deliver(MANIFEST)
