@@ -4,6 +4,7 @@ A command's module is imported when the command is used. So gunicorn's master, w
 little memory, and an init container with `rykte mirror add` does not wait for Flask.
 """
 
+import sys
 from importlib import import_module
 from typing import NoReturn
 
@@ -32,6 +33,8 @@ _FOR_NODES = {
 }
 #: Only the chart runs these, so `--help` does not list them.
 _FOR_THE_CHART = ("init-secret", "pre-pull", "uninstall")
+#: These need packages that setup.cfg installs only on Linux.
+_FOR_LINUX = ("serve", "mirror", *_FOR_THE_CHART)
 
 
 class _Commands(click.Group):
@@ -41,6 +44,8 @@ class _Commands(click.Group):
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
         if name not in self.list_commands(context):
             return None
+        if name in _FOR_LINUX and sys.platform != "linux":
+            raise click.UsageError(f"`rykte {name}` runs only on Linux: run it on a node")
         module = name.replace("-", "_")
         command: click.Command = getattr(import_module(f"app.commands.{module}"), module)
         return command

@@ -12,7 +12,7 @@ import msgspec
 
 from app.admin.documents import ExplainedPart, Explanation, Status
 from app.admin.units import duration, rate, size
-from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, finish
+from app.commands.api import EXIT_CODES, ApiClient, Exit, InvalidQuestion, asks_node, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
 from app.commands.wording import PEERS, REGISTRY, counted, short_digest, some, with_advice
@@ -61,7 +61,8 @@ def explain(
         told = api.get("/api/v1/explain", Explanation, image=image)
         finish(told, _text(told), _exit_code(told), as_json=as_json)
     if not mirror and api.tunnel:
-        raise click.UsageError("--measure needs the mirror's key: run the command in a mirror's pod, by `kubectl exec`")
+        command = f"{api.tunnel.exec_command()} explain {image} --measure{'' if layers else ' --no-layers'}"
+        raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
     from app.commands.measure import DownloadFailed, download  # only now, since it loads parts of the server
 
     run = partial(download, timeout_s=api.timeout_s, key_file=key_file, layers=layers)

@@ -1,6 +1,7 @@
 """Reaches a mirror of a Kubernetes cluster from outside. It runs `kubectl`, so every cloud's login works."""
 
 import re
+import shlex
 import shutil
 import subprocess
 import time
@@ -38,8 +39,10 @@ _ATTEMPTS = 3
 _POLL_S = 0.02
 
 
-class KubectlError(Exception):
+class KubectlError(click.ClickException):
     """No mirror can be reached. The message says what to do."""
+
+    exit_code = 3  # `Exit.NO_ANSWER`
 
 
 class _NotPermitted(KubectlError):
@@ -100,6 +103,12 @@ class Tunnel:
                     click.echo(f"warning: {error}. Trying another mirror", err=True)
             return self._forward(last)
         return f"http://127.0.0.1:{self.port}"
+
+    def exec_command(self) -> str:
+        """Return the beginning of a shell command that runs `rykte` in a mirror's pod. Raises `KubectlError`."""
+        pod = self._candidates()[0]
+        _, *words = self._command("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror")
+        return shlex.join(["kubectl", *words, "--", "rykte"])
 
     def close(self) -> None:
         """End kubectl. May be called twice."""

@@ -21,7 +21,7 @@ def pins(lock: str) -> dict[str, set[str]]:
 
 def names(requirements: str) -> set[str]:
     """Return the normalised names in a list of setup.cfg."""
-    words = (re.match(r"[A-Za-z0-9._-]+", line) for line in requirements.split())
+    words = (re.match(r"[A-Za-z0-9._-]+", line) for line in requirements.splitlines())
     return {re.sub(r"[-_.]+", "-", word[0]).lower() for word in words if word}
 
 

@@ -15,6 +15,7 @@ from app.cli import PLUGIN, cli
 from app.commands.kubectl import Tunnel
 from tests.app.admin.fakes import FakeFleet
 from tests.app.commands.node_api import run, words
+from tests.project.test_requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
 _SCRIPT = r"""#!/bin/sh
@@ -159,6 +160,13 @@ def test_the_doctor_of_a_cluster_names_a_silent_node(kubectl: FakeKubectl, fleet
     assert (result.exit_code, words(result)[:2]) == (1, ["error: node-silent: node-2", "node-2: Connection refused"])
 
 
+def test_measuring_names_the_command_for_the_pod(kubectl: FakeKubectl) -> None:
+    """Only a mirror's pod has the key, so the error has the whole command to copy."""
+    result = _plugin("explain", "redis:7", "--measure", "--context", "b")
+    command = "kubectl exec --namespace=mirrors pod-0 --container=mirror --context=b -- rykte explain redis:7 --measure"
+    assert (result.exit_code, result.stderr.endswith(f": {command}\n")) == (2, True)
+
+
 def test_ui_for_an_address(api: str) -> None:
     """Without kubectl, there is nothing to keep running."""
     assert run(api, "ui", "--no-browser").stdout == f"The page is at http://{api}/\n"
@@ -178,11 +186,24 @@ def test_help_hides_what_only_the_chart_runs() -> None:
     assert "  serve " not in _plugin("--help").stdout
 
 
+def test_a_mirror_runs_only_on_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other systems lack its packages, so they get a sentence instead of an import error."""
+    monkeypatch.setattr(sys, "platform", "darwin")
+    assert "runs only on Linux" in run("", "serve").stderr
+
+
 def test_the_commands_import_nothing_that_needs_linux() -> None:
-    """They import neither the server nor the stores, which use inotify, splice and Unix sockets."""
-    modules = ", ".join(
-        f"app.commands.{each}" for each in ["status", "pulls", "images", "explain", "doctor", "ui", "version"]
+    """They import no package that setup.cfg installs only on Linux, and no module or function that Windows lacks."""
+    commands = "status", "pulls", "images", "explain", "doctor", "ui", "version", "keygen", "token", "agent_config"
+    modules = ", ".join(f"app.commands.{each}" for each in commands)
+    lines = metadata()["options"]["install_requires"].splitlines()
+    linux = names("\n".join(each for each in lines if "linux" in each)) - {"grpcio", "protobuf"}
+    packages = *(each.replace("-", "_") for each in linux), "grpc", "google.protobuf"
+    missing = *packages, "app.server", "app.transfer", "app.mirrors", "fcntl", "grp", "pwd", "resource", "termios"
+    script = (
+        "import os, signal, socket, sys\n"
+        f"sys.modules.update(dict.fromkeys({missing!r}))\n"
+        "del os.splice, os.sendfile, os.O_DIRECTORY, signal.SIGHUP, socket.AF_UNIX\n"
+        f"import {modules}"
     )
-    linux = "inotify_simple", "gunicorn", "grpc", "app.server", "app.transfer", "app.content.store", "app.mirrors"
-    script = f"import sys, {modules}; print([name for name in {linux!r} if name in sys.modules])"
-    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False).stderr == ""
