@@ -6,16 +6,22 @@ this node's disk.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import pairwise
 
-from app.admin.documents import PartInfo, PullInfo, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
 from app.admin.units import duration, rate, size
 from app.doctor.diagnosis import join_names
 
-#: A failover is the main cause if the rest of its layer has taken this share of the download.
+#: A failover is the main cause if it may have cost this share of the download.
 _FAILOVER_SHARE = 0.25
 #: A sender is the main one if it has sent for this share of the time in which any peer has.
 _MAIN_SHARE = 0.6
+#: What a peer has done, by the reason of its failover. For other reasons, it has "failed".
+_FAILURES = {
+    "closed": "broke off",
+    "stalled": "stalled",
+    "timeout": "timed out",
+    "corrupt": "sent wrong bytes",
+}
 
 
 def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
@@ -31,9 +37,10 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
         (registry_s, lambda: _from_registry(pull)),
         (moving_s - registry_s, lambda: _from_peers(pull, others)),
     ]
-    failover_s, failover = _failover(pull)
+    failovers = (_failover(pull, part, each) for part in pull.parts for each in part.latest_failovers)
+    failover_s, failover = max(failovers, key=lambda each: each[0], default=(0.0, ""))
     if pull.seconds >= max(pull.resolving_s, pull.unpacking_s or 0.0):
-        if hand_back := _hand_back(pull):
+        if hand_back := _hand_back(pull, others):
             return hand_back
         if failover_s > _FAILOVER_SHARE * pull.seconds:
             return failover
@@ -64,35 +71,36 @@ def _amount(stretches: Sequence[StretchInfo]) -> str:
     return f"{size(count)} at {rate(count / seconds)}" if count and seconds else size(count)
 
 
-def _hand_back(pull: PullInfo) -> str | None:
+def _hand_back(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     rest = [each for part in pull.parts if part.why == "deadline" for each in part.stretches[-1:]]
     if not (rest := [each for each in rest if each.source == "registry"]):
         return None
-    at_s = min(each.began_s for each in rest)
-    sent = _amount(_stretches(pull, "registry"))
+    at_s, sent = min(each.began_s for each in rest), _stretches(pull, "peers")
+    before = f"{_senders(sent)} had sent only {size(sum(it.bytes for it in sent))}" if sent else "no peer had delivered"
+    origin = _origin(pull, [name for each in sent for name in each.peers], (0, at_s), others)
     return (
-        f"After {duration(at_s)} the peers had sent too little, so the mirror left the rest to the registry"
-        f" (--max-slowdown). The registry sent {sent}."
+        f"After {duration(at_s)}, {before}{origin}. So the mirror left the rest to the registry, which sent"
+        f" {_amount(_stretches(pull, 'registry'))}."
     )
 
 
-def _failover(pull: PullInfo) -> tuple[float, str]:
-    """Return the longest time from a failover to the end of its part, with a sentence. That is empty without one."""
-    found = [
-        (part.stretches[-1].ended_s - before.ended_s, before, part.stretches[number:])
-        for part in pull.parts
-        for number, (before, after) in enumerate(pairwise(part.stretches), 1)
-        if after.follows_failure and before.source == "peers"
-    ]
-    if not found:
-        return 0.0, ""
-    seconds, before, rest = max(found, key=lambda each: each[0])
-    gone = set(before.peers).difference(*(each.peers for each in rest)) or set(before.peers)
-    failed = gone.pop() if len(gone) == 1 else "A peer"
-    pause_s = rest[0].began_s - before.ended_s
-    pause = f", {duration(pause_s)} later," if pause_s >= 1 else ""
-    stopped = f"{failed} stopped sending after {duration(before.ended_s)}"
-    return seconds, f"{stopped}; {_senders(rest)}{pause} sent the layer's other {_amount(rest)}."
+def _failover(pull: PullInfo, part: PartInfo, failover: Failover) -> tuple[float, str]:
+    """Return the seconds that a failover may have cost, with a sentence.
+
+    That is the rest of the part's time. If the peer had sent nothing, it is only the wait for that peer.
+    """
+    before = [each for each in part.stretches if each.ended_s <= failover.at_s]
+    rest = part.stretches[len(before) :]
+    end_s = part.stretches[-1].ended_s if part.state == "complete" and part.stretches else pull.seconds
+    cost_s = end_s - before[-1].ended_s if before else failover.at_s - (part.requested_s or 0.0)
+    text = f"{join_names([failover.node])} {_FAILURES.get(failover.reason, 'failed')} after {duration(failover.at_s)}"
+    if rest:
+        # No speed, since the first bytes after a pause are seen in one piece.
+        seconds, count = rest[-1].ended_s - failover.at_s, sum(each.bytes for each in rest)
+        pause_s = seconds - _covered_s(rest)
+        text += f"; {_senders(rest)} sent the {part.kind}'s {'other ' if before else ''}{size(count)}"
+        text += f" in {duration(seconds)}{f', with {duration(pause_s)} of waiting' if pause_s >= 1 else ''}"
+    return cost_s, f"{text}."
 
 
 def _waiting(pull: PullInfo, others: Sequence[PullInfo]) -> str:

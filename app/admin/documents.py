@@ -248,8 +248,8 @@ class NodeList(Document, frozen=True):
     """The nodes, the worst first, and their sums. `node` is the one that was asked.
 
     All bytes count since `since_at`, which is at most a day ago. They include those of mirrors that have ended since.
-    `incomplete_nodes` counts the nodes of which bytes are missing: they send no report, or their mirror has ended
-    during a pull.
+    `incomplete_nodes` counts the nodes of which bytes may be missing: they send no report, or containerd has pulled
+    while their mirror did not run.
 
     `history` covers the last `history_s` seconds. It is sorted by time, and leaves out the steps without bytes.
     """
@@ -272,7 +272,7 @@ class NodeList(Document, frozen=True):
 class StretchInfo(Document, frozen=True):
     """Bytes of a part from one source. Its times count from the pull's `began_at`, and are exact to 0.2 s.
 
-    `peers` are the nodes that have sent them. `follows_failure`: a peer has failed since the stretch before.
+    `peers` are the nodes that have sent them.
     """
 
     source: Literal["peers", "registry"]
@@ -280,7 +280,17 @@ class StretchInfo(Document, frozen=True):
     ended_s: Amount
     bytes: Count
     peers: list[str] = []
-    follows_failure: bool = False
+
+
+class Failover(Document, frozen=True):
+    """A peer that was given up, at this time from the pull's `began_at`.
+
+    `reason` is that of the metric `rykte_relay_failovers_total`.
+    """
+
+    node: str
+    at_s: Amount
+    reason: str
 
 
 class PartInfo(Document, frozen=True):
@@ -292,8 +302,9 @@ class PartInfo(Document, frozen=True):
     - `state` is `present` if containerd did not need to download the part, and `failed` if the pull has ended without.
     - `source` is where the latest bytes came from. `peers` are the nodes that have sent bytes, the latest last.
     - `why` says why it came from the registry, if it did: as a name, and in `why_text` as a sentence.
-    - `wait_s` is the time from containerd's request to the first byte, and `bytes_per_s` the mean speed since then.
+    - `wait_s` is the time from containerd's request to the first byte. `bytes_per_s` is the mean speed, with the wait.
     - `requested_s` is the time of that request, from the pull's `began_at`. `stretches` are in the order of time.
+    - `failovers` counts how often a peer was given up. `latest_failovers` has the details.
     """
 
     digest: str
@@ -312,6 +323,7 @@ class PartInfo(Document, frozen=True):
     bytes_per_s: Amount | None = None
     requested_s: Amount | None = None
     stretches: Annotated[list[StretchInfo], msgspec.Meta(max_length=16)] = []
+    latest_failovers: Annotated[list[Failover], msgspec.Meta(max_length=16)] = []
 
 
 class PullInfo(Document, frozen=True):
@@ -322,8 +334,8 @@ class PullInfo(Document, frozen=True):
     - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the registry has resolved the tag in
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
-    - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `took_s` is their sum. It is null if the mirror has not seen the beginning of the pull.
+    - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
     """

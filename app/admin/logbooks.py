@@ -58,6 +58,7 @@ class Logbook(Document, frozen=True):
     """What one run of a mirror has seen. `member` is its name in the gossip. `details` are `Details` as JSON.
 
     `was_pulling`: a pull was running. If the run has ended since, the rest of that pull was not counted.
+    `found_pull_at`: when containerd last pulled something before this run, or 0.
     """
 
     member: str
@@ -67,10 +68,11 @@ class Logbook(Document, frozen=True):
     was_pulling: bool
     hours: Annotated[list[Hour], msgspec.Meta(max_length=_HOURS)]
     details: msgspec.Raw
+    found_pull_at: Amount = 0
 
 
 class Totals(Document, frozen=True):
-    """The sums of a `Logbook`, since `counted_since`."""
+    """The sums of a `Logbook`, since `counted_since`. `is_listed`: the gossip still remembers its member."""
 
     member: str
     node: str
@@ -78,6 +80,8 @@ class Totals(Document, frozen=True):
     saved_at: Amount
     was_pulling: bool
     traffic: Traffic
+    found_pull_at: Amount = 0
+    is_listed: bool = False
 
 
 def counted_since(now: float) -> int:
@@ -107,14 +111,18 @@ class Logbooks:
     _others: dict[str, _Kept] = field(default_factory=dict, init=False)
     _decoded: dict[_Kept, Details] = field(default_factory=dict, init=False)  # only those in use, since they are large
 
-    def write(self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool) -> None:
+    def write(
+        self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
+    ) -> None:
         """Update this run's logbook. The oldest pulls are left out if it is too large."""
         own, last = self.cluster.local(), self._own.book if self._own else None
         # The rest of a logbook has less than 8 kB.
         while len(encoded := to_json(details)) > MOST_BYTES - 8192 and details.finished:
             details = Details(details.history, details.finished[:-1])
-        content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded)
-        if last is None or content != (last.was_pulling, last.hours, last.details):
+        content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
+        # An idle run renews its logbook too. Otherwise that would be too old to count as soon as the run has ended.
+        is_old = last is None or last.saved_at < self.wall_clock() - HOUR_S
+        if is_old or (last and content != (last.was_pulling, last.hours, last.details, last.found_pull_at)):
             saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)  # the clock may be set back
             self._own = _Kept(Logbook(own.name, node_name(own), started_at, saved_at, *content))
 
@@ -135,8 +143,9 @@ class Logbooks:
 
     def earlier(self) -> list[Totals]:
         """Return the sums of the runs that have ended, on this node or on others."""
-        books = (each.book for each in self._ended())
-        return [Totals(b.member, b.node, b.started_at, b.saved_at, b.was_pulling, self._traffic(b)) for b in books]
+        books = [each.book for each in self._ended()]
+        listed = {each.name for each in self.cluster.members()} if books else set()
+        return [self._totals(each, is_listed=each.member in listed) for each in books]
 
     def earlier_details(self) -> list[Details]:
         """Return the pulls and the history of this node's earlier runs, the latest run first."""
@@ -182,6 +191,10 @@ class Logbooks:
         since = counted_since(self.wall_clock())
         self._others = {name: it for name, it in self._others.items() if name in running or it.book.saved_at >= since}
         return [kept for name, kept in self._others.items() if name not in running]
+
+    def _totals(self, book: Logbook, *, is_listed: bool) -> Totals:
+        run = book.member, book.node, book.started_at, book.saved_at, book.was_pulling
+        return Totals(*run, self._traffic(book), book.found_pull_at, is_listed)
 
     def _traffic(self, book: Logbook) -> Traffic:
         since = counted_since(self.wall_clock())

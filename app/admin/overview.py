@@ -1,7 +1,7 @@
 """Merges the reports of one node or of all nodes into the responses of the API. The first entry is the own node."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -48,10 +48,6 @@ def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_clus
     earlier: defaultdict[str, list[Traffic]] = defaultdict(list)
     for run in ended.values():
         earlier[run.node].append(run.traffic)
-    incomplete = {run.node for run in ended.values() if run.was_pulling}
-    for entry in collected:
-        if entry.report is None and (entry.member.state.takes_part or entry.member.name not in ended):
-            incomplete.add(node_name(entry.member))
     runs: list[StateReport | Totals] = [*reports, *ended.values()]
     outages = Counter(registry for report in reports for registry in set(report.outages))
     findings = _findings_by_node(collected)
@@ -66,7 +62,7 @@ def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_clus
         history_s=HISTORY_S,
         step_s=STEP_S,
         since_at=max(counted_since(now), min(each.started_at for each in runs)),
-        incomplete_nodes=len(incomplete),
+        incomplete_nodes=len(_incomplete(collected, ended.values())),
     )
 
 
@@ -77,6 +73,25 @@ def _ended_runs(collected: Sequence[Collected[StateReport]], is_cluster: bool) -
     for run in in_turns((run for each in collected if each.report for run in each.report.earlier), 1000):
         if run.member not in reporting and (is_cluster or run.node == own):
             found[run.member] = max(found.get(run.member, run), run, key=lambda each: each.saved_at)
+    return found
+
+
+def _incomplete(collected: Sequence[Collected[StateReport]], ended: Iterable[Totals]) -> set[str]:
+    """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes.
+
+    A node whose mirror is gone is one of them until the gossip forgets it. Then it is no longer part of the cluster.
+    """
+    reports = {node_name(each.member): each.report for each in collected}
+    found = {node for node, report in reports.items() if report is None}
+    runs: defaultdict[str, list[Totals]] = defaultdict(list)
+    for run in sorted(ended, key=lambda each: each.started_at):
+        runs[run.node].append(run)
+        if run.was_pulling or (run.is_listed and run.node not in reports):
+            found.add(run.node)
+    for node, its_runs in runs.items():
+        next_runs = [*its_runs[1:], reports.get(node)]
+        if any(after and after.found_pull_at > run.saved_at for run, after in zip(its_runs, next_runs, strict=True)):
+            found.add(node)
     return found
 
 

@@ -72,9 +72,12 @@ def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, spee
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
-    size, wait_s = _count(max(part.size, part.offset)), None
+    size, moved = _count(max(part.size, part.offset)), part.from_peers + part.from_registry
+    wait_s = speed = None
     if part.requested_at is not None:
         wait_s = round(max(0.0, (part.first_byte_at or part.complete_at or until) - part.requested_at), 3)
+        # The first bytes are seen in one piece of up to 4 MiB, so the time since then would give too high a speed.
+        speed = _count(moved / max((part.complete_at or until) - part.requested_at, _SHORTEST_S)) or None
     return documents.PartInfo(
         digest=documents.cut_digests(str(digest)),
         kind="layer" if part.is_layer else "config" if digest == pull.config else "manifest",
@@ -89,7 +92,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         why=None if part.why is None else part.why.value,
         why_text=None if part.why is None else _WHY[part.why],
         wait_s=wait_s,
-        bytes_per_s=_part_speed(part, until),
+        bytes_per_s=speed,
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
         stretches=[
             documents.StretchInfo(
@@ -98,20 +101,11 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
                 ended_s=_since(pull, each.ended_at),
                 bytes=_count(each.received),
                 peers=sorted(each.peers),
-                follows_failure=number > 0 and each.failovers > part.stretches[number - 1].failovers,
             )
-            for number, each in enumerate(part.stretches)
+            for each in part.stretches
         ],
+        latest_failovers=[documents.Failover(it.node, _since(pull, it.at), it.reason) for it in part.losses],
     )
-
-
-def _part_speed(part: Part, until: float) -> int | None:
-    moved, end = part.from_peers + part.from_registry, part.complete_at or until
-    if part.first_byte_at is None or not moved:
-        return None
-    # Small content arrives in one piece, so only the time since its request gives a speed.
-    start = part.first_byte_at if end - part.first_byte_at > _SHORTEST_S else part.requested_at or end
-    return _count(moved / max(end - start, _SHORTEST_S))
 
 
 def _since(pull: Pull, at: float) -> float:

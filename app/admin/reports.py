@@ -42,7 +42,7 @@ class StateReport(Document, frozen=True):
     """The state of a node. `not_ready` is the reason, if any. `outages` are the registries that it finds down.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
-    `history` and `finished` include this node's earlier runs.
+    `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `Logbook`.
     """
 
     version: str
@@ -55,6 +55,7 @@ class StateReport(Document, frozen=True):
     running: Annotated[list[PullInfo], _FEW] = msgspec.field(default_factory=list)
     finished: Annotated[list[PullInfo], _FEW] = msgspec.field(default_factory=list)
     earlier: Annotated[list[Totals], _FEW] = msgspec.field(default_factory=list)
+    found_pull_at: Amount = 0
 
 
 class HeldImage(Document, frozen=True):
@@ -89,6 +90,8 @@ class Reports:
         self._started_at = round(self.wall_clock(), 1)
         self._store, self._admission = self.node.store, self.node.config.admission()
         self._is_running = False
+        self._counting_since = self._started_at
+        self._found_pull_at: float | None = None
         self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
         self._hours: dict[int, Traffic] = {}
         self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, PullInfo]] = WeakKeyDictionary()
@@ -98,6 +101,7 @@ class Reports:
         self._saving = BackgroundTask("logbook", self.save, retry_s=STEP_S)
 
     def start(self) -> None:
+        self._counting_since = self.wall_clock()
         self._task.start()
         self._saving.start()
         self._is_running = True
@@ -117,11 +121,17 @@ class Reports:
         done = [replace(self._describe(each), state="done") for each in whole if self._is_told(each.key, True)]
         details = Details(self._whole_history(), done + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
-        self.logbooks.write(
-            self._started_at, hours, details, is_pulling=any(each.missing for each in self.pulls.running)
-        )
+        is_pulling = any(each.missing for each in self.pulls.running)
+        self.logbooks.write(self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull())
         self.logbooks.send(is_stopping=is_stopping)
         return STEP_S - self.wall_clock() % STEP_S  # together with `sample`, which saves a wake-up
+
+    def _found_pull(self) -> float:
+        """Return when containerd stored the last blob that it pulled before this run, or 0."""
+        if self._found_pull_at is None and self._store.listed.is_set():
+            times = (each.committed_at or 0 for each in self._store.contents.values() if each.sources)
+            self._found_pull_at = max((at for at in times if at < self._counting_since), default=0)
+        return self._found_pull_at or 0
 
     def _count(self) -> dict[int, Traffic]:
         """Return the bytes of each hour that counts, up to now."""
@@ -157,6 +167,7 @@ class Reports:
             running=[self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)],
             finished=self._finished_pulls(most_finished, for_peer),
             earlier=self.logbooks.earlier(),
+            found_pull_at=self._found_pull(),
         )
 
     def _whole_history(self) -> list[Sample]:

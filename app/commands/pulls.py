@@ -1,6 +1,7 @@
 """`rykte pulls`: what is being pulled now, and why was a pull slow?"""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,10 +16,10 @@ from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Line, Paragraph, Styled, Table, Terminal
 from app.commands.waterfall import (
-    LEGEND,
     Axis,
     Step,
     end_of,
+    legend,
     part_steps,
     pull_steps,
     rollout_of,
@@ -228,12 +229,12 @@ def _story(pull: PullInfo) -> Iterator[Block]:
     if pull.took_s is not None:
         steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
         shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
+        shares += ", no unpacking seen so far" * (pull.state == "done" and pull.unpacking_s is None)
         state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
     if pull.state == "running":
         left = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
         state = f"running for {duration(pull.seconds)}{left}"
     speed = f", at {rate(pull.bytes_per_s)}" if pull.bytes_per_s else ""
-    late = Styled("missed, so the rest was left to the registry (--max-slowdown)", REGISTRY)
     yield Fields(
         [
             ("image", pull.image),
@@ -241,21 +242,20 @@ def _story(pull: PullInfo) -> Iterator[Block]:
             ("node", pull.node),
             ("state", Styled(state, _STATE_STYLES.get(pull.state, ""))),
             ("received", f"{size(pull.received)} of {size(pull.size)}{speed}"),
-            ("peers", size(pull.from_peers) + (f", the slowest was {pull.slowest_peer}" if pull.slowest_peer else "")),
+            ("peers", size(pull.from_peers)),
             ("registry", size(pull.from_registry)),
-            ("deadline", late if pull.handed_back else None),
         ]
     )
     if pull.cause:
         yield from (BLANK, Paragraph(pull.cause, "bold"))
     if pull.parts:
-        yield from (BLANK, _waterfall(pull), LEGEND)
-    reasons: dict[str, list[str]] = {}
-    for each in pull.parts:
-        if each.why_text:
-            reasons.setdefault(each.why_text, []).append(short_digest(each.digest))
-    for text, digests in reasons.items():
-        yield from (BLANK, Paragraph(f"From the registry: {', '.join(digests)}", REGISTRY), Paragraph(text, indent=2))
+        yield from (BLANK, _waterfall(pull), legend([pull]))
+    yield from _reasons(pull)
+
+
+def _reasons(pull: PullInfo) -> Iterator[Block]:
+    for why, layers in Counter(each.why_text for each in pull.parts if each.kind == "layer" and each.why_text).items():
+        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} from the registry: {why}.", REGISTRY))
 
 
 def _waterfall(pull: PullInfo) -> Table:
@@ -269,12 +269,10 @@ def _waterfall(pull: PullInfo) -> Table:
         axis.column,
         Column("WAIT", "number", optional=2),
         Column("RATE", "number", optional=1),
-        Column("FAILOVERS", "number", optional=5),
-        Column("WHY", optional=6),
     )
 
     def row(name: str, step: Step) -> list[list[Cell]]:
-        return [[name, *[None] * 4, axis.draw([step]), *[None] * 4]] if step[2] > step[1] else []
+        return [[name, *[None] * 4, axis.draw([step]), None, None]] if step[2] > step[1] else []
 
     parts = [_part(each, axis.draw(part_steps(pull, each))) for each in pull.parts]
     return Table(columns, [*row("tag", tag_step(pull)), *parts, *row("unpacking", unpacking_step(pull))])
@@ -290,9 +288,7 @@ def _part(part: PartInfo, timeline: Line) -> list[Cell]:
         _sources(part.peers, registry=bool(part.from_registry) or part.source == "registry", shown=3),
         timeline,
         _optional(part.wait_s),
-        rate(part.bytes_per_s),
-        Styled(str(part.failovers), "bold yellow") if part.failovers else None,
-        part.why,
+        rate(part.bytes_per_s) if part.kind == "layer" else None,
     ]
 
 
@@ -319,7 +315,8 @@ def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: 
     ]
     copies = sum(each.from_registry for each in found) / max(1, *(each.size for each in found))
     summary = f"{counted(len(found), 'pull')} of {short_name(found[0].image)}. The registry sent {copies:.1f} copies."
-    text = [Paragraph(summary, "bold"), *missing_reports(known.unknown_nodes), BLANK, Table(columns, rows), LEGEND]
+    text: list[Block] = [Paragraph(summary, "bold"), *missing_reports(known.unknown_nodes), BLANK, Table(columns, rows)]
+    text.append(legend(found))
     finish({"copies": copies, "pulls": found}, text, _exit_code(known), as_json=as_json)
 
 

@@ -90,7 +90,7 @@ def _traffic(nodes: NodeList) -> list[tuple[str, str | Styled]]:
     saved: str | Styled = f"nothing yet: containerd has pulled nothing {period}"
     if traffic.saved_share is not None:
         saved = Styled(f"{percent(traffic.saved_share)} of the bytes that were pulled {period}", "bold")
-    missing = f"incomplete: some bytes of {counted(nodes.incomplete_nodes, 'node')} were not counted"
+    missing = f"incomplete: {counted(nodes.incomplete_nodes, 'node')} may have pulled bytes that were not counted"
     return [
         ("from peers", size(traffic.from_peers) + across),
         ("from registry", size(traffic.from_registries)),

@@ -18,13 +18,20 @@ _MARKS = {
     "peers": Styled("█", PEERS),
     "registry": Styled("▒", REGISTRY),
     "unpacking": Styled("░"),
+    "failover": Styled("x", "bold red"),
 }
-LEGEND = Paragraph("   ".join(f"{mark.text} {kind}" for kind, mark in _MARKS.items()), "dim")
 #: A pull belongs to a rollout if it begins at most this many seconds after the pulls before it have ended.
 _GAP_S = 20
 
 #: A key of `_MARKS`, and the Unix times of a beginning and an end.
 Step = tuple[str, float, float]
+
+
+def legend(pulls: Iterable[PullInfo]) -> Paragraph:
+    """Return what the characters mean. The failover is left out if there is none, since it would look like a result."""
+    has_failover = any(part.latest_failovers for pull in pulls for part in pull.parts)
+    kinds = (kind for kind in _MARKS if has_failover or kind != "failover")
+    return Paragraph("   ".join(f"{_MARKS[kind].text} {kind}" for kind in kinds), "dim")
 
 
 def start_of(pull: PullInfo) -> float:
@@ -48,6 +55,7 @@ def part_steps(pull: PullInfo, part: PartInfo) -> list[Step]:
         return []
     end_s = part.stretches[-1].ended_s if part.stretches and part.state == "complete" else pull.seconds
     steps = [("waiting", part.requested_s, end_s), *((it.source, it.began_s, it.ended_s) for it in part.stretches)]
+    steps += [("failover", each.at_s, each.at_s) for each in part.latest_failovers]
     return [] if part.state == "present" else [(kind, pull.began_at + a, pull.began_at + b) for kind, a, b in steps]
 
 
@@ -59,16 +67,21 @@ def pull_steps(pull: PullInfo) -> list[Step]:
 
 
 def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
-    """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown."""
+    """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown.
+
+    A node that pulls the image again begins another rollout, unless its pull has failed. The page has the same rules.
+    """
     images = {each.image for each in pulls if each.id == pull_id}
     found: list[PullInfo] = []
-    ended_at = 0.0
+    ended_at, pulled = 0.0, set[str]()
     for each in sorted((each for each in pulls if each.image in images), key=start_of):
-        if start_of(each) > ended_at + _GAP_S:
+        if start_of(each) > ended_at + _GAP_S or each.node in pulled:
             if any(it.id == pull_id for it in found):
                 break
-            found = []
+            found, pulled, ended_at = [], set(), 0.0
         found.append(each)
+        if each.state != "failed":
+            pulled.add(each.node)
         ended_at = max(ended_at, end_of(each))
     return sorted(found, key=lambda each: start_of(each) - end_of(each))
 

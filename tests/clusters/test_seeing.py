@@ -66,10 +66,31 @@ def test_the_figures_outlive_the_mirrors(simulator: Simulator, hosts: int, at_on
         assert seen["traffic"]["from_registries"] == sum(each.registry_bytes for each in outcome.pulls)
         assert seen["traffic"]["saved_share"] == pytest.approx(1 - outcome.copies / hosts, abs=0.001)
         assert seen["now_at"] - seen["since_at"] > looks[0]
-        assert seen["incomplete_nodes"] == 0
     assert sorted(each["node"] for each in upgraded["finished"]) == sorted(f"n{host}" for host in range(hosts))
     assert sum(each["from_registries"] for each in upgraded["history"]) == upgraded["traffic"]["from_registries"]
-    assert silent["incomplete_nodes"] == 1
+    assert [each["incomplete_nodes"] for each in (upgraded, silent, lost)] == [0, 1, 1]
+
+
+@pytest.mark.parametrize("loss", [Mishap.CRASH, Mishap.RESTART], ids=["killed", "stopped"])
+@pytest.mark.parametrize("missed", ["nothing", "during the upgrade", "after the loss"])
+def test_the_share_is_right_or_incomplete(simulator: Simulator, missed: str, loss: Mishap) -> None:
+    """After an upgrade of all mirrors and the loss of one, the share is within 5 points of the registry's log.
+
+    If a node has pulled while its mirror was down, it is not. Then that node counts as incomplete.
+    """
+    upgrade = [Fault(Mishap.RESTART, 8 + 6 * host, 4, host) for host in range(4)]
+    unseen = {"nothing": [], "during the upgrade": [Pull(2, "other", 22)], "after the loss": [Pull(0, "other", 47)]}
+    pulls = [*(Pull(host, "app", 0.05 * bool(host)) for host in range(4)), *unseen[missed]]
+    images, faults = [Image("app", [5 * MB]), Image("other", [5 * MB])], [*upgrade, Fault(loss, 45, 30, host=0)]
+    outcome = simulator.run(Scenario([Host()] * 4, images, pulls, faults, looks_s=[40, 60, 90]))
+    assert not outcome.errors
+    upgraded, lost, back = (outcome.seen[at_s, "n1"] for at_s in (40, 60, 90))
+    logged = 1 - sum(each.registry_bytes for each in outcome.pulls) / (5 * MB * len(pulls))
+    for seen in (lost, back):
+        assert (abs(seen["traffic"]["saved_share"] - logged) < 0.05) == (missed == "nothing")
+    assert upgraded["incomplete_nodes"] == (missed == "during the upgrade")
+    assert lost["incomplete_nodes"] == 1 + (missed == "during the upgrade")  # nobody knows what n0 pulls
+    assert back["incomplete_nodes"] == (missed != "nothing")
 
 
 def test_a_restart_right_after_a_pull(simulator: Simulator) -> None:
@@ -103,11 +124,15 @@ _CAUSES = {
     "wait for the root": (_TOGETHER, r"n0 sent .* still on its way: the registry sent n0 20.0 MB at 2.\d MB/s"),
     "killed holder": (
         replace(_LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, 17, 60, host=0)], uplink=2 * MB),
-        r"n0 stopped sending after [23].\ds; the registry sent the layer's other 1[3-6].\d MB at 2.\d MB/s",
+        r"n0 broke off after [23].\ds; the registry sent the layer's other 1[3-6].\d MB in ",
     ),
     "hand-back": (
         replace(_LATER, hosts=[Host(link=20 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
-        r"the peers had sent too little, so the mirror left the rest to the registry",
+        r"n0 had sent only .* So the mirror left the rest to the registry, which sent",
+    ),
+    "slow unpacking": (
+        replace(_LATER, hosts=[_PATIENT, replace(_PATIENT, unpacks_s=13)]),
+        r"^1[23].\ds of 13.\ds went to unpacking",
     ),
 }
 

@@ -254,6 +254,6 @@ def test_every_view_is_accessible(page: Page) -> None:
     page.serve(fleet)
     story = f"pulls/{fleet.mirrors[0].state.running[0].id}"
     views = {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Timeline"}
-    for path, text in (views | {story.replace("pulls", "rollouts"): "copies to 3 nodes"}).items():
+    for path, text in (views | {story.replace("pulls", "rollouts"): "copies for 3 nodes"}).items():
         page.open(path, text)
         assert page.barriers() == [], path

@@ -36,7 +36,7 @@ function saved({ traffic: { saved_share, from_peers, from_registries }, now_at, 
         <div><dt>${key("peers", "Peers")}</dt><dd>${bytes(from_peers)}</dd></div>
         <div><dt>${key("registry", "Registries")}</dt><dd>${bytes(from_registries)}</dd></div>
       </dl>
-      ${incomplete_nodes ? html`<p class="note">Incomplete: some bytes of ${count(incomplete_nodes, "node")} were not counted.</p>` : nothing}
+      ${incomplete_nodes ? html`<p class="note">Incomplete: ${count(incomplete_nodes, "node")} may have pulled bytes that were not counted.</p>` : nothing}
     </section>
   `;
 }

@@ -319,8 +319,6 @@ function events(pull) {
     present && `${count(present, "layer was", "layers were")} on the node already.`,
     ...[...new Set(reasons)].map((why) => `The registry sent ${count(reasons.filter((each) => each === why).length, "layer")}: ${why}.`),
     failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,
-    peers.length > 1 && pull.slowest_peer && `The slowest peer was ${pull.slowest_peer}.`,
-    pull.handed_back && "The pull was too slow, so the mirror left the rest to the registry.",
   ].filter(Boolean);
 }
 

@@ -6,7 +6,7 @@ import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { key } from "./widgets.js";
 
 /** The kinds of steps, in the order in which they cover each other. */
-const KINDS = { wait: "Waiting", peers: "From peers", registry: "From the registry", unpacking: "Unpacking" };
+const KINDS = { wait: "Waiting", peers: "From peers", registry: "From the registry", unpacking: "Unpacking", broken: "Failover" };
 
 const step = (pull, kind, began, ended, text = KINDS[kind]) => ({ kind, from: pull.began_at + began, to: pull.began_at + ended, text });
 const unpacking = (pull) => (pull.unpacking_s ? [step(pull, "unpacking", pull.seconds, pull.seconds + pull.unpacking_s)] : []);
@@ -16,7 +16,8 @@ function partSteps(pull, part) {
   if (part.requested_s === null || part.state === "present") return [];
   const end = (part.state === "complete" && part.stretches.at(-1)?.ended_s) || pull.seconds;
   const sent = (each) => step(pull, each.source, each.began_s, each.ended_s, `${bytes(each.bytes)} from ${senders(each)}`);
-  return [step(pull, "wait", part.requested_s, end), ...part.stretches.map(sent)];
+  const failed = ({ node, at_s, reason }) => step(pull, "broken", at_s, at_s, `${node} failed (${reason})`);
+  return [step(pull, "wait", part.requested_s, end), ...part.stretches.map(sent), ...part.latest_failovers.map(failed)];
 }
 
 /** One row for the tag, each part that was downloaded, and the unpacking. `nameOf` returns the label of a part. */
@@ -39,7 +40,7 @@ export function rolloutWaterfall({ pulls, from_registry }, urlOf, most) {
   };
   const slowest = [...pulls].sort((a, b) => endOf(b) - startOf(b) - (endOf(a) - startOf(a))).slice(0, most);
   const copies = (from_registry / Math.max(1, ...pulls.map((pull) => pull.size))).toFixed(1);
-  const note = `${pulls.length > most ? `the slowest ${most}` : "the slowest first"} · the registry sent ${copies} copies to ${count(pulls.length, "node")}`;
+  const note = `${pulls.length > most ? `the slowest ${most}` : "the slowest first"} · the registry sent ${copies} copies for ${count(pulls.length, "node")}`;
   return chart(note, slowest.map(row), Math.min(...pulls.map(startOf)), Math.max(...pulls.map(endOf)));
 }
 
@@ -47,7 +48,8 @@ function chart(note, rows, start, end) {
   if (!rows.length) return nothing;
   const share = (seconds) => `${((100 * seconds) / Math.max(end - start, 0.001)).toFixed(2)}%`;
   const mark = ({ kind, from, to, text }) =>
-    html`<i class=${kind} title="${text}: ${duration(to - from)}" .style="left:${share(from - start)};width:${share(to - from)}"></i>`;
+    html`<i class=${kind} title=${to > from ? `${text}: ${duration(to - from)}` : text} .style="left:${share(from - start)};width:${share(to - from)}"></i>`;
+  const kinds = new Set(rows.flatMap(([, steps]) => steps.map(({ kind }) => kind)));
   const row = ([label, steps]) => html`
     <li>
       <span class="cut">${label}</span>
@@ -59,7 +61,7 @@ function chart(note, rows, start, end) {
     <section aria-labelledby="timeline">
       <div class="heading">
         <h2 id="timeline">Timeline</h2><span class="muted">${note}</span>
-        <p class="legend">${Object.entries(KINDS).map(([kind, text]) => key(kind, text))}</p>
+        <p class="legend">${Object.entries(KINDS).map(([kind, text]) => (kinds.has(kind) ? key(kind, text) : nothing))}</p>
       </div>
       <ul class="card waterfall">
         ${rows.map(row)}

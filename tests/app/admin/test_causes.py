@@ -1,22 +1,31 @@
 """The sentence about a pull. `tests/clusters/test_seeing.py` has the causes that come from real mirrors."""
 
+from collections.abc import Sequence
+
 import pytest
 from msgspec.structs import replace
 
 from app.admin.causes import cause
-from app.admin.documents import PartInfo, PullInfo, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
 from tests.app.admin.fakes import MB, fake_pull
 
 
-def _pull(*layers: list[StretchInfo], node: str = "n1", resolving_s: float = 0, unpacking_s: float = 0) -> PullInfo:
-    parts = [PartInfo("", "layer", 0, 0, "complete", wait_s=each[0].began_s, stretches=each) for each in layers]
+def _pull(
+    *layers: list[StretchInfo],
+    node: str = "n1",
+    resolving_s: float = 0,
+    unpacking_s: float = 0,
+    failovers: Sequence[Failover] = (),
+) -> PullInfo:
+    part = PartInfo("", "layer", 0, 0, "complete", requested_s=0, latest_failovers=list(failovers))
+    parts = [replace(part, wait_s=each[0].began_s, stretches=each) for each in layers]
     seconds = max(each[-1].ended_s for each in layers)
     times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": resolving_s + seconds + unpacking_s}
     return replace(fake_pull(node, "app", 1), began_at=100, seconds=seconds, parts=parts, **times)
 
 
-def _sent(peer: str, began_s: float, ended_s: float, megabytes: int, *, follows_failure: bool = False) -> StretchInfo:
-    return StretchInfo("peers", began_s, ended_s, megabytes * MB, [peer], follows_failure)
+def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> StretchInfo:
+    return StretchInfo("peers", began_s, ended_s, megabytes * MB, peers.split())
 
 
 _SENTENCES = {
@@ -25,12 +34,19 @@ _SENTENCES = {
     "7.0s of 8.0s went to waiting, longest for a layer from n2.": _pull([_sent("n2", 7, 8, 8)]),
     "20.0s of 20.0s went to the download: n2, n3 sent 60.0 MB at 3.0 MB/s; n3 took longest,"
     " with 20.0 MB at 1.0 MB/s.": (_pull([_sent("n2", 0, 1, 40)], [_sent("n3", 0, 20, 20)])),
-    "n3 stopped sending after 4.0s; n2, 2.0s later, sent the layer's other 56.0 MB at 4.0 MB/s.": _pull(
-        [_sent("n3", 0, 4, 20), _sent("n2", 6, 20, 56, follows_failure=True)]
+    # Several holders have sent parts of the layer, and the dead one was tried again.
+    "n3 broke off after 4.0s; n2 sent the layer's other 64.0 MB in 16.0s, with 4.0s of waiting.": _pull(
+        [_sent("n2 n3 n4", 0, 4, 20), _sent("n2", 6, 10, 30), _sent("n2", 12, 20, 34)],
+        failovers=[Failover("n3", 4, "closed"), Failover("n3", 11, "refused")],
     ),
-    "40.0s of 44.0s went to unpacking, after the last byte had arrived. n3 stopped sending after 1.0s; n2 sent the"
-    " layer's other 3.0 MB at 1.0 MB/s.": _pull(
-        [_sent("n3", 0, 1, 20), _sent("n2", 1, 4, 3, follows_failure=True)], unpacking_s=40
+    "n3 timed out after 6.0s; n2 sent the layer's 8.0 MB in 2.0s.": _pull(
+        [_sent("n2", 6.1, 8, 8)], failovers=[Failover("n3", 6, "timeout")]
+    ),
+    "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s. n3 failed after 0ms; n2 sent the layer's 8.0 MB"
+    " in 10.0s.": _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
+    "40.0s of 44.0s went to unpacking, after the last byte had arrived. n3 stalled after 1.0s; n2 sent the"
+    " layer's other 3.0 MB in 3.0s.": _pull(
+        [_sent("n3", 0, 1, 20), _sent("n2", 1, 4, 3)], unpacking_s=40, failovers=[Failover("n3", 1, "stalled")]
     ),
 }
 

@@ -52,6 +52,17 @@ def test_only_changes_are_sent() -> None:
     assert [name in (first, second) for name, _ in bench.sent[2:]] == [True, False]
 
 
+def test_an_idle_mirror_renews_its_logbook() -> None:
+    """Otherwise its neighbours would drop it at once when the mirror ends after an idle day."""
+    bench, counts = Bench(), []
+    for seconds in (0, HOUR_S - 1, 2):
+        bench.clock.now += seconds
+        bench.books.write(0, [], Details([], []), is_pulling=False)
+        bench.books.send()
+        counts.append(len(bench.sent))
+    assert counts == [2, 2, 4]
+
+
 def test_large_pulls_are_left_out() -> None:
     """A logbook fits into a message, and keeps the latest pulls."""
     bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]

@@ -44,7 +44,7 @@ def test_running_pull() -> None:
         ("layer", "waiting"),
     ]
     moving, waiting = document.parts[3:]
-    assert (moving.source, moving.peers, moving.wait_s, moving.bytes_per_s) == ("peers", ["node-2"], 1, 5 * MB)
+    assert (moving.source, moving.peers, moving.wait_s, moving.bytes_per_s) == ("peers", ["node-2"], 1, 2.5 * MB)
     assert (waiting.wait_s, waiting.bytes_per_s) == (2, None)
 
 

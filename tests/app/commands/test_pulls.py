@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import PartInfo, PullInfo, PullList, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, PullList, StretchInfo
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
@@ -61,7 +61,7 @@ def test_progress_bar(node: NodeApi) -> None:
 
 
 def test_one_pull(node: NodeApi) -> None:
-    """With an ID, each layer has its source, wait, rate and failovers, and the reason for the registry."""
+    """With an ID, each layer has its source, wait and rate. The reason for the registry follows."""
     node.answers(_RUNNING)
     assert words(run(node.url, "pulls", "1a2b3c4d")) == [
         "image docker.io/library/redis:7",
@@ -69,18 +69,16 @@ def test_one_pull(node: NodeApi) -> None:
         "node n1",
         "state running for 10.0s, 10s left",
         "received 60.0 MB of 120.0 MB, at 6.0 MB/s",
-        "peers 45.0 MB, the slowest was n3",
+        "peers 45.0 MB",
         "registry 15.0 MB",
-        "deadline missed, so the rest was left to the registry (--max-slowdown)",
         "",
-        "PART DIGEST SIZE STATE FROM 0s 10.0s WAIT RATE FAILOVERS WHY",
-        "config aaaaaaaaaaaa 900 B present - - - - -",
-        "layer bbbbbbbbbbbb 40.0 MB complete n2 20ms - - -",
-        "layer cccccccccccc 80.0 MB 25% n2,n3,registry 1.5s 4.0 MB/s 2 peers_failed",
+        "PART DIGEST SIZE STATE FROM 0s 10.0s WAIT RATE",
+        "config aaaaaaaaaaaa 900 B present - - -",
+        "layer bbbbbbbbbbbb 40.0 MB complete n2 20ms -",
+        "layer cccccccccccc 80.0 MB 25% n2,n3,registry 1.5s 4.0 MB/s",
         "· waiting █ peers ▒ registry ░ unpacking",
         "",
-        "From the registry: cccccccccccc",
-        "the nodes failed",
+        "1 layer from the registry: the nodes failed.",
     ]
 
 
@@ -94,19 +92,22 @@ def _timed(node: str, began_at: float, source: str, seconds: float) -> PullInfo:
 
 
 def test_the_time_axis(node: NodeApi) -> None:
-    """Below the cause, the tag, the wait, the bytes and the unpacking have their places. That fits into 80 columns."""
-    node.answers(_timed("n1", 100, "peers", 18))
+    """Below the cause, the tag, the wait, the bytes, a failover and the unpacking have their places, in 80 columns."""
+    pull = _timed("n1", 100, "peers", 18)
+    node.answers(replace(pull, parts=[replace(pull.parts[0], latest_failovers=[Failover("n3", 7, "closed")])]))
     lines = without_colours(run(node.url, "pulls", "a", columns=80).stdout).splitlines()
     start = next(each.index("0s") for each in lines if each.startswith("PART"))
     rows = [each[start : start + 30].rstrip() for each in lines if each.startswith(("tag", "layer", "unpacking"))]
-    assert rows == ["▒▒", "  ···" + "█" * 15, " " * 20 + "░" * 10]
+    assert rows == ["▒▒", "  ···████x██████████", " " * 20 + "░" * 10]
     assert "That is why." in lines
+    assert lines[-1].endswith("x failover")
     assert max(map(len, lines)) <= 80
 
 
 def test_rollout(node: NodeApi) -> None:
-    """The pulls of the same image and time share an axis, the slowest first."""
+    """The pulls of the same image and time share an axis, the slowest first. A node's next pull is not part of it."""
     others = [_timed("earlier", 10, "peers", 8), _timed("later", 200, "peers", 8)]
+    others.append(replace(_timed("n1", 135, "peers", 8), id="again"))
     others.append(replace(_timed("other", 100, "peers", 8), image="nginx:1"))
     node.answers(_pulls([], [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]))
     assert words(run(node.url, "pulls", "of-n1", "--rollout"))[:5] == [

@@ -116,7 +116,7 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         "from registry 100.0 MB",
         "to peers 300.0 MB",
         "saved 75% of the bytes that were pulled in the last 0s",
-        "incomplete: some bytes of 1 node were not counted",
+        "incomplete: 1 node may have pulled bytes that were not counted",
         "",
         "outage: quay.io is down for 1 node",
         "failed: node-2",

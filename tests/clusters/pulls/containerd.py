@@ -184,6 +184,8 @@ class Containerd:
             self._bypass(result, layers)
         else:
             self._fetch_all(result, layers, nullcontext() if self._is_new else Slots(_SLOTS))
+        if self.host.unpacks_s:
+            gevent.sleep(self.host.unpacks_s)
         name = f"{registry.NAME}/{result.pull.image}{':' if result.pull.by_tag else '@'}{reference}"
         target = pb.Descriptor(media_type=top.media_type.encode(), digest=top.digest, size=top.size)
         self.images[name] = pb.Image(name=name.encode(), target=target, updated_at=_now())

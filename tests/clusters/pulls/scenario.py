@@ -28,6 +28,8 @@ class Host:
     snapshotter: str = "overlayfs"
     #: The speed at which it receives, if that is not `link`.
     receives: float | None = None
+    #: How long containerd unpacks an image after its last byte.
+    unpacks_s: float = 0.0
 
 
 @dataclass(frozen=True)
