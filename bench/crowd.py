@@ -191,14 +191,14 @@ class Crowd:
     def _push_pull(self) -> None:
         with socket.create_connection(self._node, 10) as stream:
             stream.sendall(self._state(join=False))
-            self._read_state(stream, reply=True)
+            self._read_state(stream)
 
     def _answer_stream(self, stream: socket.socket, _peer: tuple[str, int]) -> None:
-        self._read_state(stream, reply=False)
+        self._read_state(stream)
         stream.sendall(self._state(join=False))
 
-    def _read_state(self, stream: socket.socket, *, reply: bool) -> None:
-        decoder, message = StreamDecoder(reply=reply), None
+    def _read_state(self, stream: socket.socket) -> None:
+        decoder, message = StreamDecoder(), None
         while message is None and (data := stream.recv(65536)):
             message = decoder.feed(data)
         if isinstance(message, PushPull):

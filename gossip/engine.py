@@ -46,18 +46,17 @@ class SwimEngine:
         notify: Callable[[Notice], None],
         bind: Address | None = None,
         keyring: Callable[[], Keyring | None] = lambda: None,
-        label: bytes = b"",
     ) -> None:
         """`local` has this node's public address. `bind` is the address to listen on, if it differs; its host can be ""
         for all interfaces.
 
         `start` calls `keyring`. If that returns keys, all gossip is encrypted.
-        Gossip with a different `label` is ignored. `notify` gets the engine's log lines and must not switch greenlets.
+        `notify` gets the engine's log lines and must not switch greenlets.
         """
         host, port = bind or (local.host, local.port)
         self._bind = host or ("::" if ":" in local.host else "0.0.0.0"), port  # noqa: S104 (the caller asked for it)
         self._settings = settings
-        self._make_swim: Callable[[], Swim] = lambda: Swim(settings, local, rng, Security(keyring(), label))
+        self._make_swim: Callable[[], Swim] = lambda: Swim(settings, local, rng, Security(keyring()))
         self._notify = notify
         self._lock = get_original("_thread", "allocate_lock")()
         self._swim: Swim | None = None  # None before the start
@@ -82,7 +81,7 @@ class SwimEngine:
         return frozenset() if self._swim is None else self._swim.prober.by_stream_only
 
     def start(self, listener: MembershipListener) -> None:
-        """See `Membership.start`. Raises `UsageError` if `local` or the label can't be sent to others."""
+        """See `Membership.start`. Raises `UsageError` if `local` can't be sent to others."""
         if self._swim is not None:
             raise UsageError("the gossip engine has been started already")
         swim = self._make_swim()

@@ -10,7 +10,7 @@ class WireError(GossipError):
 
 
 class Foreign(WireError):
-    """Gossip with another label or key: from another cluster, or from a node with a wrong configuration."""
+    """Gossip with another key: from another cluster, or from a node with a wrong configuration."""
 
 
 class UsageError(GossipError):

@@ -1,5 +1,5 @@
 # Comments that start with `--` document the value below them. README.md is generated from them. After a change, run:
-#   python -m tests.chart.readme > helm/README.md
+#   make reference
 
 # === The values that most users set ===
 
@@ -54,8 +54,6 @@ access:
 containerd:
   # -- containerd's socket. The pod mounts its directory, because containerd creates a new socket when it restarts.
   socket: /run/containerd/containerd.sock
-  # -- The containerd namespace whose images are served. The kubelet uses `k8s.io`.
-  namespace: k8s.io
   # -- containerd's content directory. The pod mounts it read-only.
   contentPath: /var/lib/containerd/io.containerd.content.v1.content
   # -- containerd's configuration file. It tells which directories `config_path` has, and `rykte doctor` reads it to explain
@@ -88,8 +86,6 @@ containerd:
     # ["pull", "resolve"]`. Let a mirror resolve tags only if it distinguishes the registries. For example, a proxy of
     # Docker Hub would return Docker Hub's `team/app:1.0` instead of the one in your private registry.
     additionalMirrors: []
-    # -- Timeout for containerd's connection to a mirror. containerd before 2.1 ignores it.
-    dialTimeout: 200ms
     # -- Whether containerd may ask other hosts, and finally the registry itself, if no mirror has the content. Set it
     # to `false` for air-gapped clusters: then a pull fails if no mirror has the image. If `mirroredRegistries` is set,
     # `false` applies only to the registries in that list.
@@ -104,8 +100,6 @@ containerd:
 
 # -- Regular expressions. Images whose `registry/repository[:tag]` matches one are neither served nor advertised.
 registryFilters: []
-# -- The registry for requests that don't name one.
-defaultRegistry: docker.io
 # -- Whether the mirrors may resolve tags. If not, the registries resolve all tags, and pulls by tag fail while a registry
 # is down.
 resolveTags: true
@@ -129,16 +123,12 @@ gossip:
   # -- `swim` is built in. `serf` runs a stock Serf agent in a sidecar (Kubernetes 1.29 and later). docs/how-to/serf.md
   # compares them.
   engine: swim
-  # -- Whether the cluster's key also encrypts the gossip. If you change it, restart all pods at the same time.
-  encrypt: true
   # -- The cluster's key in base64 (`rykte keygen`). It protects the registry port and the gossip. To change it, set the
   # new and the old key, one per line: the first one is used, and both are accepted. Empty: the first install creates a
   # key, and upgrades keep it. If you render the chart without the cluster (Argo CD, `helm template`), a Job creates it.
   key: ""
   # -- Name of an existing Secret with the cluster's key. Its entry `keys` has one key in base64 per line.
   existingSecret: ""
-  # -- For `swim`: a text in all gossip of this cluster. Gossip with another label is ignored.
-  label: ""
   serf:
     image:
       # -- For `serf`: an image with the program `serf`. There is no official one.
@@ -147,52 +137,28 @@ gossip:
       tag: ""
       # -- Digest of this image. If it is set, the tag has no effect.
       digest: ""
-      # -- Pull policy of this image.
-      pullPolicy: IfNotPresent
     # -- Resources of the agent's container.
     resources:
       requests: {cpu: 20m, memory: 32Mi}
       limits: {memory: 128Mi}
 
 bootstrap:
-  # -- How a pod finds the first members. `dns`: by the chart's headless Service. `static`: from the list `peers`. `http`:
-  # from a list at `httpURL`. `lease`: from a Lease that contains the address of an elected pod. This needs no DNS, but
-  # gives the pods a token for the API server and the right to write the Lease. `none`: not at all.
+  # -- How a pod finds the first members. `dns`: by the chart's headless Service. `lease`: from a Lease that contains the
+  # address of an elected pod. This needs no DNS, but gives the pods a token for the API server and the right to write
+  # the Lease.
   kind: dns
   # -- For `dns`: a DNS name with the addresses of some members. Empty: the headless Service.
   dnsName: ""
-  # -- For `static`: some members, as `host` or `host:port`.
-  peers: []
-  # -- For `http`: URL of a list of some members, one `host[:port]` per line.
-  httpURL: ""
 
 topology:
-  # -- Zone of all nodes. Peers in the same zone are asked first. Empty: the label `topology.kubernetes.io/zone`, which
-  # pods can read on Kubernetes 1.35 and later.
-  zone: ""
-  # -- Whether the mirrors read this label from the API server, for Kubernetes before 1.35. Gives the pods a token and
-  # the right to read nodes.
+  # -- Whether the mirrors read their zone from the API server, for Kubernetes before 1.35. Gives the pods a token and
+  # the right to read nodes. Later versions pass the label `topology.kubernetes.io/zone` to the pods. Peers in the same
+  # zone are asked first.
   fromAPI: false
 # -- Key of a taint that the mirror removes from its node when the mirror is ready. So other pods can't pull images
 # before that. New nodes have to register with this taint. Gives the pods a token and the right to read and change all
 # nodes.
 startupTaint: ""
-
-resolve:
-  # -- If no candidate has responded after this time, the mirror also asks the next three.
-  timeout: 20ms
-
-verify:
-  # -- How many bytes per second are hashed in the background, to find content that was damaged before the mirror
-  # started. 0: content is only hashed when it is first requested.
-  rate: 25MB
-  # -- Whether layers from peers are hashed while they are relayed: `always`, or only from `suspects`, which are
-  # peers that sent wrong bytes or broke off a download in the last ten minutes.
-  relayed: suspects
-
-herd:
-  # -- Whether nodes that pull the same new image at the same time share one download from its registry.
-  enabled: true
 
 # -- A pull takes at most this many times as long as without Rykte, plus 2 s. If the peers are too slow for that, the rest
 # comes from the registry. `1.2` prefers speed to saved traffic. With `off`, a slow peer stays in use while it delivers.
@@ -200,23 +166,15 @@ herd:
 maxSlowdown: 2
 
 upload:
-  # -- Maximum number of bodies larger than 4 MiB that a node sends to other mirrors at the same time. 0: no limit.
-  slots: 0
-  # -- Maximum number of bytes per second that a node sends to other mirrors. 0: no limit.
+  # -- Maximum number of bytes per second that a node sends to other mirrors, such as `50MB`. 0: no limit.
   rate: "0"
-
-# -- How long running requests may continue when a pod stops.
-drainTimeout: 30s
-# -- Seconds until a stopping pod is killed. Empty: as long as the drain needs. Helm refuses a shorter time.
-terminationGracePeriodSeconds: ""
 
 log:
   # -- Minimum level of log lines: `debug`, `info`, `warning` or `error`.
   level: info
-  # -- `json` or `console`.
-  format: json
 
-# -- Additional environment variables of the mirror's container: `[{name: …, value: …}]`.
+# -- Additional environment variables of the mirror's container. They set the options that have no value here
+# (docs/reference/options.md). For example, `[{name: RYKTE_HERD, value: "false"}]` turns shared downloads off.
 extraEnv: []
 # -- Init containers that run before the one that writes hosts.toml.
 extraInitContainers: []
@@ -232,10 +190,6 @@ updateStrategy:
   # -- On how many nodes the old and the new pod may run at the same time. Values other than 0 need `access.kind:
   # nodePort`, because two pods can't use the same hostPort.
   maxSurge: 0
-# -- Number of old revisions of the DaemonSet to keep.
-revisionHistoryLimit: 10
-# -- Seconds that a new pod has to be ready before the update continues.
-minReadySeconds: 0
 
 # -- Priority class of the pods. Some managed clusters allow the default only in kube-system.
 priorityClassName: system-node-critical
@@ -262,17 +216,6 @@ securityContext:
   allowPrivilegeEscalation: false
   capabilities: {drop: [ALL]}
 
-probes:
-  # -- Maximum time for the start, in seconds.
-  startupSeconds: 120
-  # -- Seconds between two readiness checks.
-  readinessPeriodSeconds: 5
-  liveness:
-    # -- Whether Kubernetes restarts a mirror that can't recover by itself.
-    enabled: true
-    # -- Seconds between two liveness checks.
-    periodSeconds: 10
-
 serviceAccount:
   # -- Name of the ServiceAccount. Empty: the name of the other objects.
   name: ""
@@ -280,10 +223,6 @@ serviceAccount:
   annotations: {}
 
 service:
-  # -- Annotations of the headless Service that the pods use to find each other.
-  peersAnnotations: {}
-  # -- For `access.kind: nodePort`: annotations of the Service that containerd uses.
-  registryAnnotations: {}
   # -- Annotations of the Service for the metrics.
   metricsAnnotations: {}
 
@@ -297,30 +236,12 @@ networkPolicy:
   # -- Who may read the metrics, as the field `from` of a NetworkPolicy. Empty: everybody. The metrics contain names of
   # images and nodes. The kubelet's health checks always work.
   metricsFrom: []
-  # -- Additional ingress rules.
-  extraIngress: []
 
 serviceMonitor:
   # -- Whether to create a ServiceMonitor for the Prometheus operator.
   enabled: false
   # -- Interval between scrapes.
   interval: 60s
-  # -- Timeout of a scrape. Not longer than the interval.
-  scrapeTimeout: 30s
-  # -- Labels that your Prometheus selects.
-  labels: {}
-  # -- Relabelings of the targets.
-  relabelings: []
-  # -- Relabelings of the samples.
-  metricRelabelings: []
-
-podMonitor:
-  # -- Whether to create a PodMonitor for the Prometheus operator. Use either this or the ServiceMonitor.
-  enabled: false
-  # -- Interval between scrapes.
-  interval: 60s
-  # -- Timeout of a scrape. Not longer than the interval.
-  scrapeTimeout: 30s
   # -- Labels that your Prometheus selects.
   labels: {}
   # -- Relabelings of the targets.
@@ -353,8 +274,6 @@ grafanaDashboard:
     folder: ""
     # -- Whether Grafanas in other namespaces may import the dashboard.
     allowCrossNamespaceImport: true
-    # -- How often the operator writes the dashboard again.
-    resyncPeriod: 10m
 
 uninstall:
   # -- Whether the uninstall restores the hosts.toml files. Without effect if `containerd.hosts.write` is false.
@@ -362,11 +281,6 @@ uninstall:
   # -- Maximum time for all nodes together. Keep it shorter than `helm uninstall --timeout`, which is 5 minutes by
   # default. Kubernetes starts about 20 pods per second, so 5,000 nodes need more than 4 minutes.
   timeout: 4m
-
-test:
-  # -- The image that `helm test` pulls through a mirror. Empty: the mirror's own image, which every node has, but
-  # without its layers, which containerd may have discarded.
-  image: ""
 
 # -- Replaces the chart's name in the names of its objects. The release's name stays in front.
 nameOverride: ""

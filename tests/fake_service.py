@@ -112,10 +112,10 @@ def main(argument: str) -> None:
     """Run the server like the product's command."""
     wishes: dict[str, Any] = json.loads(argument)
     drain_s = wishes.get("drain_s", 5.0)
-    adopt_logging("debug" if wishes.get("debug") else "info", "json")
+    adopt_logging("debug" if wishes.get("debug") else "info")
 
     def load() -> FakeService:
-        configure("info", "json")
+        configure("info")
         if "refuse" in wishes:
             raise StartError(wishes["refuse"])
         return FakeService(

@@ -97,7 +97,7 @@ class Store(Document, frozen=True):
     kept_bytes: int
     dropped_layers: int
     incomplete_images: int
-    checked: Checked | None
+    checked: Checked
 
 
 class Gossip(Document, frozen=True):
@@ -105,7 +105,6 @@ class Gossip(Document, frozen=True):
 
     encrypted: bool
     keys: int
-    label: str
 
 
 class Status(Document, frozen=True):

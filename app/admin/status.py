@@ -55,7 +55,7 @@ class NodeStatus:
 
     def status(self) -> Status:
         reason, config, keys, diagnosis = self.not_ready(), self.config, self.keys(), self.diagnosis()
-        is_serf = config.engine == "serf"  # the agent has the keys, the label and the gossip address
+        is_serf = config.engine == "serf"  # the agent has the keys and the gossip address
         return Status(
             node=config.node_name,
             version=__version__,
@@ -74,7 +74,7 @@ class NodeStatus:
                 kept_bytes=int(total(self.metrics.kept_bytes)),
                 dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
-                checked=Checked(*self.progress()) if config.verify_rate else None,
+                checked=Checked(*self.progress()),
             ),
             traffic=self.traffic(),
             from_peers_at=total(self.metrics.last_success) or None,
@@ -84,7 +84,7 @@ class NodeStatus:
             registries=dict(self.registries()),
             members=dict(self.members_by_state()),
             engine=config.engine,
-            gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys, label=config.gossip_label),
+            gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys),
             addresses={
                 "registry": host_port(*config.registry_addr),
                 "metrics": host_port(*config.metrics_addr),

@@ -10,7 +10,6 @@ from gevent import socket as gevent_socket
 
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.config.config import Config
-from app.config.values import peer
 from app.net.address import Address
 from gossip.membership import Membership
 
@@ -21,8 +20,6 @@ Lookup = Callable[[str, int], list[Address]]
 _LOOKUP_S = 7.0
 # A headless Service without a ready pod has no DNS name. Other errors may be temporary.
 _NO_ADDRESS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
-# Enough for about 3,000 members, of which a node needs only three.
-_MAX_LIST_BYTES = 64 * 1024
 
 
 def lookup(host: str, port: int, *, deadline_s: float = _LOOKUP_S) -> list[Address]:
@@ -67,47 +64,6 @@ class ListBootstrapper(Bootstrapper):
         return found
 
 
-def members_at(url: str, port: int) -> list[Address]:
-    """Get a list of members from a web server. `port` is for members that are listed without one.
-
-    The environment's proxy is tried last, since many proxies reach only servers outside the cluster. Raises
-    `BootstrapError`.
-    """
-    import requests  # takes 6 MB, which other bootstrappers don't need
-    from requests.utils import get_environ_proxies, select_proxy
-
-    from app.net.http_client import NoResponse, fetch
-
-    attempts = {"": False}
-    if proxy := select_proxy(url, get_environ_proxies(url)):
-        attempts[f"through the environment's proxy {proxy.rpartition('@')[2]} "] = True  # without its password
-    problems = []
-    with requests.Session() as session:
-        for way, by_proxy in attempts.items():
-            try:
-                status, body = fetch(session, "GET", url, limit=_MAX_LIST_BYTES, by_proxy=by_proxy)
-            except NoResponse as error:
-                problems.append(f"{way}{error}")
-                continue
-            if status not in (200, 204):
-                raise BootstrapError(f"{url} responds with HTTP {status}: is the list of members there?")
-            return parse_members(body.decode("utf-8", "replace"), url, port)
-    raise BootstrapError(f"{url} {', and '.join(problems)}")
-
-
-def parse_members(text: str, source: str, port: int) -> list[Address]:
-    """Parse a list with one `HOST[:PORT]` per line. `source` is its name, for errors. Raises `BootstrapError`."""
-    members = []
-    for number, line in enumerate(text.splitlines(), 1):
-        if member := line.partition("#")[0].strip():
-            try:
-                host, own_port = peer(member)
-            except ValueError as wrong:
-                raise BootstrapError(f"{source}, line {number}: {member[:80]!r} {wrong}") from wrong
-            members.append((host, own_port or port))
-    return members
-
-
 def _lease(config: Config, membership: Membership) -> Bootstrapper:
     from app.bootstrap.lease import lease_bootstrapper  # imports requests, which takes 6 MB
 
@@ -119,8 +75,5 @@ BOOTSTRAPPERS: Mapping[str, Callable[[Config, Membership], Bootstrapper]] = {
     "none": lambda _config, _: ListBootstrapper(lambda: ()),
     "static": lambda config, _: ListBootstrapper(lambda: config.bootstrap_peers or ()),
     "dns": lambda config, _: ListBootstrapper(lambda: [(config.bootstrap_dns_name or "", config.gossip_addr[1])]),
-    "http": lambda config, _: ListBootstrapper(
-        lambda: members_at(config.bootstrap_http_url or "", config.gossip_addr[1])
-    ),
     "lease": _lease,
 }

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import gevent
@@ -20,7 +21,7 @@ from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.election import RETRY_S, Election, ForeignLease
 from app.config.config import Config
-from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
+from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address
 from app.peers.tags import registry_port
 from gossip.membership import Member, Membership
@@ -109,11 +110,11 @@ class LeaseBootstrapper(Bootstrapper):
         return self.retry_s
 
 
-def lease_bootstrapper(config: Config, membership: Membership) -> LeaseBootstrapper:
+def lease_bootstrapper(config: Config, membership: Membership, account: Path = ACCOUNT) -> LeaseBootstrapper:
     """Make the bootstrapper of a pod. Raises `BootstrapError` outside of one."""
     try:
-        api = KubernetesApi(server_of(os.environ))
-        namespace = config.bootstrap_lease_namespace or account_file("namespace")
+        api = KubernetesApi(server_of(os.environ), account)
+        namespace = account_file("namespace", account)
     except KubernetesError as error:
         raise BootstrapError(f"--bootstrap lease can't be used here: {error}") from error
     return LeaseBootstrapper(

@@ -90,11 +90,12 @@ def serve(context: click.Context, /, **given: Any) -> None:
         context.exit(2)
     # Imported only now, because `--help` and errors in the settings should not wait for gunicorn and gevent.
     from app.server.master import serve as run
+    from app.server.worker import DRAIN_S
     from app.telemetry.log import adopt_logging
 
-    adopt_logging(config.log_level, config.log_format)
+    adopt_logging(config.log_level)
     _report_unknown_variables()
-    run(config.drain_timeout_s, partial(_load, given, had_address=is_own_address(config.advertise_addr)))
+    run(DRAIN_S, partial(_load, given, had_address=is_own_address(config.advertise_addr)))
 
 
 def load_from_environment() -> "Node":
@@ -130,7 +131,7 @@ def _load(given: Given, *, had_address: bool) -> "Node":
     if had_address and not is_own_address(config.advertise_addr):
         raise StartError(f"--advertise-addr {config.advertise_addr} is not an address of this machine now: change it")
 
-    configure(config.log_level, config.log_format)
+    configure(config.log_level)
     from app.node.node import Node
 
     return Node(config)

@@ -141,7 +141,7 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
             *_store(status.store),
             ("access", "open to every client, see --open" if status.open else "by credential"),
             ("engine", status.engine),
-            *_gossip(status.gossip),
+            ("encryption", _encryption(status.gossip)),
             *((f"{name} at", address) for name, address in status.addresses.items()),
         ]
     )
@@ -157,12 +157,11 @@ def _store(store: Store) -> Sequence[tuple[str, str | Styled | None]]:
         ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
         ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
         ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
-        ("checked", f"{store.checked.done} of {store.checked.total} blobs" if store.checked else None),
+        ("checked", f"{store.checked.done} of {store.checked.total} blobs"),
     ]
 
 
-def _gossip(gossip: Gossip | None) -> Sequence[tuple[str, str]]:
+def _encryption(gossip: Gossip | None) -> str:
     if gossip is None:
-        return [("encryption", "the agent's")]
-    encryption = f"on, {counted(gossip.keys, 'key')}" if gossip.encrypted else "off"
-    return [("encryption", encryption), ("label", gossip.label)]
+        return "the agent's"
+    return f"on, {counted(gossip.keys, 'key')}" if gossip.encrypted else "off"

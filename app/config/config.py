@@ -43,8 +43,8 @@ class Config:
     )
     gossip_addr: Address = Option("--gossip-addr [HOST]:PORT", values.listen_address, default=":7946").help(
         "Address of the gossip, UDP and TCP. Give all nodes the same port: it is also the default port of the members"
-        " in `--bootstrap-peers` and other lists. With `--engine serf`, the agent does the gossip. This port is then"
-        " only the default in those lists."
+        " in `--bootstrap-peers` and in DNS. With `--engine serf`, the agent does the gossip. This port is then"
+        " only that default."
     )
     advertise_addr: str = Option(
         "--advertise-addr IP",
@@ -66,18 +66,18 @@ class Config:
         "A taint that is removed from the Kubernetes node `--node-name` once the mirror is ready, so that other pods"
         " pull no images before that. The ServiceAccount needs a ClusterRole with `get` and `patch` for `nodes`."
     )
+    log_level: str = Option(
+        "--log-level LEVEL", values.choice("debug", "info", "warning", "error"), default="info"
+    ).help(
+        "The lowest level that is logged. `debug` adds a line for each request that no peer could serve. The log goes"
+        " to stderr: as text on a terminal, and as JSON lines elsewhere."
+    )
 
     store: str = Option(
         "--store KIND", values.choice("containerd", "layout"), section="Content", default="containerd"
     ).help("Where this node's images are: in `containerd`, or in an OCI image `layout`, which is a plain directory.")
     layout_path: Path | None = Option("--layout-path DIR", needed_by="--store layout").help(
-        "The directory of the image layout."
-    )
-    layout_name: tuple[str, str] | None = Option(
-        "--layout-name REGISTRY/REPOSITORY", values.repository_name, only_with="--store layout"
-    ).help(
-        "A layout can contain tags without an image name. They belong to this repository. Without this option, they"
-        " and their manifests are not served."
+        "For `--store layout`: the directory. Its images need full names, such as `docker.io/library/nginx:1.27`."
     )
     containerd_socket: Path = Option("--containerd-socket PATH", default="/run/containerd/containerd.sock").help(
         "containerd's gRPC socket. In a container, mount its directory: containerd makes a new socket when it restarts."
@@ -112,11 +112,6 @@ class Config:
         "The directory of the hosts.toml files that `rykte mirror add` wrote. The doctor checks them, and the mirror"
         " learns from them where to check whether a registry is up."
     )
-    verify_rate: int = Option("--verify-rate BYTES", values.rate, default="25MB").help(
-        "Content that was there before the start is verified in the background, at this number of bytes per second."
-        " 25MB takes 1 % of a core and a fifth of what a small cloud disk can read; 50 GB take 33 minutes. Damaged"
-        " content is no longer served or advertised. 0: verify content only when it is first requested."
-    )
 
     engine: str = Option("--engine KIND", values.choice("swim", "serf"), section="Cluster", default="swim").help(
         "The membership engine. `swim` is built in and speaks the protocol of memberlist and Serf. `serf` uses the Serf"
@@ -128,9 +123,7 @@ class Config:
     serf_rpc_auth_file: Path | None = Option("--serf-rpc-auth-file PATH", only_with="--engine serf").help(
         "For `--engine serf`: a file with the agent's `rpc_auth`. It is read at each connect."
     )
-    bootstrap: str = Option(
-        "--bootstrap KIND", values.choice("none", "static", "dns", "http", "lease"), default="none"
-    ).help(
+    bootstrap: str = Option("--bootstrap KIND", values.choice("none", "static", "dns", "lease"), default="none").help(
         "How this node finds the first members, and later those that it lost. It searches often while it is alone, and"
         " otherwise once a minute. `none`: not at all, but others may join this node."
     )
@@ -146,26 +139,13 @@ class Config:
         "For `--bootstrap dns`: a name with the A or AAAA records of the members, such as a headless Service. With a"
         " dot at the end, the resolver does not try its search list."
     )
-    bootstrap_http_url: str | None = Option(
-        "--bootstrap-http-url URL", values.http_url, needed_by="--bootstrap http"
-    ).help(
-        "For `--bootstrap http`: a list of some members, one `HOST[:PORT]` per line, 64 KiB at most. Blank lines and"
-        " text after a `#` are ignored. An empty list means that there are no members yet. The environment's proxy"
-        " (`HTTPS_PROXY`) is used only if a direct request fails. `REQUESTS_CA_BUNDLE` applies, too."
-    )
     bootstrap_lease_name: str | None = Option(
         "--bootstrap-lease-name NAME", values.kubernetes_name, needed_by="--bootstrap lease"
     ).help(
-        "For `--bootstrap lease`, in a Kubernetes pod: a Lease that has the address of an elected node, which all"
-        " others join. The pod's ServiceAccount needs `create`, `get` and `update` for `leases` of"
+        "For `--bootstrap lease`, in a Kubernetes pod: a Lease in its namespace. It has the address of an elected"
+        " node, which all others join. The pod's ServiceAccount needs `create`, `get` and `update` for `leases` of"
         " `coordination.k8s.io`. Nodes that have found each other need neither the Lease nor the API server."
     )
-    bootstrap_lease_namespace: str | None = Option(
-        "--bootstrap-lease-namespace NAME",
-        values.kubernetes_name,
-        default_shown="the pod's own",
-        only_with="--bootstrap lease",
-    ).help("For `--bootstrap lease`: the namespace of the Lease.")
 
     key_file: Path | None = Option("--key-file FILE", section="Access").help(
         "The cluster's keys, which protect the registry port and encrypt the gossip. All nodes need the same keys."
@@ -178,24 +158,8 @@ class Config:
         "Serve every client that reaches the registry port, without a credential. Whoever reaches the port can then"
         " read all images of the cluster. Without a key file, the gossip has no protection either."
     )
-    encrypt_gossip: bool = Option("--encrypt-gossip BOOL", default="true").help(
-        "Whether the keys of `--key-file` encrypt the gossip, and not only protect the registry port. To change it,"
-        " restart all nodes: those with and without encryption ignore each other."
-    )
-    gossip_label: str = Option("--gossip-label TEXT", values.gossip_label, default="", only_with="--engine swim").help(
-        "A text of at most 255 bytes that this node adds to its gossip. The node ignores gossip with another label or"
-        " none. So clusters stay separate even if their nodes can reach each other. The label is not a secret. Serf"
-        " agents have no label."
-    )
 
-    resolve_timeout_s: float = Option(
-        "--resolve-timeout DURATION", values.duration("1ms", "1s"), section="Requests", default="20ms"
-    ).help(
-        "The first three peers are asked for content at the same time. If none has confirmed after this time that it"
-        " has the content, the next three are asked too. A smaller value finds a way around slow peers earlier, and"
-        " sends more requests. Late responses still count."
-    )
-    resolve_tags: bool = Option("--resolve-tags BOOL", default="true").help(
+    resolve_tags: bool = Option("--resolve-tags BOOL", section="Requests", default="true").help(
         "Whether this mirror resolves tags at all. If not, only the registries do, and no tag can be pulled while its"
         " registry is down."
     )
@@ -248,33 +212,10 @@ class Config:
         " `1.2` prefers speed to saved traffic. With `off`, the last peer stays in use until it has sent nothing for"
         " 20 s, or can't be connected to."
     )
-    verify_relayed: str = Option("--verify-relayed WHOM", values.choice("suspects", "always"), default="suspects").help(
-        "Which layers from peers are verified on their way to containerd. `suspects`: those from peers that sent wrong"
-        " bytes or broke off a download in the last ten minutes, and those that are requested again within ten minutes."
-        " `always`: all. Verifying takes 0.6 CPU seconds per GB. A wrong layer is cut off, and that peer"
-        " is not asked for it again. Content up to 4 MiB is verified in any case, and containerd verifies everything."
-    )
-    upload_slots: int = Option("--upload-slots COUNT", values.count(0, 100_000), default="0").help(
-        "How many downloads of more than 4 MiB this node serves to other mirrors at the same time. 0: no limit. Further"
-        " mirrors ask other nodes. They wait if that is faster than the registry, or while this node sends them other"
-        " content. The node's containerd is never limited."
-    )
     upload_rate: int = Option("--upload-rate BYTES", values.rate, default="0").help(
         "Maximum bytes per second for all downloads of more than 4 MiB by other mirrors together. 0: no limit. Each"
         " gets at least 1 MB/s, so that it does not look stalled. So with 25MB, at most 25 run at the same time."
-    )
-
-    drain_timeout_s: float = Option(
-        "--drain-timeout DURATION", values.duration("0s", "1h"), section="Process", default="30s"
-    ).help(
-        "How long running requests may continue after SIGTERM. Those that take longer are cut off, and clients continue"
-        " elsewhere. A pod's grace period must be 5 s longer."
-    )
-    log_level: str = Option(
-        "--log-level LEVEL", values.choice("debug", "info", "warning", "error"), default="info"
-    ).help("The lowest level that is logged. `debug` adds a line for each request that no peer could serve.")
-    log_format: str = Option("--log-format FORMAT", values.choice("auto", "json", "console"), default="auto").help(
-        "`json` or `console` lines on stderr. `auto` is `console` on a terminal and `json` elsewhere."
+        " The node's containerd is never limited."
     )
 
     @classmethod
@@ -302,7 +243,7 @@ class Config:
     @property
     def encrypts_gossip(self) -> bool:
         """Whether this node itself encrypts its gossip. A Serf agent does that with keys of its own."""
-        return self.key_file is not None and self.encrypt_gossip and self.engine == "swim"
+        return self.key_file is not None and self.engine == "swim"
 
     def admission(self) -> Admission:
         return Admission(

@@ -1,6 +1,6 @@
 """Parsers of the options' texts. Each returns the value, or raises ValueError with what is wrong and what to write.
 
-The error continues the flag and the text, as in "--drain-timeout '20' has no unit: write 20ms or 20s". Pure.
+The error continues the flag and the text, as in "--dial-timeout '20' has no unit: write 20ms or 20s". Pure.
 """
 
 import ipaddress
@@ -9,10 +9,9 @@ import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
-from urllib.parse import urlsplit
 
 from app.net.address import Address, client_address
-from app.oci.key import InvalidName, canonical, host_of, parse_registry, parse_repository, parse_typed_name
+from app.oci.key import InvalidName, canonical, host_of, parse_registry, parse_repository
 
 _T = TypeVar("_T")
 
@@ -65,11 +64,6 @@ taint_key = _name(
     rf"(?:{_KUBERNETES_NAME}/)?(?=[^/]{{1,63}}\Z){_LABEL}",
     317,
     "is not the key of a taint: write one such as example.com/mirror-not-ready, without its effect",
-)
-#: Text in front of every gossip packet. Its length is sent in one byte.
-gossip_label = _parser(
-    lambda text: text if len(text.encode()) <= 255 and text.isprintable() and text == text.strip() else None,
-    "is not a label: write at most 255 bytes of printable text, such as production",
 )
 path = _parser(lambda text: Path(text) if text and "\0" not in text else None, "is not a path, such as /var/lib/rykte")
 boolean = _parser(lambda text: _BOOLEANS.get(text.lower()), "is neither yes nor no: write true or false")
@@ -170,24 +164,6 @@ private_registry = _parser(
     "is not a registry or repository: write one such as registry.example, registry.example/team or docker.io/team,"
     " or * for all",
 )
-
-
-def repository_name(text: str) -> tuple[str, str]:
-    """Parse an image name without a tag to registry and repository; `nginx` means `docker.io/library/nginx`."""
-    try:
-        key = parse_typed_name(f"{text}:tag")
-    except InvalidName:
-        raise ValueError("is not a repository: write one without a tag, such as docker.io/library/nginx") from None
-    return key.registry, key.repository
-
-
-def _http_url(text: str) -> str | None:
-    parts = urlsplit(text)
-    is_url = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    return text if is_url and text.isprintable() and " " not in text else None
-
-
-http_url = _parser(_http_url, "is not a URL: write one such as http://seeds.example.internal/members")
 
 
 def listen_address(text: str) -> Address:

@@ -19,7 +19,7 @@ from app.content.store import ContentStore
 from app.content.values import ContentInfo, Descriptor, Image, StoreUnavailable, StoreWatcher
 from app.content.walk import MalformedManifest, parse_descriptor
 from app.content.watch import DirectoryWatch
-from app.oci.key import ALGORITHMS, Digest, InvalidName, Tag, parse_image_name
+from app.oci.key import ALGORITHMS, Digest, InvalidName, parse_image_name
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
@@ -33,12 +33,12 @@ _REST = 10
 _REST_MIN_S = 0.01
 
 
-def parse_index(content: bytes, default_name: str | None) -> dict[str, Descriptor | str]:
+def parse_index(content: bytes) -> dict[str, Descriptor | str]:
     """Return the target of each image name in an `index.json`, or the reason why its entry is invalid.
 
-    The annotation `ref.name` has the name. It is a full image name, or only a tag of `default_name`
-    (`registry/repository`). In a full name the host has a dot or a port, or is `localhost`. If a name occurs twice, the
-    last entry counts. Raises `MalformedManifest` if the content is not an index.
+    The annotation `ref.name` has the name. It must be a full image name, whose host has a dot or a port, or is
+    `localhost`. If a name occurs twice, the last entry counts. Raises `MalformedManifest` if the content is not an
+    index.
     """
     try:
         document = json.loads(content)
@@ -53,38 +53,28 @@ def parse_index(content: bytes, default_name: str | None) -> dict[str, Descripto
         ref_name = annotations.get(REF_NAME) if isinstance(annotations, dict) else None
         if not isinstance(ref_name, str):
             continue
-        name = ref_name
         try:
-            name = _full_name(ref_name, default_name)
-            names[name] = parse_descriptor(entry, "index.json")
+            _check_name(ref_name)
+            names[ref_name] = parse_descriptor(entry, "index.json")
         except (InvalidName, MalformedManifest) as error:
-            names[name] = str(error)
+            names[ref_name] = str(error)
     return names
 
 
-def _full_name(ref_name: str, default_name: str | None) -> str:
+def _check_name(ref_name: str) -> None:
     host, slash, _ = ref_name.partition("/")
-    if slash:
-        if not ("." in host or ":" in host or host == "localhost"):
-            raise InvalidName("image name: it has no registry", ref_name)
-        parse_image_name(ref_name)
-        return ref_name
-    tag = Tag.parse(ref_name)
-    if default_name is None:
-        raise InvalidName(
-            "image name: it is only a tag, and no option (--layout-name) says of which registry/repository", ref_name
-        )
-    return f"{default_name}:{tag}"
+    if not (slash and ("." in host or ":" in host or host == "localhost")):
+        raise InvalidName("image name: it has no registry, as in docker.io/library/nginx:1.27", ref_name)
+    parse_image_name(ref_name)
 
 
 class LayoutStore(ContentStore):
-    """Serves an OCI image layout. If `index.json` names only a tag, `name` is its `registry/repository`."""
+    """Serves an OCI image layout."""
 
-    def __init__(self, path: Path, name: str | None = None, *, metrics: Metrics) -> None:
+    def __init__(self, path: Path, *, metrics: Metrics) -> None:
         self._files = BlobFiles(path)
         super().__init__(self._files, metrics)
         self._path = path
-        self._name = name
         self._task = BackgroundTask("layout", self._follow, retry_s=_PERIOD_UNWATCHED_S)
         self._watch_problem = ""
         self._images: dict[str, Image] = {}
@@ -106,7 +96,7 @@ class LayoutStore(ContentStore):
         if not (self._path / "oci-layout").is_file():
             raise StoreUnavailable(
                 f"{self._path} is not an OCI image layout: it has no file oci-layout "
-                "(make one with: skopeo copy docker://IMAGE oci:DIRECTORY:NAME)"
+                "(make one with: skopeo copy docker://IMAGE oci:DIRECTORY:REGISTRY/REPOSITORY:TAG)"
             )
 
     def _follow(self) -> float:
@@ -170,7 +160,7 @@ class LayoutStore(ContentStore):
             raise StoreUnavailable(f"can't read {path}: {error.strerror}") from error
         if len(content) > _MAX_INDEX_BYTES:
             raise StoreUnavailable(f"{path} has more than {_MAX_INDEX_BYTES} bytes")
-        names = parse_index(content, self._name)
+        names = parse_index(content)
         before, self._images, self._refused = self._images, {}, {}
         for name, target in names.items():
             if isinstance(target, str):

@@ -57,7 +57,7 @@ class ExaminedNode:
     """The node as it describes itself.
 
     `status` is the document of `/api/v1/status`. `address` is the address of the node's registry port. `foreign` is the
-    number of recent gossip packets and streams with another key or label. `mirrored` has the registries that the node
+    number of recent gossip packets and streams with another key. `mirrored` has the registries that the node
     serves (empty for all). `private`: see `Admission`. `throttled_s` is the time for which a CPU limit has stopped the
     mirror in the last hour. `failed`: see `failed_nodes`. `needs_check`: in an outage, the node resolves tags only if
     containerd can check the registry.

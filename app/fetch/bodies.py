@@ -67,7 +67,6 @@ class Bodies:
     """Chooses the kind of each body, and limits the memory of all."""
 
     history: History
-    hashes_all: bool = False  # see `--verify-relayed`
     #: 1 if nodes limit their uploads: a body that gives its slot back may get no other.
     most_parallel: int = settings.MOST_PARALLEL
     buffers_bytes: int = settings.BUFFERS_BYTES
@@ -122,7 +121,7 @@ class Bodies:
             fetch.select(span)
             if not fetch.advance():
                 return None
-        is_suspected = self.hashes_all or fetch.means.peers.health.on_probation(fetch.peer)
+        is_suspected = fetch.means.peers.health.on_probation(fetch.peer)
         return CopiedBody(_hashed(fetch)) if is_suspected else SplicedBody(fetch, self)
 
     def _buffered(self, fetch: Fetch) -> Body | None:

@@ -43,6 +43,9 @@ _LONG_STEP_S = 0.1
 _THREADS = 2
 #: Time limit for ending the running checks. A step takes longer only on a disk that hangs.
 _STOP_S = 5.0
+#: The rate of checks that no client waits for. It takes 1 % of a core and a fifth of what a small cloud disk can read.
+#: 50 GB take 33 minutes.
+_IDLE_BYTES_PER_S = 25_000_000
 #: Time between two background checks. One that finds nothing to hash costs an open(2) and an fstat(2) for each blob.
 _ROUND_S = 600.0
 _FIRST_ROUND_S = 5.0
@@ -106,7 +109,7 @@ class Verifier:
 
     store: ContentStore
     metrics: Metrics
-    idle_bytes_per_s: int = 0  # the rate of checks that no client waits for; with 0 there is no background check
+    idle_bytes_per_s: int = _IDLE_BYTES_PER_S
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
@@ -122,8 +125,7 @@ class Verifier:
 
     def start(self) -> None:
         """Check all content in the background, again and again."""
-        if self.idle_bytes_per_s:
-            self._background.start(_FIRST_ROUND_S)
+        self._background.start(_FIRST_ROUND_S)
 
     def stop(self) -> None:
         """End all checks. Idempotent."""
@@ -244,8 +246,7 @@ class Verifier:
                 return Verdict.UNREADABLE, f"ends at byte {check.hashed} of {size}"
             step = STEP_BYTES if time.monotonic() - began < _LONG_STEP_S else _READ_BYTES
             check.advance(count)
-            if self.idle_bytes_per_s:
-                check.hurried.wait(count / self.idle_bytes_per_s)
+            check.hurried.wait(count / self.idle_bytes_per_s)
         if state.hexdigest() == check.digest.hex:
             return Verdict.RIGHT, ""
         return Verdict.WRONG, f"its bytes have {check.digest.algorithm}:{state.hexdigest()}"

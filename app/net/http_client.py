@@ -30,15 +30,11 @@ def fetch(
     body: bytes | None = None,
     headers: Mapping[str, str] | None = None,
     deadline_s: float = _DEADLINE_S,
-    by_proxy: bool = False,
 ) -> tuple[int, bytes]:
-    """Send a request. Return the response's status and body. Raises `NoResponse`, also for more than `limit` bytes.
-
-    `by_proxy`: use the proxy that the environment names for this URL, if there is one.
-    """
+    """Send a request. Return the response's status and body. Raises `NoResponse`, also for more than `limit` bytes."""
     deadline = gevent.Timeout(deadline_s, NoResponse(f"did not respond within {deadline_s:g} s"))
     how: dict[str, Any] = {"headers": headers, "timeout": (_CONNECT_S, _READ_S), "stream": True}
-    how["proxies"] = {} if by_proxy else {"no_proxy": "*"}  # `trust_env = False` would ignore REQUESTS_CA_BUNDLE too
+    how["proxies"] = {"no_proxy": "*"}  # `trust_env = False` would ignore REQUESTS_CA_BUNDLE too
     try:
         with deadline, session.request(method, url, data=body, **how) as response:
             return response.status_code, b"".join(body_of(response, limit))

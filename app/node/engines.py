@@ -67,7 +67,6 @@ def _swim(config: Config, keys: KeyFile, rng: Random, notify: Notify) -> Engine:
         notify=notify,
         bind=config.gossip_addr,
         keyring=lambda: keys.keyring,
-        label=config.gossip_label.encode(),
     )
 
 

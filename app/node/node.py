@@ -68,7 +68,7 @@ from app.registry.probes import PROBE_REGISTRY, Probes
 from app.registry.record import Later, Recorder
 from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
-from app.server.worker import StartError
+from app.server.worker import DRAIN_S, StartError
 from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
@@ -104,14 +104,14 @@ class Node:
         # False if the advertised address belongs to no interface, because it is translated (NAT).
         self._had_address = is_own_address(config.advertise_addr)
         self.registry_addr, self.metrics_addr = config.registry_addr, config.metrics_addr
-        self.drain_s = config.drain_timeout_s
+        self.drain_s = DRAIN_S
         self.metrics = Metrics()
         self._admission = config.admission()
         self._history = History(time.monotonic)
         self._keeper: Keeper | None = None
         self._try_pull: Callable[[str, float], str] = lambda _name, _timeout_s: ""  # a layout can't pull
         self._build_store()
-        self._verifier = Verifier(self.store, self.metrics, idle_bytes_per_s=config.verify_rate)
+        self._verifier = Verifier(self.store, self.metrics)
         self.metrics.damaged_blobs.set_function(self.store.quarantined)
         self._build_cluster()
         self._build_search()
@@ -234,8 +234,7 @@ class Node:
         ids = random.Random(f"{config.node_name} {time.time()}")  # noqa: S311 - names of pulls, no secrets
         if config.store == "layout":
             assert config.layout_path is not None  # the configuration has been checked
-            name = None if config.layout_name is None else "/".join(config.layout_name)
-            self.store: ContentStore = LayoutStore(config.layout_path, name, metrics=self.metrics)
+            self.store: ContentStore = LayoutStore(config.layout_path, metrics=self.metrics)
             self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
             return
         api = ContainerdApi(config.containerd_socket, config.containerd_namespace)
@@ -306,7 +305,7 @@ class Node:
         self._resolver = Resolver(
             directory=self.directory,
             peers=self.peers,
-            rules=RaceRules(config.resolve_timeout_s),
+            rules=RaceRules(),
             metrics=self.metrics,
             rng=self._rng,
             clock=time.monotonic,
@@ -367,8 +366,8 @@ class Node:
             metrics=self.metrics,
             rng=self._rng,
         )
-        most_parallel = 1 if config.upload_slots or config.upload_rate else MOST_PARALLEL
-        bodies = Bodies(self._history, config.verify_relayed == "always", most_parallel)
+        most_parallel = 1 if config.upload_rate else MOST_PARALLEL
+        bodies = Bodies(self._history, most_parallel)
         return PeerSource(means, self._attempts, self._herd, bodies, self._admission)
 
     def _requested(self, query: Query) -> None:
@@ -394,7 +393,6 @@ class Node:
             self._probes.exclusion,
             Uploads(
                 self.metrics,
-                slots=config.upload_slots,
                 bytes_per_s=config.upload_rate,
                 caught_up=herd.caught_up,
                 can_share=herd.can_share,

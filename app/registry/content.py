@@ -154,7 +154,7 @@ class ContentHandler:
         try:
             body = self.uploads.open(partial(content.open, span), size, peer=query.forwarded_by, insists=insists)
         except NoSlot:
-            record.refusal = "sending too much already (--upload-slots, --upload-rate, --herd)"
+            record.refusal = "sending too much already (--upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None
         return OciResponse(status, headers, RecordedBody(body, record))
 

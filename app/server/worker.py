@@ -30,6 +30,9 @@ from app.server.plain_head import read_plain
 from app.server.watchdog import Watchdog
 from app.source import WsgiApp
 
+#: How long running requests may continue after SIGTERM. Those that take longer are cut off, and their clients continue
+#: elsewhere. A pod's grace period and systemd's timeout must be 5 s longer.
+DRAIN_S = 30.0
 #: This part of the graceful timeout is reserved for stopping the node. After the timeout, the master kills the worker.
 STOP_RESERVE_S = 1.5
 _HEARTBEAT_S = 1.0

@@ -32,12 +32,12 @@ _EVENT_WIDTH = 28
 _BARE = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/@+[],")
 
 
-def configure(level: str, style: str, *, fd: int = STDERR_FD) -> None:
-    """Set up structlog and `logging`. May be called again. `level` and `style` are values of the two log options."""
+def configure(level: str, *, fd: int = STDERR_FD) -> None:
+    """Set up structlog and `logging`. May be called again. `level` is a value of `--log-level`."""
     import structlog
 
-    adopt_logging(level, style, fd=fd)
-    render = _renderer(style, fd)
+    adopt_logging(level, fd=fd)
+    render = _renderer(fd)
     # structlog's innermost logger needs a method for each level. They are the same, since the event has the level.
     methods = dict.fromkeys(("debug", "info", "warning", "error", "critical"), partial(write_line, fd))
     structlog.configure(
@@ -53,14 +53,14 @@ def configure(level: str, style: str, *, fd: int = STDERR_FD) -> None:
     )
 
 
-def adopt_logging(level: str, style: str, *, fd: int = STDERR_FD) -> None:
+def adopt_logging(level: str, *, fd: int = STDERR_FD) -> None:
     """Write all `logging` records (gunicorn's, werkzeug's, …) to `fd`, in the same format as structlog's events."""
     number = logging.getLevelNamesMapping()[level.upper()]
     root = logging.getLogger()
     for old in list(root.handlers):
         if isinstance(old, _LineHandler):
             root.removeHandler(old)
-    root.addHandler(_LineHandler(fd, _renderer(style, fd)))
+    root.addHandler(_LineHandler(fd, _renderer(fd)))
     root.setLevel(number)
     for name, least in _QUIET.items():
         logging.getLogger(name).setLevel(max(least, number))
@@ -130,8 +130,5 @@ def _shown(value: Any) -> str:
     return text if text and _BARE.issuperset(text) else json.dumps(text, ensure_ascii=False)
 
 
-def _renderer(style: str, fd: int) -> Renderer:
-    on_terminal = os.isatty(fd)
-    if style == "console" or (style == "auto" and on_terminal):
-        return partial(console_line, colours=on_terminal)
-    return json_line
+def _renderer(fd: int) -> Renderer:
+    return partial(console_line, colours=True) if os.isatty(fd) else json_line

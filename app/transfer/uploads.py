@@ -1,4 +1,4 @@
-"""Limits what this node sends to its peers: how many large bodies at the same time, and their rate together.
+"""Limits what this node sends to its peers: the rate of all large bodies together, and so their number.
 
 Clients on this node are never limited. Small content is not even counted: sending it costs less than refusing it.
 """
@@ -40,11 +40,10 @@ class NoSlot(Exception):
 
 @dataclass(eq=False)
 class Uploads:
-    """The large bodies that are being sent to peers, and their limits. 0 means no limit."""
+    """The large bodies that are being sent to peers, and their limit."""
 
     metrics: Metrics
-    slots: int = 0
-    bytes_per_s: int = 0  # limits the slots too, so that each body gets `LEAST_SHARE_BYTES_PER_S`
+    bytes_per_s: int = 0  # 0: no limit. Otherwise there is a *slot* for each `LEAST_SHARE_BYTES_PER_S`
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
@@ -56,10 +55,8 @@ class Uploads:
     running: int = 0
 
     def __post_init__(self) -> None:
-        slots = self.slots
-        if self.bytes_per_s:
-            slots = min(slots or self.bytes_per_s, max(1, self.bytes_per_s // LEAST_SHARE_BYTES_PER_S))
-        self._free: Semaphore | DummySemaphore = Semaphore(slots) if slots else DummySemaphore()
+        slots = max(1, self.bytes_per_s // LEAST_SHARE_BYTES_PER_S)
+        self._free: Semaphore | DummySemaphore = Semaphore(slots) if self.bytes_per_s else DummySemaphore()
         self._paced: set[socket] = set()
 
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, insists: bool = False) -> Body:

@@ -52,7 +52,7 @@ class Streams(Component):
             self._end(stream, None, f"no answer within {timeout_s:g} s", now)
 
         timer = self._timers.at(now + timeout_s, expired)
-        self._open[stream] = _Exchange(to, timer, self._decoder(reply=True), request=request, done=done)
+        self._open[stream] = _Exchange(to, timer, self._decoder(), request=request, done=done)
         self._outbox.put(OpenStream(stream, to))
         return stream
 
@@ -75,13 +75,13 @@ class Streams(Component):
             self.cancel(stream)
 
         timer = self._timers.at(now + self._settings.stream_timeout_s, expired)
-        self._open[stream] = _Exchange(peer, timer, self._decoder(reply=False))
+        self._open[stream] = _Exchange(peer, timer, self._decoder())
 
     def opened(self, stream: int) -> None:
         """Handle the success of an `OpenStream`: send the request."""
         exchange = self._open.get(stream)
         if exchange is not None and exchange.request is not None:
-            self._write(stream, exchange.request(), reply=False)
+            self._write(stream, exchange.request())
             exchange.request = None
 
     def received(self, stream: int, data: bytes, now: float) -> None:
@@ -109,7 +109,7 @@ class Streams(Component):
             if exchange.done is None:
                 reply = codec.encode(ErrorReply(str(error)))
         if reply is not None:
-            self._write(stream, reply, reply=True)
+            self._write(stream, reply)
         self._end(stream, message, reason, now)
 
     def closed(self, stream: int, reason: str, now: float) -> None:
@@ -133,11 +133,11 @@ class Streams(Component):
                 raise WireError(problem)
             self._end(next(number for number, each in self._open.items() if each.peer[0] == host), None, problem, now)
 
-    def _decoder(self, *, reply: bool) -> StreamDecoder:
-        return StreamDecoder(security=self._security, reply=reply, is_known=self._is_known)
+    def _decoder(self) -> StreamDecoder:
+        return StreamDecoder(security=self._security, is_known=self._is_known)
 
-    def _write(self, stream: int, message: bytes, *, reply: bool) -> None:
-        self._outbox.put(WriteStream(stream, self._security.wrap_stream(message, reply=reply)))
+    def _write(self, stream: int, message: bytes) -> None:
+        self._outbox.put(WriteStream(stream, self._security.wrap_stream(message)))
 
     def _end(self, stream: int, reply: Message | None, reason: str, now: float) -> None:
         exchange = self._open.get(stream)

@@ -1,6 +1,6 @@
 """Converts between memberlist's messages and bytes, and packs messages into datagrams.
 
-The layers of a datagram are, from the outside in: label, encryption, CRC, compression, compound, message. Each may be
+The layers of a datagram are, from the outside in: encryption, CRC, compression, compound, message. Each may be
 missing, and none is repeated. `security` handles the first two. We send no CRC and compress nothing: every receiver
 accepts such packets, and compression would take more CPU time than the rest of the protocol.
 
@@ -20,7 +20,7 @@ from gossip.wire.messages import Message, NodeEntry, UserMessage
 
 
 class MessageType(IntEnum):
-    """The first byte of a message. COMPOUND, COMPRESSED, ENCRYPTED, CRC and LABEL contain other messages."""
+    """The first byte of a message. COMPOUND, COMPRESSED, ENCRYPTED and CRC contain other messages."""
 
     PING = 0
     INDIRECT_PING = 1
@@ -36,7 +36,6 @@ class MessageType(IntEnum):
     NACK = 11
     CRC = 12
     ERROR = 13
-    LABEL = 244
 
 
 MESSAGES = MessageTable(

@@ -101,4 +101,4 @@ class Keyring:
         for key in self.keys:
             with suppress(InvalidTag):
                 return key.cipher.decrypt(nonce, ciphertext, associated)
-        raise Foreign("can't decrypt the message: give both nodes the same keys and the same label")
+        raise Foreign("can't decrypt the message: give both nodes the same keys")

@@ -1,8 +1,8 @@
 """The messages on a stream, one in each direction, and an incremental decoder for them.
 
 Differences from datagrams: push/pulls exist only here, and a user message starts with its length. memberlist compresses
-the whole message by default. With encryption, the whole message is encrypted. The label comes first. Source: memberlist
-`net.go` (`readStream`, `readRemoteState`, `sendLocalState`, `readUserMsg`).
+the whole message by default. With encryption, the whole message is encrypted. Source: memberlist `net.go`
+(`readStream`, `readRemoteState`, `sendLocalState`, `readUserMsg`).
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -73,14 +73,12 @@ class StreamDecoder:
         limits: StreamLimits | None = None,
         security: Security = PLAIN,
         *,
-        reply: bool = False,
         is_known: IsKnown = lambda _row: False,
     ) -> None:
-        """A `reply` has no label. Push/pull rows that `is_known` accepts are skipped, which saves much CPU time."""
+        """Push/pull rows that `is_known` accepts are skipped, which saves much CPU time."""
         self._limits = limits or StreamLimits()
         self._security = security
         self._is_known = is_known
-        self._beginning: bytes | None = None if reply else b""  # None after the label has been read
         self._steps: Steps[Message] | None = None  # None until the type of the message is known
         self._fed_bytes = 0
         self._unread = memoryview(b"")  # what the unpacker has not got yet
@@ -90,12 +88,6 @@ class StreamDecoder:
 
     def feed(self, data: bytes) -> Message | None:
         """Return the message when it is complete. Raises `WireError` for invalid data; the decoder is then unusable."""
-        if self._beginning is not None:
-            self._beginning += data
-            content = self._security.without_label(self._beginning)
-            if not content:
-                return None
-            self._beginning, data = None, content
         unread = memoryview(data)
         if self._steps is None:
             if not data:

@@ -75,7 +75,7 @@ groups:
           description: >-
             Other mirrors run, but this one does not find them. Check that the nodes can reach each other on the
             gossip port, by TCP and UDP, and that all have the same key. If the log has `gossip of another cluster
-            refused`, the keys or labels differ.
+            refused`, the keys differ.
       - alert: RykteMembersFlapping
         # At least half of the nodes see members fail, so the cause is not a single node. An autoscaler removes some nodes
         # of a large cluster all the time.
@@ -124,7 +124,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: gossip with another key or label arrives"
+          summary: "{{ $labels.instance }}: gossip with another key arrives"
           description: >-
-            Another cluster can reach this one, or a node has a different key or label. The log has the address of
+            Another cluster can reach this one, or a node has a different key. The log has the address of
             the sender.

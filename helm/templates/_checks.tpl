@@ -15,12 +15,6 @@
     {{- fail "with access.kind nodePort, containerd may use another node's mirror, but the NetworkPolicy would block that: set networkPolicy.nodeCIDRs to the addresses of the nodes, or set networkPolicy.enabled to false" -}}
   {{- end -}}
 {{- end -}}
-{{- range list (list "resolve.timeout" $v.resolve.timeout "1ms" "1s") (list "drainTimeout" $v.drainTimeout "0s" "1h") (list "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "1ms" "5m") -}}
-  {{- $value := include "rykte.milliseconds" (index . 1 | default (index . 2)) | int64 -}}
-  {{- if or (lt $value (include "rykte.milliseconds" (index . 2) | int64)) (gt $value (include "rykte.milliseconds" (index . 3) | int64)) -}}
-    {{- fail (printf "%s %s is out of range: set it to %s to %s" (index . 0) (index . 1) (index . 2) (index . 3)) -}}
-  {{- end -}}
-{{- end -}}
 {{- $ports := list $v.ports.registry $v.ports.metrics $v.ports.gossip -}}
 {{- if ne (len (uniq $ports)) 3 -}}
   {{- fail (printf "ports.registry, ports.metrics and ports.gossip must differ, not %v" $ports) -}}
@@ -36,18 +30,6 @@
     {{- fail (printf "%s has no effect if resolveTags is false: remove one of them" $name) -}}
   {{- end -}}
 {{- end -}}
-{{- if and (eq $v.bootstrap.kind "static") (not $v.bootstrap.peers) -}}
-  {{- fail "bootstrap.kind static needs bootstrap.peers: a list of some members, as host or host:port" -}}
-{{- end -}}
-{{- if and $v.bootstrap.peers (ne $v.bootstrap.kind "static") -}}
-  {{- fail (printf "bootstrap.peers has no effect with bootstrap.kind %s: set the kind to static" $v.bootstrap.kind) -}}
-{{- end -}}
-{{- if and (eq $v.bootstrap.kind "http") (not $v.bootstrap.httpURL) -}}
-  {{- fail "bootstrap.kind http needs bootstrap.httpURL: the URL of a list of some members" -}}
-{{- end -}}
-{{- if and $v.bootstrap.httpURL (ne $v.bootstrap.kind "http") -}}
-  {{- fail (printf "bootstrap.httpURL has no effect with bootstrap.kind %s: set the kind to http" $v.bootstrap.kind) -}}
-{{- end -}}
 {{- if and $v.gossip.key $v.gossip.existingSecret -}}
   {{- fail "gossip.key and gossip.existingSecret are both set: remove one of them" -}}
 {{- end -}}
@@ -57,9 +39,6 @@
   {{- end -}}
   {{- if semverCompare "<1.29.0-0" $kubernetes -}}
     {{- fail (printf "gossip.engine serf needs Kubernetes 1.29 (sidecar containers), but this is %s: use swim" $kubernetes) -}}
-  {{- end -}}
-  {{- if $v.gossip.label -}}
-    {{- fail "gossip.label has no effect with gossip.engine serf, because agents don't support labels: remove it" -}}
   {{- end -}}
 {{- end -}}
 {{- if and $v.grafanaDashboard.enabled (eq $v.grafanaDashboard.mode "operator") (not $v.grafanaDashboard.operator.instanceSelector) -}}
@@ -78,15 +57,11 @@
 {{- if contains ":" $v.containerd.hosts.certsDir -}}
   {{- fail (printf "containerd.hosts.certsDir %s must be one directory, not a list: give the first directory of containerd's config_path" $v.containerd.hosts.certsDir) -}}
 {{- end -}}
-{{- range $name, $value := dict "resolve.timeout" $v.resolve.timeout "drainTimeout" $v.drainTimeout "containerd.hosts.dialTimeout" $v.containerd.hosts.dialTimeout "uninstall.timeout" $v.uninstall.timeout -}}
-  {{- if not (or (kindIs "invalid" $value) (regexMatch "^([0-9]+(\\.[0-9]+)?(ms|s|m|h))+$" (toString $value))) -}}
-    {{- fail (printf "%s %v is not a duration: write a number and ms, s, m or h, such as 20ms or 1m30s" $name $value) -}}
-  {{- end -}}
+{{- if not (or (kindIs "invalid" $v.uninstall.timeout) (regexMatch "^([0-9]+(\\.[0-9]+)?(ms|s|m|h))+$" (toString $v.uninstall.timeout))) -}}
+  {{- fail (printf "uninstall.timeout %v is not a duration: write a number and s, m or h, such as 90s or 10m" $v.uninstall.timeout) -}}
 {{- end -}}
-{{- range $name, $value := dict "verify.rate" $v.verify.rate "upload.rate" $v.upload.rate -}}
-  {{- if and (kindIs "string" $value) (not (regexMatch "^[0-9]{1,9}(B|kB|MB|GB)?$" $value)) -}}
-    {{- fail (printf "%s %s is not a number of bytes: write a whole number and kB, MB or GB, such as 25MB, or 0" $name $value) -}}
-  {{- end -}}
+{{- if and (kindIs "string" $v.upload.rate) (not (regexMatch "^[0-9]{1,9}(B|kB|MB|GB)?$" (toString $v.upload.rate))) -}}
+  {{- fail (printf "upload.rate %s is not a number of bytes: write a whole number and kB, MB or GB, such as 25MB, or 0" $v.upload.rate) -}}
 {{- end -}}
 {{- $host := "(localhost|[A-Za-z0-9-]+(\\.[A-Za-z0-9-]+)+|[A-Za-z0-9-]+:[0-9]+)(:[0-9]+)?" -}}
 {{- range list
@@ -107,11 +82,6 @@
 {{- if not (regexMatch "^(([A-Za-z0-9+/]{22}==|[A-Za-z0-9+/]{32}|[A-Za-z0-9+/]{43}=)(\\n|$))*$" ($v.gossip.key | default "")) -}}
   {{- fail "gossip.key has a line that is not a key: write keys from `rykte keygen`, one per line" -}}
 {{- end -}}
-{{- range $name, $monitor := dict "serviceMonitor" ($v.serviceMonitor | default dict) "podMonitor" ($v.podMonitor | default dict) -}}
-  {{- if and $monitor.enabled $monitor.interval $monitor.scrapeTimeout (gt (include "rykte.milliseconds" $monitor.scrapeTimeout | int64) (include "rykte.milliseconds" $monitor.interval | int64)) -}}
-    {{- fail (printf "%s.scrapeTimeout %s is longer than the interval %s, so Prometheus would ignore the monitor: set it to %s or less" $name $monitor.scrapeTimeout $monitor.interval $monitor.interval) -}}
-  {{- end -}}
-{{- end -}}
 {{- end }}
 
 {{- define "rykte.updateChecks" -}}
@@ -122,10 +92,5 @@
 {{- end -}}
 {{- if and (not $surges) (has (toString $v.updateStrategy.maxUnavailable) (list "0" "0%")) -}}
   {{- fail "updateStrategy.maxUnavailable and maxSurge are both 0, so no pod could be replaced: increase one of them" -}}
-{{- end -}}
-{{- $around := add (include "rykte.preStopSeconds" .) 5 -}}
-{{- $needed := add (include "rykte.seconds" $v.drainTimeout) $around -}}
-{{- if lt (include "rykte.gracePeriod" . | int64) $needed -}}
-  {{- fail (printf "terminationGracePeriodSeconds %v is too short for drainTimeout %s plus %d s: set %d or more, or leave it empty" $v.terminationGracePeriodSeconds $v.drainTimeout $around $needed) -}}
 {{- end -}}
 {{- end }}

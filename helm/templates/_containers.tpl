@@ -35,7 +35,6 @@ stops these last: it could write the files again after the uninstall has restore
     - {{ printf "--mirror=%s" . | quote }}
     {{- end }}
     - --{{ ternary "" "no-" $v.resolveTags }}resolve-tags
-    - --dial-timeout={{ $v.containerd.hosts.dialTimeout }}
     - --{{ ternary "" "no-" $v.containerd.hosts.upstream }}upstream
     - --containerd={{ $v.containerd.hosts.containerdVersion }}
     - --containerd-config={{ include "rykte.configFile" $root }}
@@ -96,7 +95,6 @@ the init container `agent-config`.
 */}}
 {{- define "rykte.serfAgent" -}}
 {{- $v := .Values -}}
-{{- if $v.gossip.encrypt -}}
 - name: agent-config
   image: {{ include "rykte.image" . | quote }}
   imagePullPolicy: {{ $v.image.pullPolicy }}
@@ -109,20 +107,17 @@ the init container `agent-config`.
   volumeMounts:
     {{- include "rykte.keyMount" . | nindent 4 }}
     - {name: agent-config, mountPath: /etc/rykte/agent}
-{{ end -}}
 - name: serf
   restartPolicy: Always
   image: {{ include "rykte.imageOf" $v.gossip.serf.image | quote }}
-  imagePullPolicy: {{ $v.gossip.serf.image.pullPolicy }}
+  imagePullPolicy: {{ $v.image.pullPolicy }}
   command: [serf, agent]
   args:
     - -node=$(NODE_NAME)-$(POD_IP)
     - -bind=[$(POD_IP)]:{{ $v.ports.gossip }}
     - -rpc-addr=127.0.0.1:7373
     - -log-level={{ get (dict "debug" "debug" "info" "info" "warning" "warn" "error" "err") $v.log.level }}
-    {{- if $v.gossip.encrypt }}
     - -config-file=/etc/rykte/agent/agent.json
-    {{- end }}
   env:
     {{- include "rykte.fieldVariable" (list "NODE_NAME" "spec.nodeName") | nindent 4 }}
     {{- include "rykte.fieldVariable" (list "POD_IP" "status.podIP") | nindent 4 }}
@@ -140,10 +135,8 @@ the init container `agent-config`.
     {{- toYaml $v.gossip.serf.resources | nindent 4 }}
   securityContext:
     {{- include "rykte.securityContext" . | nindent 4 }}
-  {{- if $v.gossip.encrypt }}
   volumeMounts:
     - {name: agent-config, mountPath: /etc/rykte/agent, readOnly: true}
-  {{- end }}
 {{- end }}
 
 {{/* Fields of the pods that run once, on any node. Some of them get the key, so they must stay away from nodes that are locked out. */}}

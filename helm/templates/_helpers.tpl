@@ -85,13 +85,9 @@ same when a tag changes or another entry is removed.
 {{- toJson $entries -}}
 {{- end }}
 
-{{- define "rykte.testImage" -}}
-{{- .Values.test.image | default (include "rykte.image" .) -}}
-{{- end }}
-
-{{/* Returns `yes` if these values keep the mirrors from serving the test image, otherwise nothing. */}}
+{{/* Returns `yes` if these values keep the mirrors from serving their own image, which `helm test` pulls, otherwise nothing. */}}
 {{- define "rykte.testImageIsRefused" -}}
-{{- $image := include "rykte.testImage" . -}}
+{{- $image := include "rykte.image" . -}}
 {{- $resolvesTag := and .Values.resolveTags (not (regexMatch "^(localhost|127\\.[0-9.]+)[:/]" $image)) -}}
 {{- if not (or $resolvesTag (contains "@" $image)) }}yes{{ end -}}
 {{- if not (regexMatch "^[^/]*[.:][^/]*/" $image) }}{{ $image = printf "docker.io/%s" $image }}{{ end -}}
@@ -141,19 +137,14 @@ same when a tag changes or another entry is removed.
   readOnly: true
 {{- end }}
 
-{{/* Converts a duration such as 1m30s to milliseconds. */}}
-{{- define "rykte.milliseconds" -}}
-{{- $total := 0.0 -}}
-{{- range regexFindAll "[0-9.]+(ms|s|m|h)" . -1 -}}
-{{- $unit := regexFind "[a-z]+" . -}}
-{{- $total = addf $total (mulf (trimSuffix $unit . | float64) (get (dict "ms" 1.0 "s" 1000.0 "m" 60000.0 "h" 3600000.0) $unit)) -}}
-{{- end -}}
-{{- round $total 0 | int64 -}}
-{{- end }}
-
-{{/* Converts a duration to seconds, rounded up. */}}
+{{/* Converts a duration such as 1m30s to seconds, rounded up. */}}
 {{- define "rykte.seconds" -}}
-{{- divf (include "rykte.milliseconds" . | float64) 1000.0 | ceil | int64 -}}
+{{- $total := 0.0 -}}
+{{- range regexFindAll "[0-9.]+(ms|s|m|h)" (toString .) -1 -}}
+{{- $unit := regexFind "[a-z]+" . -}}
+{{- $total = addf $total (mulf (trimSuffix $unit . | float64) (get (dict "ms" 0.001 "s" 1.0 "m" 60.0 "h" 3600.0) $unit)) -}}
+{{- end -}}
+{{- ceil $total | int64 -}}
 {{- end }}
 
 {{/*
@@ -162,12 +153,6 @@ that it stops, and a closed port would refuse them. With a hostPort, no other po
 */}}
 {{- define "rykte.preStopSeconds" -}}
 {{- ternary 5 0 (eq .Values.access.kind "nodePort") -}}
-{{- end }}
-
-{{/* Seconds until a stopping pod is killed: `rykte.preStopSeconds`, the drain, 5 s to leave the gossip and exit, and 5 s more for a busy
-node. */}}
-{{- define "rykte.gracePeriod" -}}
-{{- .Values.terminationGracePeriodSeconds | default (add (include "rykte.seconds" .Values.drainTimeout) (include "rykte.preStopSeconds" .) 10) -}}
 {{- end }}
 
 {{- define "rykte.configFile" -}}
@@ -215,57 +200,36 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_REGISTRY_ADDR" (printf ":%v" $v.ports.registry)) }}
 {{- include "rykte.variable" (list "RYKTE_METRICS_ADDR" (printf ":%v" $v.ports.metrics)) }}
 {{- include "rykte.variable" (list "RYKTE_GOSSIP_ADDR" (printf ":%v" $v.ports.gossip)) }}
-{{- with $v.topology.zone }}
-{{- include "rykte.variable" (list "RYKTE_ZONE" .) }}
-{{- else }}
 {{- include "rykte.fieldVariable" (list "RYKTE_ZONE" "metadata.labels['topology.kubernetes.io/zone']") }}
-{{- end }}
 {{- include "rykte.variable" (list "RYKTE_NODE_LABELS_FROM_API" $v.topology.fromAPI) }}
 {{- include "rykte.variable" (list "RYKTE_STARTUP_TAINT" $v.startupTaint) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_SOCKET" $v.containerd.socket) }}
-{{- include "rykte.variable" (list "RYKTE_CONTAINERD_NAMESPACE" $v.containerd.namespace) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONTENT_PATH" $v.containerd.contentPath) }}
 {{- include "rykte.variable" (list "RYKTE_KEEP_LAYERS" $v.containerd.keepLayers) }}
 {{- include "rykte.variable" (list "RYKTE_MIN_FREE_DISK" $v.containerd.minFreeDisk) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONFIG" (include "rykte.configFile" .)) }}
 {{- include "rykte.variable" (list "RYKTE_CERTS_DIR" $v.containerd.hosts.certsDir) }}
-{{- include "rykte.variable" (list "RYKTE_VERIFY_RATE" $v.verify.rate) }}
 {{- include "rykte.variable" (list "RYKTE_ENGINE" $v.gossip.engine) }}
 {{- include "rykte.variable" (list "RYKTE_KEY_FILE" "/etc/rykte/cluster-key/keys") }}
 {{- include "rykte.variable" (list "RYKTE_OPEN" $v.access.open) }}
-{{- include "rykte.variable" (list "RYKTE_ENCRYPT_GOSSIP" $v.gossip.encrypt) }}
-{{- if eq $v.gossip.engine "swim" }}
-{{- include "rykte.variable" (list "RYKTE_GOSSIP_LABEL" $v.gossip.label) }}
-{{- end }}
 {{- include "rykte.variable" (list "RYKTE_BOOTSTRAP" $v.bootstrap.kind) }}
 {{- if eq $v.bootstrap.kind "dns" }}
 {{- /* The short name works in any cluster domain, and needs only one DNS request. */}}
 {{- include "rykte.variable" (list "RYKTE_BOOTSTRAP_DNS_NAME" ($v.bootstrap.dnsName | default (printf "%s-peers" (include "rykte.name" .)))) }}
-{{- else if eq $v.bootstrap.kind "static" }}
-{{- include "rykte.variable" (list "RYKTE_BOOTSTRAP_PEERS" (join "," $v.bootstrap.peers)) }}
-{{- else if eq $v.bootstrap.kind "http" }}
-{{- include "rykte.variable" (list "RYKTE_BOOTSTRAP_HTTP_URL" $v.bootstrap.httpURL) }}
 {{- else if eq $v.bootstrap.kind "lease" }}
 {{- include "rykte.variable" (list "RYKTE_BOOTSTRAP_LEASE_NAME" (include "rykte.name" .)) }}
 {{- end }}
-{{- include "rykte.variable" (list "RYKTE_RESOLVE_TIMEOUT" $v.resolve.timeout) }}
 {{- include "rykte.variable" (list "RYKTE_RESOLVE_TAGS" $v.resolveTags) }}
 {{- /* Without upstream, only the mirrors can resolve tags. */}}
 {{- include "rykte.variable" (list "RYKTE_FIXED_TAGS" ($v.fixedTags | default (ternary "" "." $v.containerd.hosts.upstream))) }}
 {{- include "rykte.variable" (list "RYKTE_FALLBACK_TAGS" $v.fallbackTags) }}
-{{- include "rykte.variable" (list "RYKTE_DEFAULT_REGISTRY" $v.defaultRegistry) }}
 {{- include "rykte.variable" (list "RYKTE_MIRRORED_REGISTRY" (ternary "" (join " " $v.mirroredRegistries) (has "_default" $v.mirroredRegistries))) }}
 {{- include "rykte.variable" (list "RYKTE_PRIVATE_REGISTRY" (join " " $v.privateRegistries)) }}
 {{- include "rykte.variable" (list "RYKTE_REGISTRY_FILTER" (join " " $v.registryFilters)) }}
-{{- include "rykte.variable" (list "RYKTE_HERD" $v.herd.enabled) }}
 {{- /* YAML reads `off` as false. */}}
 {{- include "rykte.variable" (list "RYKTE_MAX_SLOWDOWN" ($v.maxSlowdown | default "off" | toString)) }}
-{{- include "rykte.variable" (list "RYKTE_VERIFY_RELAYED" $v.verify.relayed) }}
-{{- include "rykte.variable" (list "RYKTE_UPLOAD_SLOTS" (int $v.upload.slots)) }}
 {{- include "rykte.variable" (list "RYKTE_UPLOAD_RATE" $v.upload.rate) }}
-{{- include "rykte.variable" (list "RYKTE_DRAIN_TIMEOUT" $v.drainTimeout) }}
 {{- include "rykte.variable" (list "RYKTE_LOG_LEVEL" $v.log.level) }}
-{{- include "rykte.variable" (list "RYKTE_LOG_FORMAT" $v.log.format) }}
 {{- /* For commands such as `rykte status` in the pod. */}}
 {{- include "rykte.variable" (list "RYKTE_API" (printf "http://127.0.0.1:%v" $v.ports.metrics)) }}
 {{- end }}

@@ -10,8 +10,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  revisionHistoryLimit: {{ $v.revisionHistoryLimit }}
-  minReadySeconds: {{ $v.minReadySeconds }}
   updateStrategy:
     type: {{ $v.updateStrategy.type }}
     {{- if eq $v.updateStrategy.type "RollingUpdate" }}
@@ -54,7 +52,8 @@ spec:
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      terminationGracePeriodSeconds: {{ include "rykte.gracePeriod" . }}
+      # 30 s for running requests, 5 s to leave the gossip and exit, and 5 s more for a busy node.
+      terminationGracePeriodSeconds: {{ add (include "rykte.preStopSeconds" .) 40 }}
       securityContext:
         {{- include "rykte.podSecurityContext" . | nindent 8 }}
       {{- if or $v.extraInitContainers $v.containerd.hosts.write (eq $v.gossip.engine "serf") }}
@@ -101,23 +100,21 @@ spec:
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
-            failureThreshold: {{ div (add $v.probes.startupSeconds 1) 2 }}
+            failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            periodSeconds: {{ $v.probes.readinessPeriodSeconds }}
+            periodSeconds: 5
             timeoutSeconds: 3
           {{- with include "rykte.preStopSeconds" . | int }}
           lifecycle:
             preStop:
               sleep: {seconds: {{ . }}}
           {{- end }}
-          {{- if $v.probes.liveness.enabled }}
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: {{ $v.probes.liveness.periodSeconds }}
+            periodSeconds: 10
             failureThreshold: 6
             timeoutSeconds: 3
-          {{- end }}
           resources:
             {{- toYaml $v.resources | nindent 12 }}
           securityContext:
@@ -174,7 +171,7 @@ spec:
         {{- end }}
         {{- end }}
         {{- include "rykte.keyVolume" . | nindent 8 }}
-        {{- if and (eq $v.gossip.engine "serf") $v.gossip.encrypt }}
+        {{- if eq $v.gossip.engine "serf" }}
         - name: agent-config
           emptyDir: {medium: Memory}
         {{- end }}

@@ -1,16 +1,3 @@
-{{- define "rykte.scrape" -}}
-- port: metrics
-  interval: {{ .interval }}
-  scrapeTimeout: {{ .scrapeTimeout }}
-  {{- with .relabelings }}
-  relabelings:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with .metricRelabelings }}
-  metricRelabelings:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-{{- end }}
 {{- with .Values.serviceMonitor }}
 {{- if .enabled }}
 apiVersion: monitoring.coreos.com/v1
@@ -26,26 +13,16 @@ spec:
       {{- include "rykte.selector" $ | nindent 6 }}
       rykte/service: metrics
   endpoints:
-    {{- include "rykte.scrape" . | nindent 4 }}
-{{- end }}
-{{- end }}
-{{- with .Values.podMonitor }}
-{{- if .enabled }}
----
-apiVersion: monitoring.coreos.com/v1
-kind: PodMonitor
-metadata:
-  {{- include "rykte.metadata" (list $ "mirror" "") | nindent 2 }}
-    {{- with .labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-spec:
-  selector:
-    matchLabels:
-      {{- include "rykte.selector" $ | nindent 6 }}
-      app.kubernetes.io/component: mirror
-  podMetricsEndpoints:
-    {{- include "rykte.scrape" . | nindent 4 }}
+    - port: metrics
+      interval: {{ .interval }}
+      {{- with .relabelings }}
+      relabelings:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .metricRelabelings }}
+      metricRelabelings:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.prometheusRule }}
@@ -99,7 +76,6 @@ spec:
     matchLabels:
       {{- toYaml .operator.instanceSelector | nindent 6 }}
   allowCrossNamespaceImport: {{ .operator.allowCrossNamespaceImport }}
-  resyncPeriod: {{ .operator.resyncPeriod }}
   {{- with .operator.folder }}
   folder: {{ . | quote }}
   {{- end }}

@@ -43,7 +43,4 @@ spec:
               app.kubernetes.io/component: pre-pull
         {{- end }}
       {{- end }}
-    {{- with $v.networkPolicy.extraIngress }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
 {{- end }}

@@ -31,7 +31,6 @@ kind: {{ $entry.kind }}
 metadata:
   {{- include "rykte.metadata" (list $ "pre-pull" (print "-pull-" $entry.name)) | nindent 2 }}
 spec:
-  revisionHistoryLimit: {{ $v.revisionHistoryLimit }}
   {{- with $entry.copies }}
   replicas: {{ int64 . }}
   # No deadline. With the default, `kubectl rollout status` would fail after ten minutes, and large images take longer.

@@ -4,10 +4,6 @@ apiVersion: v1
 kind: Service
 metadata:
   {{- include "rykte.metadata" (list . "mirror" "-peers") | nindent 2 }}
-  {{- with .Values.service.peersAnnotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 spec:
   clusterIP: None
   # If pods have IPv4 and IPv6 addresses, DNS returns both. A mirror uses those of its own family.
@@ -45,10 +41,6 @@ apiVersion: v1
 kind: Service
 metadata:
   {{- include "rykte.metadata" (list . "mirror" "-registry") | nindent 2 }}
-  {{- with .Values.service.registryAnnotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 spec:
   type: NodePort
   ipFamilyPolicy: PreferDualStack

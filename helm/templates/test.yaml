@@ -37,13 +37,11 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: [rykte, explain, --measure]
       args:
-        - {{ include "rykte.testImage" . | quote }}
+        - {{ include "rykte.image" . | quote }}
         - --mirror=http://{{ include "rykte.name" . }}-peers:{{ .Values.ports.registry }}
         - --key-file=/etc/rykte/cluster-key/keys
-        {{- if not .Values.test.image }}
         {{- /* A node pulls Rykte's image before its mirror runs, so containerd may have discarded the layers. */}}
         - --no-layers
-        {{- end }}
       securityContext:
         {{- include "rykte.guestSecurityContext" . | nindent 8 }}
       volumeMounts:

@@ -75,7 +75,7 @@ def test_serve_reports_all_mistakes_at_once() -> None:
     "arguments",
     [
         ["--bootstrap-lease-name", "x"],
-        ["--bootstrap-http-url", "x"],
+        ["--bootstrap-dns-name", "x"],
         ["--zone"],
         ["superfluous"],
         ["--resolve-tags", "--no-resolve-tags"],

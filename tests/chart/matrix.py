@@ -3,7 +3,7 @@
 from typing import Any
 
 #: Kinds of custom resources. The schemas of Kubernetes don't contain them.
-FOREIGN = {"ServiceMonitor", "PodMonitor", "PrometheusRule", "GrafanaDashboard"}
+FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
 
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
 SERF = {"gossip.engine": "serf", "gossip.serf.image.repository": "registry.example/serf"}
@@ -21,12 +21,10 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     "bare": (
         "1.25",
         {
-            **{f"{part}.enabled": False for part in ("networkPolicy", "uninstall", "probes.liveness")},
-            "gossip.encrypt": False,
+            **{f"{part}.enabled": False for part in ("networkPolicy", "uninstall")},
             "containerd.hosts.write": False,
             "priorityClassName": "",
             "tolerations": [],
-            "bootstrap.kind": "none",
             "resources": {},
             "access.hostIP": "",
         },
@@ -34,7 +32,7 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     "everything": (
         "1.25",
         {
-            **{f"{part}.enabled": True for part in ("serviceMonitor", "podMonitor", "prometheusRule")},
+            **{f"{part}.enabled": True for part in ("serviceMonitor", "prometheusRule")},
             "grafanaDashboard.enabled": True,
             "grafanaDashboard.annotations": {"a": "b"},
             "commonLabels": {"team": "x"},
@@ -43,26 +41,21 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
             "imagePullSecrets": [{"name": "s"}],
             "image.digest": f"sha256:{'0' * 64}",
             "serviceAccount.annotations": {"a": "b"},
-            "service.peersAnnotations": {"a": "b"},
+            "service.metricsAnnotations": {"a": "b"},
             "extraEnv": [{"name": "A", "value": "b"}],
             "extraVolumes": [{"name": "v", "emptyDir": {}}],
             "extraInitContainers": [{"name": "first", "image": "registry.example/first"}],
             "affinity": {"nodeAffinity": {}},
             "networkPolicy.metricsFrom": [{"namespaceSelector": {}}],
-            "networkPolicy.extraIngress": [{"from": [{"ipBlock": {"cidr": "10.9.0.0/16"}}]}],
             "mirroredRegistries": ["docker.io", "https://reg.test:5000"],
             "prePull": [*PRE_PULL, {"images": ["[fd00::1]:5000/1", "true"]}, {"images": ["vault"], "copies": 1}],
             "registryFilters": ["a", "b.c"],
             "containerd.hosts.additionalMirrors": ["http://cache.test/v2/hub {skip_verify = true}"],
             "containerd.hosts.upstream": False,
             "containerd.hosts.headerSecret": "cache-login",
-            "drainTimeout": "1m30.5s",
-            "topology.zone": "a",
             "updateStrategy.maxUnavailable": 3,
         },
     ),
-    "static": ("1.25", {"bootstrap.kind": "static", "bootstrap.peers": ["10.0.0.1", "n2:7946"]}),
-    "http": ("1.25", {"bootstrap.kind": "http", "bootstrap.httpURL": "https://a.test/peers"}),
     "lease": ("1.25", {"bootstrap.kind": "lease"}),
     "nodes": ("1.25", {"topology.fromAPI": True, "startupTaint": "example.com/no-mirror"}),
     "operator": (
@@ -76,7 +69,6 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "on delete": ("1.25", {"updateStrategy.type": "OnDelete"}),
     "serf": ("1.29", SERF),
-    "serf without encryption": ("1.29", {**SERF, "gossip.encrypt": False}),
     "node port": ("1.34", NODE_PORT),
     "surge": ("1.34", {**NODE_PORT, "updateStrategy.maxSurge": "25%"}),
 }

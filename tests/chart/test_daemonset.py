@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from app.server.worker import DRAIN_S
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import NODE_PORT, SERF
 
@@ -129,10 +130,8 @@ def test_updates(render, values, strategy):
 
 
 def test_grace_period(render):
-    """The pod's grace period is `drainTimeout` plus ten seconds, unless a value sets it."""
-    assert pod(render, {"drainTimeout": "1m30.5s"})[0]["terminationGracePeriodSeconds"] == 101
-    shortest = {"drainTimeout": "1m30s", "terminationGracePeriodSeconds": 95}
-    assert pod(render, shortest)[0]["terminationGracePeriodSeconds"] == 95
+    """The pod's grace period is ten seconds longer than the time that running requests get."""
+    assert pod(render)[0]["terminationGracePeriodSeconds"] == DRAIN_S + 10
 
 
 def test_node_port(render):
@@ -157,7 +156,7 @@ def test_probes(render):
 def test_hosts_toml(render):
     """The values for registries, additional mirrors and tags become arguments of `rykte mirror add`."""
     cache = 'https://cache.test/v2/hub {ca = "/ca.crt"}'
-    hosts = {"additionalMirrors": [cache], "dialTimeout": "1s", "certsDir": "/etc/cri/conf.d/hosts"}
+    hosts = {"additionalMirrors": [cache], "certsDir": "/etc/cri/conf.d/hosts"}
     values = {"mirroredRegistries": ["docker.io", "http://reg.test:5000"], "resolveTags": False}
     spec, installer, _ = pod(render, values | {f"containerd.hosts.{name}": value for name, value in hosts.items()})
     assert installer["args"] == [
@@ -168,7 +167,6 @@ def test_hosts_toml(render):
         "--mirror=http://[127.0.0.1]:7950",
         f"--mirror={cache}",
         "--no-resolve-tags",
-        "--dial-timeout=1s",
         "--upstream",
         "--containerd=2",
         "--containerd-config=/etc/cri/conf.d/config.toml",
@@ -235,9 +233,7 @@ def test_image_digest(render):
 
 
 def test_topology(render):
-    """The zone comes from the pod's label, unless the chart's values set it."""
-    found = variables(pod(render, {"topology.zone": "a"})[2])
-    assert found["RYKTE_ZONE"] == "a"
+    """The zone comes from the pod's label."""
     label = "metadata.labels['topology.kubernetes.io/zone']"
     assert variables(pod(render, {})[2])["RYKTE_ZONE"] == {"fieldRef": {"fieldPath": label}}
 
@@ -259,14 +255,13 @@ def test_serf(render):
 
 
 def test_the_agent_gets_only_the_gossip_key(render):
-    """The agent does not mount the cluster's key. An init container writes its configuration, if it needs one."""
+    """The agent does not mount the cluster's key. An init container writes its configuration."""
     spec, writer, _ = pod(render, SERF)
     (mount,) = spec["initContainers"][1]["volumeMounts"]
     assert {"name": mount["name"], "emptyDir": {"medium": "Memory"}} in spec["volumes"]
     assert {"name": mount["name"], "mountPath": mount["mountPath"]} in writer["volumeMounts"]
     assert writer["command"] == ["rykte", "agent-config"]
     assert writer["args"] == ["--key-file=/etc/rykte/cluster-key/keys", f"{mount['mountPath']}/agent.json"]
-    assert "agent-config" not in str(pod(render, {**SERF, "gossip.encrypt": False})[0])
 
 
 def test_default_container(render):

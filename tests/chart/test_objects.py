@@ -123,8 +123,6 @@ def test_test_pod(render):
     assert pod["spec"]["automountServiceAccountToken"] is False
     assert pod["spec"]["securityContext"]["supplementalGroups"] == [0]
     assert [each["secret"]["secretName"] for each in pod["spec"]["volumes"]] == ["rykte-gossip"]
-    given = only(render({"test.image": "nginx:1"}), "Pod", "-test")["spec"]["containers"][1]["args"]
-    assert given == ["nginx:1", "--mirror=http://rykte-peers:7950", key]
 
 
 @pytest.mark.parametrize(
@@ -166,10 +164,10 @@ def test_the_test_pulls_no_excluded_image(render, values, pulls):
 
 def test_service_monitor(render):
     """A ServiceMonitor finds only the Service with the metrics."""
-    values = {"enabled": True, "interval": "15s", "scrapeTimeout": "10s", "labels": {"release": "prom"}}
+    values = {"enabled": True, "interval": "15s", "labels": {"release": "prom"}}
     monitor = only(render({f"serviceMonitor.{name}": value for name, value in values.items()}), "ServiceMonitor")
     assert monitor["spec"]["selector"]["matchLabels"] == {**LABELS, "rykte/service": "metrics"}
-    assert monitor["spec"]["endpoints"] == [{"port": "metrics", "interval": "15s", "scrapeTimeout": "10s"}]
+    assert monitor["spec"]["endpoints"] == [{"port": "metrics", "interval": "15s"}]
     assert monitor["metadata"]["labels"]["release"] == "prom"
 
 

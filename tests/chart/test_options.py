@@ -9,6 +9,7 @@ import yaml
 from app.config.config import OPTIONS, Config
 from app.config.option import Option
 from tests.chart.conftest import CHART, Render, only
+from tests.chart.matrix import SERF
 from tests.chart.readme import at
 
 #: For each option: the chart's value, an example that is not the default, and the text that the program then gets.
@@ -16,51 +17,39 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--registry-addr": ("ports.registry", 5001, ":5001"),
     "--metrics-addr": ("ports.metrics", 9091, ":9091"),
     "--gossip-addr": ("ports.gossip", 7947, ":7947"),
-    "--zone": ("topology.zone", "a", "a"),
     "--node-labels-from-api": ("topology.fromAPI", True, "true"),
     "--startup-taint": ("startupTaint", "example.com/no-mirror", "example.com/no-mirror"),
     "--containerd-socket": ("containerd.socket", "/run/k3s/containerd.sock", "/run/k3s/containerd.sock"),
-    "--containerd-namespace": ("containerd.namespace", "default", "default"),
     "--containerd-content-path": ("containerd.contentPath", "/data/content", "/data/content"),
     "--containerd-config": ("containerd.configFile", "/srv/containerd/config.toml", "/srv/containerd/config.toml"),
     "--certs-dir": ("containerd.hosts.certsDir", "/srv/certs.d", "/srv/certs.d"),
-    "--verify-rate": ("verify.rate", "1GB", "1GB"),
     "--engine": ("gossip.engine", "serf", "serf"),
-    "--bootstrap": ("bootstrap.kind", "none", "none"),
-    "--bootstrap-peers": ("bootstrap.peers", ["a", "b:1"], "a,b:1"),
+    "--bootstrap": ("bootstrap.kind", "lease", "lease"),
     "--bootstrap-dns-name": ("bootstrap.dnsName", "a.example.", "a.example."),
-    "--bootstrap-http-url": ("bootstrap.httpURL", "https://a.test/peers", "https://a.test/peers"),
     "--open": ("access.open", True, "true"),
-    "--encrypt-gossip": ("gossip.encrypt", False, "false"),
-    "--gossip-label": ("gossip.label", "blue", "blue"),
-    "--resolve-timeout": ("resolve.timeout", "30ms", "30ms"),
     "--resolve-tags": ("resolveTags", False, "false"),
     "--fixed-tags": ("fixedTags", ":v", ":v"),
     "--fallback-tags": ("fallbackTags", ":v", ":v"),
-    "--default-registry": ("defaultRegistry", "reg.test:5000", "reg.test:5000"),
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
     "--private-registry": ("privateRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
     "--min-free-disk": ("containerd.minFreeDisk", 0, "0"),
     "--keep-layers": ("containerd.keepLayers", False, "false"),
-    "--herd": ("herd.enabled", False, "false"),
     "--max-slowdown": ("maxSlowdown", 1.5, "1.5"),
-    "--verify-relayed": ("verify.relayed", "always", "always"),
-    "--upload-slots": ("upload.slots", 1000, "1000"),
     "--upload-rate": ("upload.rate", "50MB", "50MB"),
-    "--drain-timeout": ("drainTimeout", "1m", "1m"),
     "--log-level": ("log.level", "debug", "debug"),
-    "--log-format": ("log.format", "console", "console"),
 }
 #: Options without a value in the chart, and the reasons.
 WITHOUT_VALUE = {
     "--node-name": "the chart sets it to the name of the pod's node",
     "--advertise-addr": "the chart sets it to the pod's address",
+    "--zone": "the chart sets it to the label of the pod's node",
+    "--containerd-namespace": "the kubelet always uses k8s.io",
+    "--default-registry": "containerd names the registry in each request",
+    "--herd": "it is seldom needed, and `extraEnv` can set it",
     "--store": "pods serve the node's containerd",
     "--docker-socket": "Kubernetes does not pull through Docker",
-    "--layout-name": "it is only for --store layout",
     "--bootstrap-lease-name": "the Lease has the name of the release, as in the Role",
-    "--bootstrap-lease-namespace": "the Lease is in the namespace of the release",
     "--serf-rpc-addr": "the agent in the sidecar listens at the default address",
     "--serf-rpc-auth-file": "only this pod can reach the agent's RPC",
     "--key-file": "the chart mounts the Secret with the keys",
@@ -71,13 +60,8 @@ OTHER_DEFAULT = {
     "--bootstrap-dns-name": "the chart has a headless Service for DNS",
     "--containerd-content-path": "the chart must know which directory to mount",
     "--certs-dir": "the chart must know which directory to mount",
-    "--log-format": "a pod has no terminal",
 }
-NEEDED_BESIDE = {
-    "--engine": {"gossip.serf.image.repository": "registry.example/serf"},
-    "--bootstrap-peers": {"bootstrap.kind": "static"},
-    "--bootstrap-http-url": {"bootstrap.kind": "http"},
-}
+NEEDED_BESIDE = {"--engine": SERF}
 DEFAULTS = yaml.safe_load((CHART / "values.yaml").read_text())
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 
@@ -130,19 +114,13 @@ def test_default_host_port_is_not_5000():
 
 def test_all_variables_are_known(render):
     """All variables in the chart belong to options or commands."""
-    for values in ({}, {"gossip.engine": "serf", **NEEDED_BESIDE["--engine"]}):
+    for values in ({}, SERF):
         assert variables(render, values).keys() <= {each.variable for each in OPTIONS.values()} | {"RYKTE_API"}
 
 
 def test_complete_environment_is_accepted(render):
     """The program accepts the complete rendered environment."""
-    engines = ({}, {"gossip.engine": "serf", **NEEDED_BESIDE["--engine"]})
-    bootstraps = (
-        {"bootstrap.kind": "static", "bootstrap.peers": ["10.0.0.1"]},
-        {"bootstrap.kind": "http", "bootstrap.httpURL": "https://a.test/peers"},
-        {"bootstrap.kind": "lease"},
-    )
-    for values in (*engines, *bootstraps, {"gossip.encrypt": False}):
+    for values in ({}, SERF, {"bootstrap.kind": "lease"}):
         environ = {name: text or "" for name, text in variables(render, values).items()}
         Config.from_options({}, environ | {"RYKTE_NODE_NAME": "n1", "RYKTE_ADVERTISE_ADDR": "10.0.0.7"})
 
@@ -154,8 +132,15 @@ def test_variables_in_values_are_escaped(render):
 
 def test_numbers_and_removed_values(render):
     """A large number is written with all digits. The variable of a removed value is empty, which counts as unset."""
-    found = variables(render, {"verify.rate": 25_000_000, "upload.rate": None})
-    assert (found["RYKTE_VERIFY_RATE"], found["RYKTE_UPLOAD_RATE"]) == ("25000000", "")
+    found = variables(render, {"upload.rate": 25_000_000, "log.level": None})
+    assert (found["RYKTE_UPLOAD_RATE"], found["RYKTE_LOG_LEVEL"]) == ("25000000", "")
+
+
+def test_an_option_without_a_value(render):
+    """The example of `extraEnv` sets its option."""
+    found = variables(render, {"extraEnv": [{"name": "RYKTE_HERD", "value": "false"}]})
+    environ = {name: text or "" for name, text in found.items()}
+    assert not Config.from_options({"node_name": "n1", "advertise_addr": "10.0.0.7"}, environ).herd
 
 
 def test_all_tags_are_fixed_without_upstream(render):
@@ -186,8 +171,7 @@ def test_numbers_in_the_schema_are_accepted():
     """The program accepts the smallest and the largest number that the schema allows."""
     numbers = {flag: schema_at(path) for flag, (path, value, text) in VALUES.items() if text == str(value)}
     limited = {flag: found for flag, found in numbers.items() if "maximum" in found}
-    rates = {"--verify-rate", "--upload-rate"}
-    assert {"--upload-slots", "--min-free-disk"} | rates == limited.keys()
+    assert {"--upload-rate", "--min-free-disk"} == limited.keys()
     for flag, found in limited.items():
         for number in (found["minimum"], found["maximum"]):
             OPTIONS[flag].parse(str(number))

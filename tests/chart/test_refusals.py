@@ -5,7 +5,6 @@ import re
 import pytest
 
 from tests.chart.helm import refusal
-from tests.chart.matrix import NODE_PORT, SERF
 
 pytestmark = pytest.mark.helm
 
@@ -36,14 +35,6 @@ REFUSED = {
         {"updateStrategy.maxUnavailable": 0},
         "maxUnavailable and maxSurge are both 0",
     ),
-    "a grace period shorter than the drain": (
-        {"drainTimeout": "1m30s", "terminationGracePeriodSeconds": 94},
-        "terminationGracePeriodSeconds 94 is too short for drainTimeout 1m30s .* set 95 or more",
-    ),
-    "the same with a nodePort": (
-        {**NODE_PORT, "drainTimeout": "1m30s", "terminationGracePeriodSeconds": 99},
-        "too short for drainTimeout 1m30s plus 10 s: set 100 or more",
-    ),
     "a nodePort that the NetworkPolicy blocks": ({"access.kind": "nodePort"}, "set networkPolicy.nodeCIDRs"),
     "two ports with the same number": (
         {"ports.metrics": 7950},
@@ -60,13 +51,6 @@ REFUSED = {
     "fixed tags, but the mirrors resolve none": (
         {"resolveTags": False, "fixedTags": "."},
         "fixedTags has no effect if resolveTags is false",
-    ),
-    "static without peers": ({"bootstrap.kind": "static"}, "bootstrap.kind static needs bootstrap.peers"),
-    "peers without static": ({"bootstrap.peers": ["a"]}, "bootstrap.peers has no effect with bootstrap.kind dns"),
-    "http without a URL": ({"bootstrap.kind": "http"}, "bootstrap.kind http needs bootstrap.httpURL"),
-    "a URL without http": (
-        {"bootstrap.httpURL": "http://a.test/peers"},
-        "bootstrap.httpURL has no effect with bootstrap.kind dns",
     ),
     "a key and an existing Secret": (
         {"gossip.key": "AAAAAAAAAAAAAAAAAAAAAA==", "gossip.existingSecret": "mine"},
@@ -88,24 +72,14 @@ REFUSED = {
     ),
     "a wildcard instead of a regular expression": ({"fixedTags": "*"}, "fixedTags has the invalid entry"),
     "a filter that begins with a wildcard": ({"registryFilters": ["*:latest"]}, "write a regular expression"),
-    "a timeout longer than the interval": (
-        {"serviceMonitor.enabled": True, "serviceMonitor.interval": "15s"},
-        "serviceMonitor.scrapeTimeout 30s is longer than the interval 15s, .*set it to 15s or less",
-    ),
-    "a timeout that the program refuses": (
-        {"resolve.timeout": "11s"},
-        "resolve.timeout 11s is out of range: set it to 1ms to 1s",
-    ),
-    "a drain that the program refuses": ({"drainTimeout": "1h1ms"}, "drainTimeout 1h1ms is out of range"),
     "serf without an image": ({"gossip.engine": "serf"}, "needs gossip.serf.image.repository"),
-    "serf with a label": ({**SERF, "gossip.label": "blue"}, "gossip.label has no effect with gossip.engine serf"),
     "a dashboard without a Grafana": (
         {"grafanaDashboard.enabled": True, "grafanaDashboard.mode": "operator"},
         "grafanaDashboard.operator.instanceSelector",
     ),
     "an unknown value": ({"ports.registri": 7950}, "'registri' not allowed"),
-    "a duration without a unit": ({"drainTimeout": 30}, "drainTimeout 30 is not a duration: write a number and ms, s"),
-    "a duration with an unknown unit": ({"resolve.timeout": "20sec"}, "resolve.timeout 20sec is not a duration"),
+    "a duration without a unit": ({"uninstall.timeout": 30}, "uninstall.timeout 30 is not a duration: write a number"),
+    "a duration with an unknown unit": ({"uninstall.timeout": "20sec"}, "uninstall.timeout 20sec is not a duration"),
     "a rate with an unknown unit": (
         {"upload.rate": "100Mi"},
         "upload.rate 100Mi is not a number of bytes: .* such as 25MB",
@@ -129,6 +103,6 @@ def test_a_surge_of_no_pod():
 
 def test_removed_values():
     """Helm removes values that are null. The chart then works without them."""
-    removed = ("fixedTags", "gossip.key", "gossip.serf", "podMonitor", "resolve.timeout", "serviceMonitor.interval")
+    removed = ("fixedTags", "gossip.key", "gossip.serf", "upload.rate", "serviceMonitor.interval")
     assert refusal({"serviceMonitor.enabled": True, **dict.fromkeys(removed)}) == ""
-    assert refusal({"serviceMonitor": None, "resolve.timeout": None}) == ""
+    assert refusal({"serviceMonitor": None}) == ""

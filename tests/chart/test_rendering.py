@@ -18,7 +18,7 @@ def test_two_renderings_are_equal(render: Render) -> None:
     assert render() == render({"global.unused": "only makes Helm run again"})
 
 
-@pytest.mark.parametrize("values", [{}, {"gossip.encrypt": False}, SERF], ids=["default", "in the clear", "serf"])
+@pytest.mark.parametrize("values", [{}, SERF], ids=["default", "serf"])
 def test_a_job_creates_the_key(render: Render, values: dict[str, Any]) -> None:
     """The Secret is empty. A Job writes the key, and has no right to any other object."""
     objects = render(values)
@@ -37,9 +37,7 @@ def test_no_job_for_a_given_key(render: Render, values: dict[str, Any]) -> None:
     assert [each for each in render(values) if each["metadata"]["name"].startswith("rykte-key")] == []
 
 
-@pytest.mark.parametrize(
-    "values", [{"image.tag": "next"}, {"uninstall.timeout": "1m"}, {"test.image": "a:1"}, MATRIX["everything"][1]]
-)
+@pytest.mark.parametrize("values", [{"image.tag": "next"}, {"uninstall.timeout": "1m"}, MATRIX["everything"][1]])
 def test_a_changed_pod_or_job_has_a_new_name(render: Render, values: dict[str, Any]) -> None:
     """An upgrade never changes the spec of a Pod or Job, since `kubectl apply` would fail."""
     before, after = immutable(render()), immutable(render(values))

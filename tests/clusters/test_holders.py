@@ -11,6 +11,7 @@ from tests.clusters.pulls.scenario import (
     NEW,
     NO_DEADLINE,
     OLD,
+    ONE_SLOT,
     Fault,
     Host,
     Image,
@@ -121,6 +122,6 @@ def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], most_s:
 
 def test_busy_holders_without_a_deadline(run: Run) -> None:
     """With `--max-slowdown off`, hosts wait for an upload slot, however much faster the registry would be."""
-    host = Host(link=12 * MB, options=NO_DEADLINE | {"upload_slots": "1", "herd": "false"})
+    host = Host(link=12 * MB, options=NO_DEADLINE | ONE_SLOT | {"herd": "false"})
     outcome = run(replace(held([host], [host] * 2), uplink=125 * MB))
     assert max(each.registry_bytes for each in outcome.pulls[1:]) < NO_LAYER

@@ -24,7 +24,6 @@ class MemberlistNode(MemberlistLog):
         meta: bytes = b"",
         state: bytes = b"",
         key: ClusterKey | None = None,
-        label: str = "",
         protocol: int = 2,
         serf: int = 5,
     ) -> None:
@@ -42,7 +41,7 @@ class MemberlistNode(MemberlistLog):
             f"-meta={_text(meta)}",
             f"-state={_text(state)}",
         ]
-        self._command += [f"-label={label}", f"-protocol={protocol}", f"-serf={serf}"]
+        self._command += [f"-protocol={protocol}", f"-serf={serf}"]
         self._command += [f"-key={key.text()}"] if key else []
         self._folder = tempfile.TemporaryDirectory(prefix="memberlist-")
         self._process: subprocess.Popen[bytes] | None = None

@@ -535,7 +535,7 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
     assert written != certs_before
 
     mirrors.kubectl("delete", "jobs", "--selector=app.kubernetes.io/component=key")  # so it runs again
-    upgrade = mirrors.rendered(uninstall__timeout="3m", test__image="registry.example/other:1")
+    upgrade = mirrors.rendered(uninstall__timeout="3m")
     mirrors.kubectl("apply", "--filename=-", text=upgrade)
     run_hook()
     mirrors.kubectl("wait", "jobs", "--all", "--for=condition=Complete", "--timeout=200s")

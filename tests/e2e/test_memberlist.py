@@ -30,7 +30,6 @@ class Variant:
     id: str
     protocol: int = 2
     key: ClusterKey | None = None
-    label: str = ""
 
 
 VARIANTS = (
@@ -38,8 +37,6 @@ VARIANTS = (
     Variant("lowest-protocol", protocol=1),  # not encrypted: its first encryption is not supported
     Variant("sealed", key=KEYS[0]),
     Variant("highest-protocol", protocol=5),
-    Variant("labelled", label="blue"),
-    Variant("labelled-sealed", label="blue", key=KEYS[1]),
 )
 
 
@@ -54,14 +51,14 @@ class Cluster:
 
     def another(self, name: str, **changes: object) -> MemberlistNode:
         """Return another Go node for this cluster, not started."""
-        settings = {"protocol": self.variant.protocol, "key": self.variant.key, "label": self.variant.label} | changes
+        settings = {"protocol": self.variant.protocol, "key": self.variant.key} | changes
         meta = encode_tags({"node": name})
         return MemberlistNode(name, fresh_host(), meta=meta, state=encode_serf(STATE), **settings)  # type: ignore[arg-type]
 
     def node(self, name: str) -> RykteNode:
         """Return one of our nodes, not started."""
         keyring = Keyring([self.variant.key]) if self.variant.key else None
-        return RykteNode(name, keyring, label=self.variant.label.encode())
+        return RykteNode(name, keyring)
 
     def start(self, node: RykteNode) -> None:
         """Start a node, which stops with the cluster."""
@@ -186,12 +183,12 @@ def test_crash_and_restart(plain_cluster: Cluster):
 
 @pytest.mark.parametrize(
     "change",
-    [{"label": ""}, {"label": "green"}, {"key": KEYS[2]}, {"key": None}, {"serf": 0}],
-    ids=["no-label", "other-label", "other-key", "no-key", "no-serf"],
+    [{"key": KEYS[2]}, {"key": None}, {"serf": 0}],
+    ids=["other-key", "no-key", "no-serf"],
 )
 def test_nodes_without_the_key_are_ignored(change: dict[str, object]):
-    """A Go node with another label or key, or without Serf's protocol versions, can't become a member."""
-    cluster = Cluster(VARIANTS[-1])
+    """A Go node with another key, or without Serf's protocol versions, can't become a member."""
+    cluster = Cluster(Variant("sealed", key=KEYS[1]))
     with cluster.another("stranger", **change) as stranger:
         try:
             cluster.form()

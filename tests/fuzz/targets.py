@@ -72,7 +72,7 @@ from tests.gossip.wire.streams import encode_stream
 from tests.images import build_image
 
 _METRICS = Metrics()  # creating one for each input would take most of the time
-_CLOSED = Security(encryption(), b"blue")
+_CLOSED = Security(encryption())
 _LIMITS = StreamLimits(nodes=100, message_bytes=1 << 18, compressed_bytes=1 << 16)
 _INFLATED_BYTES = 1 << 18
 _HTTP_KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
@@ -108,7 +108,7 @@ def _told_on(message: Message) -> None:
 
 
 def datagram(data: bytes) -> None:
-    """Decode a datagram, on a node with a label and keys and on one without."""
+    """Decode a datagram, on a node with keys and on one without."""
     _leaves(data)
     for security in (PLAIN, _CLOSED):
         with suppress(WireError):
@@ -124,7 +124,7 @@ def inflate(data: bytes) -> None:
 
 
 def _read(data: bytes, security: Security, step: int) -> Message | str | None:
-    decoder = StreamDecoder(_LIMITS, security, reply=True)
+    decoder = StreamDecoder(_LIMITS, security)
     message = None
     try:
         for at in range(0, len(data), step):
@@ -140,7 +140,7 @@ def stream(data: bytes) -> None:
     whole = _read(data, PLAIN, len(data) + 1)
     assert _read(data, PLAIN, step) == whole
     if isinstance(whole, Message):
-        sealed = _CLOSED.wrap_stream(data, reply=True)
+        sealed = _CLOSED.wrap_stream(data)
         assert _read(sealed, _CLOSED, step) == whole
     _read(data, _CLOSED, step)
     if isinstance(whole, PushPull):
@@ -294,7 +294,7 @@ def documents(data: bytes) -> None:
     with suppress(MalformedManifest):
         walk(Descriptor(Digest.of(b"target"), 1, ""), {Digest.of(b"target"): data}.get)
     with suppress(MalformedManifest):
-        parse_index(data, "registry.test/app")
+        parse_index(data)
     with suppress(ValueError):
         parse_keys(data.decode("utf-8", "replace"))
 

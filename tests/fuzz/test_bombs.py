@@ -52,7 +52,7 @@ def stream(data: bytes) -> None:
 
 
 def sealed_stream(data: bytes) -> None:
-    StreamDecoder(LIMITS, SEALED).feed(SEALED.wrap_stream(data, reply=True))
+    StreamDecoder(LIMITS, SEALED).feed(SEALED.wrap_stream(data))
 
 
 def agent(data: bytes) -> None:

@@ -60,11 +60,11 @@ def test_media_type(content: bytes) -> None:
     assert isinstance(media_type_of(content), str)
 
 
-@given(_content, st.none() | st.just("registry.test/app"))
-def test_index(content: bytes, name: str | None) -> None:
+@given(_content)
+def test_index(content: bytes) -> None:
     """Each name with a valid descriptor is returned as a complete image name, or the index is refused."""
     try:
-        names = parse_index(content, name)
+        names = parse_index(content)
     except MalformedManifest:
         return
     assert all("/" in full for full, target in names.items() if isinstance(target, Descriptor))

@@ -215,7 +215,7 @@ def test_incomplete_streams(has_key: bool) -> None:
     swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security)
     swim.start(0.0)
     incomplete = encode_push_pull(False, [], bytes(StreamLimits().state_bytes))[:-1]
-    data = security.wrap_stream(incomplete, reply=False)[: None if has_key else -1]
+    data = security.wrap_stream(incomplete)[: None if has_key else -1]
 
     def flood() -> None:
         for stream in range(-40, 0):

@@ -67,10 +67,6 @@ def leaves_of_sealed(data: bytes) -> None:
     sealed_leaves(KEY.encrypt(data))
 
 
-def labelled(data: bytes) -> None:
-    Security(KEY, b"blue").unwrap(data)
-
-
 def limited_lzw(data: bytes) -> None:
     assert len(lzw.decompress(data, 10_000)) <= 10_000
 
@@ -86,7 +82,6 @@ def limited_lzw(data: bytes) -> None:
         serf.decode_serf,
         serf.filter_names,
         serf.decode_tags,
-        labelled,
         limited_lzw,
     ],
 )
@@ -113,12 +108,12 @@ def outcome(data: bytes, step: int, security: Security) -> object:
     return message
 
 
-@pytest.mark.parametrize("security", [PLAIN, Security(KEY), Security(label=b"blue"), Security(KEY, b"blue")])
+@pytest.mark.parametrize("security", [PLAIN, Security(KEY)])
 @given(BYTES, st.booleans(), st.integers(1, 7))
 def test_stream_in_pieces(security: Security, data: bytes, ours: bool, step: int) -> None:
-    """The result does not depend on how a stream is split, with or without label and encryption."""
+    """The result does not depend on how a stream is split, with or without encryption."""
     if ours:
-        data = security.wrap_stream(data, reply=False)
+        data = security.wrap_stream(data)
     assert outcome(data, len(data) + 1, security) == outcome(data, step, security)
 
 

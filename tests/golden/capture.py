@@ -29,10 +29,10 @@ DEADLINE_S = 30
 class Ear:
     """A member that records its received messages."""
 
-    def __init__(self, folder: Path, key: str, label: str = "") -> None:
+    def __init__(self, folder: Path, key: str) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
-        self._security = Security(Keyring([ClusterKey.parse(key)]) if key else None, label.encode())
+        self._security = Security(Keyring([ClusterKey.parse(key)]) if key else None)
         self.answers_datagrams = True
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._udp.bind((EAR, PORT))
@@ -45,11 +45,11 @@ class Ear:
 
     def join(self, host: str) -> None:
         with socket.create_connection((host, PORT), 5) as stream:
-            stream.sendall(self._on_stream(self._table(join=True), reply=False))
-            self._save("stream-push-pull-reply", self._read_message(stream, reply=True)[1])
+            stream.sendall(self._on_stream(self._table(join=True)))
+            self._save("stream-push-pull-reply", self._read_message(stream)[1])
 
-    def _on_stream(self, message: Message, *, reply: bool) -> bytes:
-        return self._security.wrap_stream(encode_stream(message), reply=reply)
+    def _on_stream(self, message: Message) -> bytes:
+        return self._security.wrap_stream(encode_stream(message))
 
     def _table(self, *, join: bool) -> PushPull:
         row = NodeEntry("ear", socket.inet_aton(EAR), PORT, b"\xff\x81\xa4role\xa3ear", 1, WireState.ALIVE)
@@ -68,15 +68,15 @@ class Ear:
         while True:
             stream, _ = self._tcp.accept()
             with stream:
-                message, data = self._read_message(stream, reply=False)
+                message, data = self._read_message(stream)
                 self._save(f"stream-{type(message).__name__.lower()}", data)
                 if isinstance(message, PushPull):
-                    stream.sendall(self._on_stream(self._table(join=message.join), reply=True))
+                    stream.sendall(self._on_stream(self._table(join=message.join)))
                 elif isinstance(message, Ping):
-                    stream.sendall(self._on_stream(Ack(message.seq_no), reply=True))
+                    stream.sendall(self._on_stream(Ack(message.seq_no)))
 
-    def _read_message(self, stream: socket.socket, *, reply: bool) -> tuple[object, bytes]:
-        decoder, data = StreamDecoder(security=self._security, reply=reply), b""
+    def _read_message(self, stream: socket.socket) -> tuple[object, bytes]:
+        decoder, data = StreamDecoder(security=self._security), b""
         while piece := stream.recv(65536):
             data += piece
             if (message := decoder.feed(piece)) is not None:

@@ -88,14 +88,11 @@ def make_engine(
     tags: Mapping[str, str] | None = None,
     settings: Settings = FAST,
     keyring: Keyring | None = None,
-    label: bytes = b"",
     notify: Callable[[Notice], None] | None = None,
 ) -> SwimEngine:
     """Return an embedded engine that has not been started."""
     local = LocalNode(name, host, PORT, dict(tags or {}))
-    return SwimEngine(
-        settings, local, rng=Random(name), notify=notify or Notices(), keyring=lambda: keyring, label=label
-    )
+    return SwimEngine(settings, local, rng=Random(name), notify=notify or Notices(), keyring=lambda: keyring)
 
 
 class Harness:

@@ -169,27 +169,6 @@ def test_keys() -> None:
         node.stop()
 
 
-@pytest.mark.parametrize("keyring", [None, Keyring(KEYS[:1])], ids=["plain", "encrypted"])
-def test_labels(keyring: Keyring | None) -> None:
-    """Nodes with the same label form a cluster. Others can't join it, and their refused messages are counted."""
-    one, two, other, bare = nodes = [
-        make_engine(f"node{number}", fresh_host(), keyring=keyring, label=label)
-        for number, label in enumerate((b"blue", b"blue", b"green", b""))
-    ]
-    recorder = Recorder()
-    for node in nodes:
-        node.start(recorder if node is two else Recorder())
-    for node in nodes[1:]:
-        assert node.join([(one.local().host, PORT)]) == (1 if node is two else 0)
-    assert one.join([(stranger.local().host, PORT) for stranger in (other, bare)]) == 0
-    one.broadcast("topic", b"payload")
-    wait(lambda: recorder.payloads == [("topic", b"payload")])
-    assert [len(node.members()) for node in nodes] == [2, 2, 1, 1]
-    assert one.refused["foreign"] >= 2
-    for node in nodes:
-        node.stop()
-
-
 @pytest.mark.parametrize("family", ["IPv4", "IPv6"])
 def test_bind_and_advertise_differ(family: str) -> None:
     """A node that listens on all addresses announces only `local.host`, and is reachable there."""
@@ -330,7 +309,7 @@ def test_large_push_pulls(keyring: Keyring | None) -> None:
     for node in nodes:
         node.start(Recorder())
     with connect(one) as stream:
-        stream.sendall(security.wrap_stream(encode_stream(PushPull(False, crowd(3000))), reply=False))
+        stream.sendall(security.wrap_stream(encode_stream(PushPull(False, crowd(3000)))))
         wait(lambda: len(one.members()) == 3001)
     assert two.join([(one.local().host, PORT)]) == 1
     assert len(two.members()) == 3002

@@ -24,9 +24,7 @@ _AFTER_A_PAUSE = {"member suspected", "refuted an accusation", "member answers o
 class RykteNode:
     """An engine with the product's settings and a record of its reports."""
 
-    def __init__(
-        self, name: str, keyring: Keyring | None = None, *, label: bytes = b"", host: str = "", settings: Settings = LAN
-    ) -> None:
+    def __init__(self, name: str, keyring: Keyring | None = None, *, host: str = "", settings: Settings = LAN) -> None:
         self.name = name
         self.keyring = keyring
         self.host = host or fresh_host()
@@ -38,7 +36,6 @@ class RykteNode:
             rng=Random(name),
             notify=self.notices,
             keyring=lambda: self.keyring,
-            label=label,
         )
 
     def state_of(self, name: str) -> MemberState | None:

@@ -18,6 +18,7 @@ from bench.nodes import LoopbackNode
 from tests.images import TestImage, build_image, write_layout
 from tests.real import impostor
 from tests.real.lab import leftovers
+from tests.real.lab.agent import Agent
 from tests.real.lab.http import Answer, ask
 from tests.real.lab.network import Namespace, Switch
 from tests.real.lab.process import Process
@@ -53,7 +54,7 @@ class Machine:
         command = node.command(None)
         words = [*(program or command[:3]), *command[3:], "--advertise-addr", self.namespace.address]
         words += ["--bootstrap", "static", "--bootstrap-peers", "10.77.0.1,10.77.0.2"]
-        words += ["--log-level", "debug", "--log-format", "json", *options]
+        words += ["--log-level", "debug", *options]
         self.process = Process(words, self.namespace, net.hosts, net.directory / f"{name}.log")
 
     def get(self, path: str, authorization: str = "", method: str = "GET") -> Answer:
@@ -131,16 +132,13 @@ def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Net]:
 
 
 class Cluster:
-    """`holder` and `victim` have the image, `third` has nothing. `pod` is a host without a mirror.
-
-    The gossip is not encrypted, so that attackers can become members.
-    """
+    """`holder` and `victim` have the image, `third` has nothing. `pod` is a host without a mirror."""
 
     def __init__(self, net: Net) -> None:
         self.net = net
         self.keys = net.keys("keys")
         self.holder, self.victim, self.third = (
-            Machine(net, name, images, "--no-encrypt-gossip", keys=self.keys)
+            Machine(net, name, images, keys=self.keys)
             for name, images in (("holder", {NAME: IMAGE}), ("victim", {NAME: IMAGE}), ("third", {}))
         )
         self.pod = net.plug_in("pod")
@@ -236,16 +234,19 @@ def test_attacker_at_a_mirrors_address(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("has_key", [False, True], ids=["no key", "another key"])
 def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
-    """An attacker with no key, or with a wrong one, takes part in the gossip, and announces another image for the tag.
+    """An attacker has only the gossip key, which Serf agents tell to every member. It announces another image.
 
     The tag does not change, no node downloads from the attacker, and the attacker does not learn which node has what.
     """
     name = f"stranger-{has_key:d}"
     only = f"registry.example/{name}:1"
     keys = cluster.net.keys(f"keys of {name}") if has_key else None
-    stranger = Machine(cluster.net, name, {NAME: OTHER, only: OTHER}, "--no-encrypt-gossip", keys=keys)
-    cluster.net.start(stranger)
+    stranger = Machine(cluster.net, name, {NAME: OTHER, only: OTHER}, "--engine", "serf", keys=keys)
+    agent = Agent(name, stranger.layout, stranger.namespace, cluster.net.hosts)
     try:
+        agent.start(cluster.keys)
+        eventually(agent.answers, 20, "the agent answers")
+        cluster.net.start(stranger)
         everybody = {"holder", "victim", "third", name}
         for machine in (stranger, cluster.third, cluster.holder):
             eventually(lambda machine=machine: machine.members() >= everybody, 60, f"{machine.name} sees all")
@@ -264,10 +265,11 @@ def test_a_member_without_the_key(cluster: Cluster, has_key: bool) -> None:
         eventually(lambda: _metric(cluster.third, "rykte_directory_filters") == 2, 30, "third has only two filters")
     finally:
         stranger.process.stop()
+        agent.process.stop()
 
 
 def test_a_stranger_cannot_join(net: Net) -> None:
-    """By default, the key file encrypts the gossip. A mirror without the key is refused, and becomes no member."""
+    """The key file encrypts the gossip. A mirror without the key is refused, and becomes no member."""
     member = Machine(net, "member", {}, "--bootstrap-peers", "127.0.0.1", keys=net.keys("keys of the member"))
     stranger = Machine(net, "outsider", {}, "--bootstrap-peers", member.namespace.address, keys=None)
     try:

@@ -27,7 +27,7 @@ class Machine:
         layout, hosts = directory / name, directory / "hosts"
         write_layout(layout, {})
         hosts.write_text("127.0.0.1 localhost\n")
-        words = ["--node-name", name, "--store", "layout", "--layout-path", layout, "--log-format", "json"]
+        words = ["--node-name", name, "--store", "layout", "--layout-path", layout]
         seeds = ["--bootstrap", "static", "--bootstrap-peers", f"{STAYS},{OLD}"]
         command = [COMMAND, "serve", "--open", *words, *seeds, *options]
         self.process = Process(command, self._namespace, hosts, directory / f"{name}.log")

@@ -16,9 +16,9 @@ NAME = "registry.example/team/app:1.0"
 IMAGE = build_image([b"one", b"two"])
 
 
-def make_node(number: int, root: Path, key_file: Path | None, options: tuple[str, ...]) -> LoopbackNode:
+def make_node(number: int, root: Path, key_file: Path | None) -> LoopbackNode:
     node = LoopbackNode.make(number, root, host="::1")
-    node.options, node.key_file = options, key_file
+    node.key_file = key_file
     write_layout(node.layout, {NAME: IMAGE} if number == 1 else {})
     return node
 
@@ -27,15 +27,14 @@ def make_node(number: int, root: Path, key_file: Path | None, options: tuple[str
 def test_two_nodes(tmp_path: Path, closed: bool) -> None:
     """The nodes see each other as members, and get each other's datagrams. One serves an image of the other one.
 
-    In the variant `closed`, they have a key and a label, to test that signatures work with an address in brackets.
+    In the variant `closed`, they have a key, to test that signatures work with an address in brackets.
     """
     keys = tmp_path / "keys"
     keys.write_text(ClusterKey(SECRETS[0]).text())
-    options = ("--gossip-label", "blue") if closed else ()
     nodes: list[LoopbackNode] = []
     try:
         for number in (1, 2):
-            node = make_node(number, tmp_path, keys if closed else None, options)
+            node = make_node(number, tmp_path, keys if closed else None)
             node.start(nodes[0] if nodes else None)
             nodes.append(node)
             eventually(node.is_ready, 20, f"{node.name} is ready")

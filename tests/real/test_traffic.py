@@ -39,7 +39,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         lab.heal()
         for node in lab.nodes.values():
             # With a limit, a body never changes to several holders, which would discard the bytes on their way.
-            node.rykte.options = ("--upload-slots", "64", "--zone", "east" if node.name == "n3" else "west")
+            node.rykte.options = ("--upload-rate", "100GB", "--zone", "east" if node.name == "n3" else "west")
             node.rykte.options += ("--max-slowdown", "off")  # the sums need each pull's source to be known
         yield lab
 

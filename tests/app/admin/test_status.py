@@ -56,7 +56,7 @@ def test_status() -> None:
         "registries": {"docker.io": "up"},
         "members": {"alive": 2, "suspect": 1},
         "engine": "swim",
-        "gossip": {"encrypted": False, "keys": 0, "label": ""},
+        "gossip": {"encrypted": False, "keys": 0},
         "addresses": {"registry": "[::]:7950", "metrics": "[::]:7951", "gossip": "[::]:7946"},
     }
 
@@ -77,13 +77,13 @@ def test_traffic() -> None:
 
 
 def test_damaged_content_is_counted() -> None:
-    """Damaged blobs are counted. Without background verification, the document shows no progress of it."""
-    scene = Scene(verify_rate="0")
+    """Damaged blobs are counted."""
+    scene = Scene()
     digest = scene.store.put_blob(b"content")
     with closing(scene.store.open(digest)) as blob:
         scene.store.quarantine(digest, blob.state, "a trial")
     store = status_of(scene)["store"]
-    assert (store["keys"], store["damaged"], store["checked"]) == (0, 1, None)
+    assert (store["keys"], store["damaged"]) == (0, 1)
 
 
 def test_problem_has_no_whole_digest() -> None:
@@ -93,10 +93,10 @@ def test_problem_has_no_whole_digest() -> None:
     assert status_of(scene)["store"]["problem"] == "can't open sha256:abababababab or /blobs/sha512/cccccccccccc"
 
 
-def test_keys_and_label() -> None:
-    """The document has the label and the number of keys, but not the keys."""
-    document = status_of(Scene(keys=2, gossip_label="blue"))
-    assert document["gossip"] == {"encrypted": True, "keys": 2, "label": "blue"}
+def test_keys() -> None:
+    """The document has the number of keys, but not the keys."""
+    document = status_of(Scene(keys=2))
+    assert document["gossip"] == {"encrypted": True, "keys": 2}
 
 
 def test_serf_agent() -> None:

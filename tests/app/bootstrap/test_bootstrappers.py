@@ -1,16 +1,15 @@
 """The bootstrappers that read a list of members or look up a name."""
 
 import socket
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, cast
+from collections.abc import Iterator, Sequence
+from typing import cast
 
 import pytest
 from gevent import get_hub
 from gevent.event import Event
-from gevent.pywsgi import WSGIServer
 from gevent.resolver import AbstractResolver
 
-from app.bootstrap.bootstrappers import BOOTSTRAPPERS, ListBootstrapper, Lookup, lookup, members_at
+from app.bootstrap.bootstrappers import BOOTSTRAPPERS, ListBootstrapper, Lookup, lookup
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.config.config import OPTIONS, Config
 from app.net.address import Address
@@ -20,10 +19,6 @@ from tests.fake_membership import FakeCluster
 
 def _static(members: Sequence[Address], look_up: Lookup = lookup) -> ListBootstrapper:
     return ListBootstrapper(lambda: members, look_up=look_up)
-
-
-def _http(url: str, port: int, look_up: Lookup = lookup) -> ListBootstrapper:
-    return ListBootstrapper(lambda: members_at(url, port), look_up=look_up)
 
 
 def test_every_choice_of_the_option_has_a_bootstrapper() -> None:
@@ -156,131 +151,3 @@ def test_lookup_timeout(resolver: _Resolver) -> None:
     resolver.outcome = None
     with pytest.raises(BootstrapError, match=r"can't look up a\.test: no answer within 0\.01 s"):
         lookup("a.test", 7946, deadline_s=0.01)
-
-
-class _Page:
-    """A web server with one page."""
-
-    def __init__(self) -> None:
-        self.body = b""
-        self.status = "200 OK"
-        self.server = WSGIServer(("127.0.0.1", 0), self._app, log=None)
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.server.server_port}/members"
-
-    def _app(self, _environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        start_response(self.status, [("Content-Type", "text/plain")])
-        return [self.body]
-
-
-@pytest.fixture
-def page() -> Iterator[_Page]:
-    """A running web server with an empty page."""
-    page = _Page()
-    page.server.start()
-    yield page
-    page.server.stop()
-
-
-_LIST = b"""# the first three racks
-a.test
-10.0.0.9:7000   # moved
-
-[fd00::1]:7946
-"""
-
-
-class TestListOfAWebServer(BootstrapperContract):
-    """Applies the tests of all bootstrappers to a list of names and addresses from a web server."""
-
-    @pytest.fixture(autouse=True)
-    def _served(self, page: _Page) -> None:
-        self.page = page
-
-    def with_members(self) -> tuple[Bootstrapper, Sequence[Address]]:
-        self.page.body = _LIST
-        lookup = FakeLookup({"a.test": ["10.0.0.1"], "10.0.0.9": ["10.0.0.9"], "fd00::1": ["fd00::1"]})
-        expected = [("10.0.0.1", 1234), ("10.0.0.9", 7000), ("fd00::1", 7946)]
-        return _http(self.page.url, 1234, look_up=lookup), expected
-
-    def without_members(self) -> Bootstrapper:
-        return _http(self.page.url, 1234)
-
-    def out_of_order(self) -> Bootstrapper | None:
-        self.page.status = "503 Service Unavailable"
-        return _http(self.page.url, 1234)
-
-
-def test_an_invalid_list(page: _Page) -> None:
-    """The error for an invalid list, such as the page of a login portal, names the line."""
-    page.body = b"10.0.0.1\n<html>a:b:c</html>\n"
-    with pytest.raises(BootstrapError, match=r"/members, line 2: '<html>a:b:c</html>' is not an address"):
-        _http(page.url, 1).addresses()
-
-
-def test_a_list_that_is_too_long(page: _Page) -> None:
-    """A list of more than 64 KiB is refused."""
-    page.body = b"10.0.0.1\n" * 10_000
-    with pytest.raises(BootstrapError, match="more than 65536 bytes: is it another program"):
-        _http(page.url, 1).addresses()
-
-
-class _Proxy(_Page):
-    """A proxy that records the requested URLs, and responds with its own page."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.body = b"10.0.0.9\n"
-        self.asked: list[str] = []
-
-    def _app(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        self.asked.append(environ["PATH_INFO"])
-        return super()._app(environ, start_response)
-
-
-@pytest.fixture
-def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[_Proxy]:
-    """A running proxy that is set in the environment variables."""
-    for name in ("HTTP_PROXY", "http_proxy", "NO_PROXY", "no_proxy", "ALL_PROXY", "all_proxy"):
-        monkeypatch.delenv(name, raising=False)
-    proxy = _Proxy()
-    proxy.server.start()
-    monkeypatch.setenv("http_proxy", f"http://user:secret@127.0.0.1:{proxy.server.server_port}")
-    yield proxy
-    proxy.server.stop()
-
-
-def test_direct_connection_comes_first(page: _Page, proxy: _Proxy) -> None:
-    """A server that can be reached directly is not requested through the proxy."""
-    page.body = b"10.0.0.1\n"
-    assert _http(page.url, 1).addresses() == [("10.0.0.1", 1)]
-    assert proxy.asked == []
-    proxy.server.stop()
-    assert _http(page.url, 1).addresses() == [("10.0.0.1", 1)]
-
-
-def test_proxy_is_used_if_needed(page: _Page, proxy: _Proxy) -> None:
-    """If the server can't be reached directly, the proxy is used."""
-    page.server.stop()
-    assert _http(page.url, 1).addresses() == [("10.0.0.9", 1)]
-    assert proxy.asked == [page.url]
-
-
-def test_error_has_no_proxy_password(page: _Page, proxy: _Proxy) -> None:
-    """If neither the server nor the proxy responds, the error names both reasons, but not the proxy's password."""
-    page.server.stop()
-    proxy.server.stop()
-    with pytest.raises(
-        BootstrapError, match=r"\(connection refused\), and through the environment's proxy 127\.0\.0\.1:\d+ "
-    ) as refused:
-        _http(page.url, 1).addresses()
-    assert "secret" not in str(refused.value)
-
-
-def test_unreachable_server(page: _Page) -> None:
-    """If the server can't be reached, the error has the system's reason."""
-    page.server.stop()
-    with pytest.raises(BootstrapError, match=r"/members can't be reached \(connection refused\)$"):
-        _http(page.url, 1).addresses()

@@ -197,14 +197,15 @@ def test_the_first_mirrors_by_name_stand() -> None:
     assert is_candidate(mirrors[8], [mirrors[8]])
 
 
-def test_address_of_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_of_the_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The Lease has the address that the engine gossips from. A Serf agent's port can differ from `--gossip-addr`."""
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.9")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
     membership = FakeCluster().node("n1", host="10.0.0.1")
-    given = {"bootstrap_lease_name": "rykte", "bootstrap_lease_namespace": "x", "gossip_addr": ":1"}
+    (tmp_path / "namespace").write_text("x")
+    given = {"bootstrap_lease_name": "rykte", "gossip_addr": ":1"}
     options = {"open": "true", "engine": "serf", "bootstrap": "lease", "node_name": "n1", **given}
-    made = lease_bootstrapper(Config.from_options(options), membership)
+    made = lease_bootstrapper(Config.from_options(options), membership, tmp_path)
     made.stop()  # also works before the engine starts, while its address is unknown
     wanted = made.election.read(None, 0.0, datetime.now(UTC))
     assert wanted is not None

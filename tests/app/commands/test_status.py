@@ -15,7 +15,7 @@ from tests.app.commands.node_api import NodeApi, run, without_colours, words
 _STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Checked(12, 165))
 _STATUS = Status(
     *("n1", "0.1.0", False, True, None, 3725.4, _STORE, Traffic.of(900 * MB, 100 * MB, 30 * MB, 5 * MB), {}, 2, 0),
-    *({"quay.io": "down"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2, "blue"), {"registry": "0.0.0.0:5000"}),
+    *({"quay.io": "down"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2), {"registry": "0.0.0.0:5000"}),
     from_peers_at=988,
 )
 
@@ -54,7 +54,6 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
         "access by credential",
         "engine swim",
         "encryption on, 2 keys",
-        "label blue",
         "registry at 0.0.0.0:5000",
     ]
 
@@ -68,7 +67,7 @@ def test_a_node_that_is_well(node: NodeApi) -> None:
         ({"open": True}, "access open to every client, see --open"),
         ({"findings": None}, "doctor has not examined the node yet"),
         ({"gossip": None}, "encryption the agent's"),
-        ({"gossip": Gossip(False, 0, "")}, "encryption off"),
+        ({"gossip": Gossip(False, 0)}, "encryption off"),
         ({"store": replace(_STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),
         (
             {"store": replace(_STORE, dropped_layers=2)},

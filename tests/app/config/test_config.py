@@ -33,15 +33,14 @@ def test_documented_defaults() -> None:
     assert config.metrics_addr == ("0.0.0.0", 7951)
     assert config.gossip_addr == ("0.0.0.0", 7946)
     assert config.advertise_addr == "10.0.0.7"
-    assert (config.store, config.layout_path, config.layout_name) == ("containerd", None, None)
+    assert (config.store, config.layout_path) == ("containerd", None)
     assert config.containerd_socket == Path("/run/containerd/containerd.sock")
     assert (config.containerd_namespace, config.containerd_content_path) == ("k8s.io", None)
     assert (config.engine, config.bootstrap) == ("swim", "none")
-    assert config.resolve_timeout_s == 0.02
     assert config.resolve_tags
     assert config.fixed_tags.search("docker.io/library/nginx:1.27") is None
     assert (config.default_registry, config.mirrored_registries, config.registry_filters) == ("docker.io", (), ())
-    assert (config.drain_timeout_s, config.log_level, config.log_format) == (30.0, "info", "auto")
+    assert config.log_level == "info"
 
 
 @pytest.mark.parametrize(
@@ -93,15 +92,13 @@ def test_peers_without_a_port() -> None:
 
 def test_all_mistakes_are_reported_together() -> None:
     """One error lists all mistakes."""
-    mistakes = _mistakes(
-        {"RYKTE_ZONE": "a b"}, registry_addr="5000", resolve_timeout="20", engine="raft", store="layout"
-    )
+    mistakes = _mistakes({"RYKTE_ZONE": "a b"}, registry_addr="5000", herd="20", engine="raft", store="layout")
     assert mistakes == (
         "--registry-addr '5000' has no port: write :7950 for all interfaces, 127.0.0.1:7950 or [::1]:7950",
         "--zone 'a b' (from the variable RYKTE_ZONE) is not a name:"
         " write at most 63 letters, digits, dots, dashes and underscores",
         "--engine 'raft' is not a choice here: write swim or serf",
-        "--resolve-timeout '20' has no unit: write 20ms or 20s",
+        "--herd '20' is neither yes nor no: write true or false",
         "--store layout needs --layout-path DIR",
     )
 
@@ -111,7 +108,6 @@ def test_all_mistakes_are_reported_together() -> None:
     [
         ({"store": "layout"}, "--store layout needs --layout-path"),
         ({"layout_path": "/l"}, "--layout-path has no effect without --store layout"),
-        ({"layout_name": "a.test/b"}, "--layout-name has no effect without --store layout"),
         (
             {"store": "layout", "layout_path": "/l", "containerd_content_path": "/c"},
             "--containerd-content-path has no effect without --store containerd",
@@ -121,12 +117,8 @@ def test_all_mistakes_are_reported_together() -> None:
         ({"bootstrap_peers": "a"}, "--bootstrap-peers has no effect without --bootstrap static"),
         ({"bootstrap": "dns"}, "--bootstrap dns needs --bootstrap-dns-name"),
         ({"bootstrap_dns_name": "a"}, "--bootstrap-dns-name has no effect without --bootstrap dns"),
-        ({"bootstrap": "http"}, "--bootstrap http needs --bootstrap-http-url"),
-        ({"bootstrap_http_url": "http://a"}, "--bootstrap-http-url has no effect without --bootstrap http"),
-        ({"bootstrap": "http", "bootstrap_http_url": "a.test"}, "--bootstrap-http-url 'a.test' is not a URL"),
         ({"bootstrap": "lease"}, "--bootstrap lease needs --bootstrap-lease-name"),
         ({"bootstrap_lease_name": "a"}, "--bootstrap-lease-name has no effect without --bootstrap lease"),
-        ({"bootstrap_lease_namespace": "a"}, "--bootstrap-lease-namespace has no effect without --bootstrap lease"),
         ({"bootstrap": "lease", "bootstrap_lease_name": "A"}, "--bootstrap-lease-name 'A' is not a name in Kubernetes"),
         ({"metrics_addr": ":7950"}, "--registry-addr and --metrics-addr are both 0.0.0.0:7950"),
         ({"metrics_addr": "127.0.0.1:7950"}, "--registry-addr and --metrics-addr are both 127.0.0.1:7950"),
@@ -138,7 +130,6 @@ def test_all_mistakes_are_reported_together() -> None:
         ),
         ({"engine": "raft"}, "--engine 'raft' is not a choice here: write swim or serf"),
         ({"open": "false"}, "--key-file is not given: make a key with `rykte keygen > FILE`"),
-        ({"engine": "serf", "gossip_label": "blue"}, "--gossip-label has no effect without --engine swim"),
         ({"gossip_addr": "[::]:7946", "advertise_addr": "10.0.0.1"}, "(`:7946` takes the advertised one's)"),
         (
             {"bootstrap": "static", "bootstrap_peers": "[fd00::1],fd00::2", "advertise_addr": "10.0.0.1"},
@@ -161,10 +152,9 @@ def test_contradicting_options(given: dict[str, str], words: str) -> None:
 
 
 def test_use_of_the_keys() -> None:
-    """The keys encrypt the gossip unless a Serf agent does that or `--encrypt-gossip` is off."""
+    """The keys encrypt the gossip unless a Serf agent does that."""
     assert _config(open="false", key_file="/k").encrypts_gossip
     assert not _config(open="false", key_file="/k", engine="serf").encrypts_gossip
-    assert not _config(open="false", key_file="/k", encrypt_gossip="false").encrypts_gossip
     assert not _config().encrypts_gossip
 
 

@@ -146,15 +146,6 @@ def test_an_ipv4_address_written_as_ipv6() -> None:
     assert values.listen_address("[::ffff:10.0.0.1]:5000") == ("10.0.0.1", 5000)
 
 
-def test_gossip_labels() -> None:
-    """A label is printable text of at most 255 bytes, without spaces at its ends."""
-    for text in ("", "blue", "dc1/prod west", "ü" * 127):
-        assert values.gossip_label(text) == text
-    for wrong in ("x" * 256, "ü" * 128, " blue", "a\nb", "\udcff"):
-        with pytest.raises(ValueError, match="255 bytes of printable text"):
-            values.gossip_label(wrong)
-
-
 def test_ipv6_address_in_brackets() -> None:
     """An advertised IPv6 address may have brackets."""
     assert values.ip_address("[fd00::1]") == values.ip_address("fd00::1") == "fd00::1"
@@ -237,15 +228,6 @@ def test_invalid_private_registry(text: str) -> None:
     """Values that can't match any image are refused."""
     with pytest.raises(ValueError, match=r"is not a registry or repository: write one such as .* docker\.io/team"):
         values.private_registry(text)
-
-
-def test_name_of_a_layout() -> None:
-    """A layout's name may be short, as for `docker pull`, but has no tag."""
-    assert values.repository_name("reg.test:5000/a/b") == ("reg.test:5000", "a/b")
-    assert values.repository_name("bitnami/redis") == ("docker.io", "bitnami/redis")
-    for wrong in ("nginx:1", "docker.io/", "docker.io/Nginx", "", f"nginx@sha256:{'0' * 64}"):
-        with pytest.raises(ValueError, match=r"docker\.io/library/nginx"):
-            values.repository_name(wrong)
 
 
 def test_invalid_expression() -> None:

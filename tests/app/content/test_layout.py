@@ -11,7 +11,7 @@ import pytest
 from app.content.layout import REF_NAME, LayoutStore, parse_index
 from app.content.values import Descriptor, NotFound, StoreUnavailable
 from app.content.walk import MalformedManifest
-from app.oci.key import Digest, Key
+from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
 from tests.images import as_json, build_image, write_blob, write_index, write_layout
@@ -20,11 +20,11 @@ from tests.images import as_json, build_image, write_blob, write_index, write_la
 class LayoutHarness:
     """A layout directory, and a store for it."""
 
-    def __init__(self, directory: Path, name: str | None = None) -> None:
+    def __init__(self, directory: Path) -> None:
         self.directory = directory
         write_layout(directory, {})
         self.metrics = Metrics()
-        self.store = LayoutStore(directory, name, metrics=self.metrics)
+        self.store = LayoutStore(directory, metrics=self.metrics)
         self._names: dict[str, Descriptor] = {}
 
     def put_blob(self, content: bytes) -> Digest:
@@ -80,17 +80,7 @@ def test_directory_is_no_layout(tmp_path: Path, watcher: RecordingWatcher) -> No
 
 
 def test_bare_tags(tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """If the name of an image is only a tag, `--layout-name` is its repository. Full names are not changed."""
-    image = build_image()
-    write_layout(tmp_path, {"1.27": image, "other.test/x:1": image})
-    store = _started(LayoutStore(tmp_path, "registry.test/team/app", metrics=Metrics()), watcher)
-    assert watcher.tags().keys() == {"registry.test/team/app:1.27", "other.test/x:1"}
-    assert store.resolve(Key.parse("registry.test", "team/app", "1.27")).target == image.target
-    store.stop()
-
-
-def test_bare_tags_without_name(tmp_path: Path, watcher: RecordingWatcher) -> None:
-    """Without `--layout-name`, images with only a tag are skipped. Their content is served by digest."""
+    """Images with only a tag are skipped. Their content is served by digest."""
     image = build_image()
     write_layout(tmp_path, {"1.27": image})
     store = _started(LayoutStore(tmp_path, metrics=Metrics()), watcher)
@@ -207,27 +197,22 @@ def _index(*ref_names: object, **more: object) -> bytes:
 )
 def test_full_names(name: str) -> None:
     """A full name is used as it is, with a tag or a digest."""
-    assert parse_index(_index(name), None) == {name: TARGET}
-
-
-def test_bare_tag() -> None:
-    """A name that is only a tag belongs to the repository in `--layout-name`."""
-    assert parse_index(_index("1.27"), "registry.test/team/app") == {"registry.test/team/app:1.27": TARGET}
+    assert parse_index(_index(name)) == {name: TARGET}
 
 
 @pytest.mark.parametrize(
     ("ref_name", "reason"),
     [
-        ("1.27", "says of which registry"),
+        ("1.27", "has no registry, as in"),
         ("team/app:1", "has no registry"),
         ("registry.test/App:1", "not a valid"),
         ("registry.test/app", "not a valid"),
-        ("not a tag", "not a valid tag"),
+        ("not a tag", "has no registry"),
     ],
 )
 def test_invalid_names(ref_name: str, reason: str) -> None:
     """An invalid name is refused with a reason, and the other names are still valid."""
-    names = parse_index(_index(ref_name, "registry.test/good:1"), None)
+    names = parse_index(_index(ref_name, "registry.test/good:1"))
     assert names.keys() == {ref_name, "registry.test/good:1"}
     assert names["registry.test/good:1"] == TARGET
     assert reason in str(names[ref_name])
@@ -238,33 +223,33 @@ def test_last_counts() -> None:
     other = build_image([b"other"]).target
     index = json.loads(_index("registry.test/app:1"))
     index["manifests"].append(as_json(other, annotations={REF_NAME: "registry.test/app:1"}))
-    assert parse_index(json.dumps(index).encode(), None) == {"registry.test/app:1": other}
+    assert parse_index(json.dumps(index).encode()) == {"registry.test/app:1": other}
 
 
 def test_entries_without_a_name() -> None:
     """Entries without an image name are skipped, and cause no error."""
     entries = [as_json(TARGET), as_json(TARGET, annotations=None), as_json(TARGET, annotations={REF_NAME: 7}), "x", 7]
-    assert parse_index(json.dumps({"manifests": entries}).encode(), None) == {}
+    assert parse_index(json.dumps({"manifests": entries}).encode()) == {}
 
 
 def test_malformed_entry() -> None:
     """If an entry has a name but an invalid descriptor, the result has an error text instead of a target."""
     index = json.dumps({"manifests": [{"annotations": {REF_NAME: "registry.test/app:1"}}]}).encode()
-    assert isinstance(parse_index(index, None)["registry.test/app:1"], str)
+    assert isinstance(parse_index(index)["registry.test/app:1"], str)
 
 
 @pytest.mark.parametrize("content", [b"", b'{"manifests": [', b"[]", b"{}", b'{"manifests": {}}', b"[" * 100_000])
 def test_invalid_index(content: bytes) -> None:
     """If index.json is incomplete or has another format, an error is raised."""
     with pytest.raises(MalformedManifest, match=r"index\.json"):
-        parse_index(content, None)
+        parse_index(content)
 
 
 def test_last_counts_also_if_it_is_invalid() -> None:
     """If a name occurs twice and the last entry is invalid, the name is refused."""
-    broken = {"annotations": {REF_NAME: "1"}}
-    good = as_json(TARGET, annotations={REF_NAME: "1"})
-    refused = parse_index(json.dumps({"manifests": [good, broken]}).encode(), "registry.test/app")
+    broken = {"annotations": {REF_NAME: "registry.test/app:1"}}
+    good = as_json(TARGET, annotations={REF_NAME: "registry.test/app:1"})
+    refused = parse_index(json.dumps({"manifests": [good, broken]}).encode())
     assert isinstance(refused["registry.test/app:1"], str)
-    usable = parse_index(json.dumps({"manifests": [broken, good]}).encode(), "registry.test/app")
+    usable = parse_index(json.dumps({"manifests": [broken, good]}).encode())
     assert usable == {"registry.test/app:1": TARGET}

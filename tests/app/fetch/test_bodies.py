@@ -33,9 +33,8 @@ KINDS = pytest.mark.parametrize(
         (SMALL, {"buffers_bytes": 0}),
         (SMALL, {"buffering_s": 0}),
         (LARGE, {}),
-        (LARGE, {"hashes_all": True}),
     ],
-    ids=["buffered", "no memory", "no time", "spliced", "hashed"],
+    ids=["buffered", "no memory", "no time", "spliced"],
 )
 
 
@@ -55,7 +54,7 @@ def test_whole_body(content: bytes, options: dict[str, object]) -> None:
         assert receive(bench.open(content)) == (content, None)
         assert not bench.holders[0].asked_for("HEAD")
         assert len(bench.peers.idle) == 1
-        is_hashed = content is SMALL or bool(options)
+        is_hashed = content is SMALL
         assert bench.count("rykte_verified_bytes_total", source="peer") == len(content) * is_hashed
 
 
@@ -178,10 +177,10 @@ def test_wrong_small_blob() -> None:
         assert bench.health.excluded(Digest.of(SMALL)) == ("peer-0",)
 
 
-@pytest.mark.parametrize("reason", ["no memory", "no time", "option", "probation"])
+@pytest.mark.parametrize("reason", ["no memory", "no time", "probation"])
 def test_wrong_hashed_body(reason: str) -> None:
     """If a hashed body is wrong, its last piece is not sent, and the peer is excluded."""
-    options = {"no memory": {"buffers_bytes": 0}, "no time": {"buffering_s": 0}, "option": {"hashes_all": True}}
+    options = {"no memory": {"buffers_bytes": 0}, "no time": {"buffering_s": 0}}
     content = SMALL if reason.startswith("no") else LARGE
     with relay(lying(content), **options.get(reason, {})) as bench:
         if reason == "probation":
@@ -190,6 +189,14 @@ def test_wrong_hashed_body(reason: str) -> None:
         assert len(received) < len(content)
         assert isinstance(failure, Interrupted)
         assert bench.source.find(query_for(content)) is None
+
+
+def test_right_body_of_a_suspect() -> None:
+    """A large blob from a peer on probation is hashed, and the client gets every byte."""
+    with relay(good(LARGE)) as bench:
+        bench.health.broke_off("peer-0")
+        assert receive(bench.open(LARGE)) == (LARGE, None)
+        assert bench.count("rykte_verified_bytes_total", source="peer") == len(LARGE)
 
 
 def test_second_request_is_verified_first() -> None:

@@ -282,7 +282,7 @@ def test_sharing_needs_containerds_files(tmp_path: Path, monkeypatch: pytest.Mon
     node.stop()
 
 
-@pytest.mark.parametrize(("option", "holders"), [({}, 3), ({"upload_slots": "2"}, 1), ({"upload_rate": "25MB"}, 1)])
+@pytest.mark.parametrize(("option", "holders"), [({}, 3), ({"upload_rate": "25MB"}, 1)])
 def test_limited_uploads(tmp_path: Path, option: dict[str, str], holders: int) -> None:
     """If nodes limit their uploads, each download comes from one holder at a time."""
     assert make_node(tmp_path, 1, **option)._peer_source.bodies.most_parallel == holders
@@ -323,25 +323,7 @@ def test_nodes_with_keys(tmp_path: Path) -> None:
         assert [first.state_of(stranger) for stranger in outside] == [None, None]
         status = first.node.admin_app.test_client().get("/api/v1/status")  # type: ignore[attr-defined]
         assert KEYS[0].text() not in status.text
-        assert status.json["gossip"] == {"encrypted": True, "keys": 1, "label": ""}
-        wait(lambda: first.counted("rykte_gossip_refused_total", reason="foreign") > 0)
-    finally:
-        for each in nodes:
-            each.stop()
-
-
-def test_nodes_with_a_label(tmp_path: Path) -> None:
-    """Nodes find only nodes with the same label."""
-    nodes: list[Running] = []
-    try:
-        for number, label in enumerate(["blue", "blue", "green", ""], 1):
-            seed = nodes[0].node.registry_addr[0] if nodes else ""
-            nodes.append(Running(make_node(tmp_path, number, seed=seed, gossip_label=label)))
-        first, second, *outside = nodes
-        wait(lambda: first.state_of(second) is second.state_of(first) is MemberState.ALIVE)
-        assert [first.state_of(stranger) for stranger in outside] == [None, None]
-        status = first.node.admin_app.test_client().get("/api/v1/status")  # type: ignore[attr-defined]
-        assert status.json["gossip"] == {"encrypted": False, "keys": 0, "label": "blue"}
+        assert status.json["gossip"] == {"encrypted": True, "keys": 1}
         wait(lambda: first.counted("rykte_gossip_refused_total", reason="foreign") > 0)
     finally:
         for each in nodes:

@@ -52,7 +52,7 @@ def _shape(event: dict[str, Any]) -> dict[str, Any]:
 
 def test_same_format_for_all_lines(file: _File) -> None:
     """Events of structlog and records of `logging` have the same format."""
-    configure("info", "json", fd=file.fd)
+    configure("info", fd=file.fd)
     structlog.get_logger().info("member joined", node="n1")
     logging.getLogger("werkzeug").warning("odd %s", "thing")
     assert [_shape(each) for each in file.lines()] == [
@@ -63,7 +63,7 @@ def test_same_format_for_all_lines(file: _File) -> None:
 
 def test_level(file: _File) -> None:
     """Events below the level are not written, for both kinds of loggers."""
-    configure("warning", "json", fd=file.fd)
+    configure("warning", fd=file.fd)
     structlog.get_logger().info("no")
     logging.getLogger("werkzeug").info("no")
     structlog.get_logger().error("yes")
@@ -72,7 +72,7 @@ def test_level(file: _File) -> None:
 
 def test_debug_lines_of_libraries(file: _File) -> None:
     """Debug messages of some libraries are never written."""
-    configure("debug", "json", fd=file.fd)
+    configure("debug", fd=file.fd)
     logging.getLogger("urllib3.connectionpool").debug("no")
     logging.getLogger("urllib3.connectionpool").warning("yes")
     assert [each["event"] for each in file.lines()] == ["yes"]
@@ -82,10 +82,10 @@ def test_configured_twice(file: _File) -> None:
     """A second call replaces the settings, also for loggers that are already in use."""
     log = structlog.get_logger()
     with Path(os.devnull).open("w") as nowhere:
-        configure("info", "json", fd=nowhere.fileno())
+        configure("info", fd=nowhere.fileno())
         log.info("before")
-        adopt_logging("info", "json", fd=file.fd)
-        configure("info", "json", fd=file.fd)
+        adopt_logging("info", fd=file.fd)
+        configure("info", fd=file.fd)
     log.info("after")
     logging.getLogger("x").warning("once")
     assert [each["event"] for each in file.lines()] == ["after", "once"]
@@ -93,7 +93,7 @@ def test_configured_twice(file: _File) -> None:
 
 def test_exceptions_are_in_the_event(file: _File) -> None:
     """An exception is in the field `exception`."""
-    configure("info", "json", fd=file.fd)
+    configure("info", fd=file.fd)
     try:
         raise ValueError("here")
     except ValueError:
@@ -104,7 +104,7 @@ def test_exceptions_are_in_the_event(file: _File) -> None:
 
 def test_gunicorn_speaks_through_the_same_lines(file: _File) -> None:
     """gunicorn writes its warnings to the mirror's log, and has no access log."""
-    adopt_logging("info", "json", fd=file.fd)
+    adopt_logging("info", fd=file.fd)
     logger = GunicornLogger(cfg=None)
     logger.info("no: housekeeping")
     logger.warning("Worker (pid:%s) was killed", 7)
@@ -116,7 +116,7 @@ def test_gunicorn_speaks_through_the_same_lines(file: _File) -> None:
 
 def test_lines_of_several_threads(file: _File) -> None:
     """Lines of several threads don't mix."""
-    configure("info", "json", fd=file.fd)
+    configure("info", fd=file.fd)
     threads = [
         threading.Thread(
             target=lambda n=n: [structlog.get_logger().info("event", n=n, pad="x" * 200) for _ in range(20)]

@@ -31,9 +31,9 @@ def body(content: bytes) -> Body:
     return LocalBody(MemoryBlob(content), Span(0, len(content)), FairScheduler())
 
 
-def uploads(**limits: Any) -> Uploads:
-    """Return an `Uploads` with metrics of its own."""
-    return Uploads(Metrics(), **limits)
+def uploads(slots: float = 0, **more: Any) -> Uploads:
+    """Return an `Uploads` with metrics of its own, and the rate that gives this number of slots."""
+    return Uploads(Metrics(), int(slots * LEAST_SHARE_BYTES_PER_S), **more)
 
 
 def start(given: Uploads, content: bytes, times: int = 1) -> list[Body]:
@@ -138,10 +138,10 @@ def test_small_content_needs_no_slot() -> None:
         start(given, LARGE)
 
 
-@pytest.mark.parametrize(("slots", "rate", "most"), [(0, 5, 5), (3, 5, 3), (9, 5, 5), (0, 0.5, 1)])
-def test_a_rate_limits_the_slots(slots: int, rate: float, most: int) -> None:
+@pytest.mark.parametrize(("rate", "most"), [(5, 5), (5.9, 5), (0.5, 1)])
+def test_a_rate_limits_the_slots(rate: float, most: int) -> None:
     """If the upload rate is limited, there are fewer slots, so that each body is fast enough for other mirrors."""
-    given = uploads(slots=slots, bytes_per_s=int(rate * LEAST_SHARE_BYTES_PER_S), wait_s=0.0)
+    given = uploads(rate, wait_s=0.0)
     start(given, LARGE, most)
     with pytest.raises(NoSlot):
         start(given, LARGE)
@@ -167,7 +167,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
         return int.from_bytes(rate, "little"), client.getsockopt(native.IPPROTO_TCP, _TCP_NOTSENT_LOWAT)
 
     ours, theirs = connection
-    given, unlimited = uploads(bytes_per_s=10_000_000), limits(ours)
+    given, unlimited = Uploads(Metrics(), 10_000_000), limits(ours)
     (first,) = start(given, LARGE)
     sending = gevent.spawn(first.send_to, ours)
     received = len(theirs.recv(1))
@@ -183,7 +183,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
 def test_no_free_slot() -> None:
     """If no slot is free, other mirrors get a 503 for a large body, but not for HEAD. Local clients are served."""
     registry = Registry()
-    registry.uploads = given = Uploads(registry.metrics, slots=1, wait_s=0.0)
+    registry.uploads = given = Uploads(registry.metrics, LEAST_SHARE_BYTES_PER_S, wait_s=0.0)
     registry.store.put_blob(LARGE)
     client = registry.client()
     held = client.get(PATH, headers=MIRROR, buffered=False)

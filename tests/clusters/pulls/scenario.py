@@ -12,6 +12,8 @@ PLATFORMS = "amd64", "arm64"
 OLD, NEW = "1.6.20", "2.4.0"
 #: The options of a mirror that never hands a pull back to the registry.
 NO_DEADLINE = {"max_slowdown": "off"}
+#: The options for a single upload slot. The rate has no other effect: the model of the network does not pace sockets.
+ONE_SLOT = {"upload_rate": "1MB"}
 
 
 @dataclass(frozen=True)
@@ -189,7 +191,7 @@ class Outcome:
         """
         scenario, problems = self.scenario, [*self._failures(without), *self._delays(without)]
         # Hosts that share no downloads, or wait for upload slots, are slower, and may need their own copy.
-        is_limited = bool({"herd", "upload_slots"} & scenario.hosts[0].options.keys())
+        is_limited = bool({"herd", "upload_rate"} & scenario.hosts[0].options.keys())
         most_s = scenario.healed_s + (
             scenario.slowest_s + 15 if scenario.faults or is_limited else 2 * scenario.fastest_s + 3
         )
@@ -275,7 +277,7 @@ def scenario_of(seed: int) -> Scenario:
 def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     """Let one to three hosts pull first. The faults hit these holders, or the other hosts' way to the registry."""
     holders = range(rng.randint(1, min(3, len(scenario.hosts) - 1)))
-    options = rng.choice([{}, {}, {"upload_slots": "1"}, {"private_registry": ["*"]}, {"herd": "false"}])
+    options = rng.choice([{}, {}, ONE_SLOT, {"private_registry": ["*"]}, {"herd": "false"}])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     first = [Pull(host, image.name) for host in holders for image in scenario.images]
     at_s = round(replace(scenario, pulls=first).slowest_s + 5)

@@ -71,9 +71,9 @@ def test_refusals_are_counted_by_their_reason() -> None:
     outbox = Outbox()
     for _ in range(3):
         outbox.refuse("invalid datagram", WireError("junk"), "10.0.0.9", 1.0)
-    outbox.refuse("stream refused", Foreign("not labelled"), "10.0.0.9", 1.0)
+    outbox.refuse("stream refused", Foreign("not encrypted"), "10.0.0.9", 1.0)
     assert outbox.refused == {"foreign": 1, "malformed": 3}
     assert outbox.drain() == [
         Notice("warning", "invalid datagram", (("peer", "10.0.0.9"), ("error", "junk"))),
-        Notice("warning", "gossip of another cluster refused", (("peer", "10.0.0.9"), ("error", "not labelled"))),
+        Notice("warning", "gossip of another cluster refused", (("peer", "10.0.0.9"), ("error", "not encrypted"))),
     ]

@@ -14,8 +14,7 @@ from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec
 from gossip.wire.messages import Ack, ErrorReply, Ping, PushPull, UserMessage
-from gossip.wire.security import Security
-from tests.gossip.swim.cores import ME, MY_ADDRESS, QUIET, Core, EncryptedNode, address_of, alive, entry, sent
+from tests.gossip.swim.cores import ME, QUIET, Core, EncryptedNode, address_of, alive, entry, sent
 from tests.gossip.wire.compression import compressed
 from tests.gossip.wire.encryption import KEYS, encryption
 from tests.gossip.wire.samples import DATAGRAMS
@@ -186,22 +185,6 @@ def test_encrypted_datagram_without_keys() -> None:
     core = Core(QUIET)
     core.swim.receive_datagram(encryption().encrypt(codec.encode(Ping(7, ME))), address_of("m1"), core.now)
     assert [type(effect) for effect in core.swim.effects()] == [Notice]
-
-
-def test_labelled_datagrams() -> None:
-    """A node with a label answers datagrams with the same label, and refuses all others."""
-    swim = Swim(QUIET, LocalNode(ME, *MY_ADDRESS), Random(1), Security(label=b"blue"))
-    swim.start(0.0)
-    swim.effects()
-    ping = codec.encode(Ping(7, ME))
-    swim.receive_datagram(b"\xf4\x04blue" + ping, address_of("m1"), 0.0)
-    assert swim.effects() == [SendDatagram(address_of("m1"), b"\xf4\x04blue" + codec.encode(Ack(7)))]
-    for data in (ping, b"\xf4\x05green" + ping, b"\xf4"):
-        swim.receive_datagram(data, address_of("m1"), 0.0)
-    (notice,) = swim.effects()
-    assert isinstance(notice, Notice)
-    assert notice.event == "gossip of another cluster refused"
-    assert swim.refused == {"foreign": 3, "malformed": 0}
 
 
 def test_compressed_datagrams_are_rationed() -> None:

@@ -196,14 +196,14 @@ def test_encrypted_exchange(encrypted: Fixture) -> None:
     stream = encrypted.call()
     encrypted.streams.opened(stream)
     assert opened_reply(encrypted.effects(), encryption()) == Ping(7, "me")
-    encrypted.streams.received(stream, Security(encryption()).wrap_stream(ACK, reply=True), 0.1)
+    encrypted.streams.received(stream, Security(encryption()).wrap_stream(ACK), 0.1)
     assert encrypted.ended == [(Ack(7), "")]
 
 
 def test_encrypted_caller_is_answered_encrypted(encrypted: Fixture) -> None:
     """The reply to an encrypted request is encrypted."""
     encrypted.streams.accepted(-1, PEER, 0.0)
-    encrypted.streams.received(-1, Security(encryption()).wrap_stream(PING, reply=True), 0.0)
+    encrypted.streams.received(-1, Security(encryption()).wrap_stream(PING), 0.0)
     assert opened_reply(encrypted.effects(), encryption()) == Ack(7)
 
 
@@ -211,7 +211,7 @@ def test_encrypted_caller_is_answered_encrypted(encrypted: Fixture) -> None:
     ("data", "reason"),
     [
         (PING, "not encrypted"),
-        (Security(encryption(KEYS[1])).wrap_stream(PING, reply=True), "can't decrypt the message"),
+        (Security(encryption(KEYS[1])).wrap_stream(PING), "can't decrypt the message"),
         (b"\x63junk", "not encr"),
     ],
 )
@@ -232,29 +232,8 @@ def test_encrypted_answer_to_a_node_without_key(fixture: Fixture) -> None:
     """If a node without a key gets an encrypted reply, its error says what to do."""
     stream = fixture.call()
     fixture.streams.opened(stream)
-    refusal = Security(encryption()).wrap_stream(encode_stream(ErrorReply("no")), reply=True)
+    refusal = Security(encryption()).wrap_stream(encode_stream(ErrorReply("no")))
     fixture.streams.received(stream, refusal, 0.1)
     ((reply, reason),) = fixture.ended
     assert reply is None
     assert "this node has no key: give it the cluster's keys" in reason
-
-
-def test_labelled_exchange() -> None:
-    """A request begins with the label, a reply does not. Requests without the label are refused."""
-    labelled = Fixture(Security(label=b"blue"))
-    stream = labelled.call()
-    labelled.streams.opened(stream)
-    assert labelled.effects()[1] == WriteStream(stream, b"\xf4\x04blue" + PING)
-    labelled.streams.received(stream, ACK, 0.1)
-    assert labelled.ended == [(Ack(7), "")]
-    labelled.effects()
-    labelled.streams.accepted(-1, PEER, 0.1)
-    labelled.streams.received(-1, b"\xf4\x04blue" + PING, 0.1)
-    assert written(labelled.effects(), -1) == Ack(7)
-    labelled.streams.accepted(-2, PEER, 0.1)
-    labelled.streams.received(-2, PING, 0.1)
-    effects = labelled.effects()
-    reply = written(effects, -2)
-    assert isinstance(reply, ErrorReply)
-    assert "give the sender the cluster's label" in reply.error
-    assert labelled.outbox.refused == {"foreign": 1, "malformed": 0}

@@ -1,11 +1,11 @@
-"""Labels and encryption, compared with recorded bytes; messages of other clusters are refused."""
+"""Encryption, compared with recorded bytes; messages of other clusters are refused."""
 
 import pytest
 
-from gossip.errors import Foreign, UsageError, WireError
+from gossip.errors import Foreign, WireError
 from gossip.wire import codec
 from gossip.wire.keyring import OVERHEAD_BYTES, Keyring
-from gossip.wire.messages import Ack, Ping, SerfQuery, UserMessage
+from gossip.wire.messages import Ping, SerfQuery, UserMessage
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.serf import decode_serf
 from gossip.wire.stream import StreamDecoder
@@ -46,7 +46,7 @@ def test_stock_streams(name: str) -> None:
     """A recorded stream is decrypted. Encrypted again with the same nonce, it has the same bytes."""
     data = golden(name)
     message = Security(encryption(GOLDEN_KEY)).decrypt_stream(data[5:])
-    assert Security(again(data[5:])).wrap_stream(message, reply=True) == data
+    assert Security(again(data[5:])).wrap_stream(message) == data
 
 
 def test_stock_key_query() -> None:
@@ -110,7 +110,7 @@ def test_every_changed_bit_is_found() -> None:
 def test_datagrams_and_streams_are_encrypted_differently() -> None:
     """An encrypted message from a stream is refused in a datagram, and the other way round."""
     ours = encryption()
-    on_stream = Security(ours).wrap_stream(MESSAGE, reply=True)
+    on_stream = Security(ours).wrap_stream(MESSAGE)
     assert Security(ours).decrypt_stream(on_stream[5:]) == MESSAGE
     with pytest.raises(WireError, match="can't decrypt"):
         ours.decrypt(on_stream[5:])
@@ -132,111 +132,25 @@ def test_plain_datagrams_are_refused() -> None:
             encryption(GOLDEN_KEY).decrypt(golden(name))
 
 
-LABELLED = Security(label=b"blue")
-BOTH = Security(encryption(), b"blue")
-LABELLED_BY_MEMBERLIST = golden_names("memberlist-0.7-label/") + golden_names("memberlist-0.7-label-encrypted/")
-ALL = [PLAIN, LABELLED, Security(encryption()), BOTH]
-#: Nodes whose messages `BOTH` refuses, by the reason.
-STRANGERS = {
-    "no label": [PLAIN, Security(encryption())],
-    "another label": [
-        Security(label=b"blu"),
-        Security(encryption(), b"bluer"),
-        Security(encryption(), b"green"),
-    ],
-    "not encrypted|decrypt|at least": [LABELLED, Security(encryption(KEYS[1]), b"blue")],
-}
-
-
-def test_format_of_a_label() -> None:
-    """A labelled datagram begins with type 244 and the length of the label."""
-    assert LABELLED.wrap(MESSAGE) == b"\xf4\x04blue" + MESSAGE
-    encrypted = BOTH.wrap(MESSAGE)
-    assert encrypted.startswith(b"\xf4\x04blue\x01")
-    assert len(encrypted) - len(MESSAGE) == BOTH.overhead_bytes == 6 + OVERHEAD_BYTES
-
-
-@pytest.mark.parametrize("name", LABELLED_BY_MEMBERLIST)
-def test_stock_labels(name: str) -> None:
-    """Recorded datagrams and streams with a label are decoded. Encoded again, they have the same bytes."""
-    data = golden(name)
-    header = b"" if name.endswith("reply") else b"\xf4\x04blue"
-    assert data.startswith(header)
-    encrypted = "encrypted" in name
-    envelope_at = len(header) + (5 if "stream" in name else 0)
-    nonce = data[envelope_at + 1 : envelope_at + 13]
-    again = Security(Keyring([GOLDEN_KEY], lambda _size: nonce) if encrypted else None, b"blue")
-    if "datagram" in name:
-        content = again.unwrap(data)
-        assert {message[0] for message in codec.unpack(content)} <= {0, 4, 8}
-        assert again.wrap(content) == data
-        return
-    reply = name.endswith("reply")
-    assert StreamDecoder(security=again, reply=reply).feed(data) is not None
-    behind = data[len(header) :]
-    content = again.decrypt_stream(behind[5:]) if encrypted else behind
-    assert again.wrap_stream(content, reply=reply) == data
-
-
-def test_a_label_is_authenticated() -> None:
-    """An encrypted message is refused if it was encrypted with another label."""
-    encrypted = encryption().encrypt(MESSAGE, b"blue")
-    assert BOTH.unwrap(b"\xf4\x04blue" + encrypted) == MESSAGE
-    for forged in (
-        b"\xf4\x04blue" + encryption().encrypt(MESSAGE),
-        b"\xf4\x04blue" + encryption().encrypt(MESSAGE, b"green"),
-    ):
-        with pytest.raises(Foreign, match="can't decrypt"):
-            BOTH.unwrap(forged)
-
-
-@pytest.mark.parametrize("security", ALL)
-def test_same_label_and_keys(security: Security) -> None:
-    """A node reads messages from nodes with its own label and keys, in datagrams and on streams in both directions."""
-    assert security.unwrap(security.wrap(MESSAGE)) == MESSAGE
-    ping = security.wrap_stream(encode_stream(Ping(7, "x")), reply=False)
-    ack = security.wrap_stream(encode_stream(Ack(7)), reply=True)
-    assert not ack.startswith(b"\xf4")
-    for data, message, reply in ((ping, Ping(7, "x"), False), (ack, Ack(7), True)):
-        assert StreamDecoder(security=security, reply=reply).feed(data + b"junk") == message
-        decoder = StreamDecoder(security=security, reply=reply)
-        assert [decoder.feed(data[at : at + 1]) for at in range(len(data))] == [None] * (len(data) - 1) + [message]
-
-
-@pytest.mark.parametrize("why", STRANGERS)
-def test_other_label_or_keys(why: str) -> None:
-    """Messages with another label or other keys are refused, with the remedy."""
-    for stranger in STRANGERS[why]:
-        with pytest.raises(Foreign, match=why):
-            BOTH.unwrap(stranger.wrap(MESSAGE))
-        data = stranger.wrap_stream(encode_stream(Ping(7, "x")), reply=False)
-        for step in (1, len(data)):
-            decoder = StreamDecoder(security=BOTH)
-            with pytest.raises(Foreign, match=why):
-                [decoder.feed(data[at : at + step]) for at in range(0, len(data), step)]
-
-
 @pytest.mark.parametrize("security", [PLAIN, Security(encryption())])
-def test_label_without_an_own_one(security: Security) -> None:
-    """A node without a label refuses all labelled messages."""
-    for data in (LABELLED.wrap(MESSAGE), b"\xf4\x00" + MESSAGE, b"\xf4"):
-        with pytest.raises(Foreign, match="this node has none: give this node"):
-            security.unwrap(data)
-        with pytest.raises(Foreign, match="this node has none: give this node"):
-            StreamDecoder(security=security).feed(data)
+def test_same_keys(security: Security) -> None:
+    """A node reads messages from nodes with its own keys, in datagrams and on streams."""
+    assert security.unwrap(security.wrap(MESSAGE)) == MESSAGE
+    assert len(security.wrap(MESSAGE)) - len(MESSAGE) == security.overhead_bytes
+    data = security.wrap_stream(encode_stream(Ping(7, "x")))
+    assert StreamDecoder(security=security).feed(data + b"junk") == Ping(7, "x")
+    decoder = StreamDecoder(security=security)
+    assert [decoder.feed(data[at : at + 1]) for at in range(len(data))] == [None] * (len(data) - 1) + [Ping(7, "x")]
 
 
-def test_truncated_label() -> None:
-    """A datagram that ends within the label is refused. A stream waits for the rest."""
-    for length in range(6):
-        with pytest.raises(Foreign, match="cut short"):
-            LABELLED.unwrap(b"\xf4\x04blue"[:length])
-        assert StreamDecoder(security=LABELLED).feed(b"\xf4\x04blue"[:length]) is None
-    assert LABELLED.unwrap(b"\xf4\x04blue") == b""
-
-
-def test_maximum_length_of_a_label() -> None:
-    """A label has at most 255 bytes."""
-    assert Security(label=b"x" * 255).unwrap(b"\xf4\xff" + b"x" * 255 + MESSAGE) == MESSAGE
-    with pytest.raises(UsageError, match="256 bytes"):
-        Security(label=b"x" * 256)
+@pytest.mark.parametrize("stranger", [PLAIN, Security(encryption(KEYS[1]))])
+def test_messages_of_strangers(stranger: Security) -> None:
+    """Messages without encryption or with other keys are refused."""
+    ours, why = Security(encryption()), "not encrypted|decrypt|at least"
+    with pytest.raises(Foreign, match=why):
+        ours.unwrap(stranger.wrap(MESSAGE))
+    data = stranger.wrap_stream(encode_stream(Ping(7, "x")))
+    for step in (1, len(data)):
+        decoder = StreamDecoder(security=ours)
+        with pytest.raises(Foreign, match=why):
+            [decoder.feed(data[at : at + step]) for at in range(0, len(data), step)]

@@ -88,7 +88,6 @@ def test_a_stock_ping_is_read() -> None:
         (b"\x03\x80", "type 3"),
         (b"\x07\x01", "type 7"),
         (b"\x0a\x00\x00\x00\x05", "has no key"),
-        (b"\xf4\x05label", "has a label, but this node has none"),
         (b"\x06\x05", "a map of fields"),
         (b"\x06\xc1", "invalid msgpack"),
         (push_pull(Nodes=5), "Nodes is 5"),
@@ -141,7 +140,7 @@ def test_ack_without_a_payload() -> None:
 
 
 def encrypted(message: bytes) -> bytes:
-    return Security(encryption()).wrap_stream(message, reply=True)
+    return Security(encryption()).wrap_stream(message)
 
 
 @pytest.mark.parametrize("message", STREAMS, ids=lambda message: type(message).__name__)
@@ -171,12 +170,11 @@ def test_stock_encrypted_streams_are_read() -> None:
     ("data", "complaint"),
     [
         (encode_stream(Ack(1)), "not encrypted, but this node has a key"),
-        (b"\xf4\x05label", "has a label, but this node has none"),
         (b"\x0a\x00\x00\x04\x16", "1046 bytes, the limit is 1000"),
         (b"\x0a\xff\xff\xff\xff", "4294967295 bytes"),
         (b"\x0a\x00\x00\x00\x00", "at least 29"),
         (b"\x0a\x00\x00\x00\x1d\x01" + bytes(28), "can't decrypt the message"),
-        (Security(encryption(KEYS[1])).wrap_stream(b"\x00\x80", reply=True), "can't decrypt the message"),
+        (Security(encryption(KEYS[1])).wrap_stream(b"\x00\x80"), "can't decrypt the message"),
         (encrypted(encrypted(b"\x00\x80")), "encrypted twice"),
         (encrypted(push_pull(Nodes=1)), "incomplete"),
         (encrypted(b""), "incomplete"),

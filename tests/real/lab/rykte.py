@@ -53,7 +53,7 @@ class Rykte:
         command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
         command += ["--bootstrap", "static", "--bootstrap-peers", ",".join(seeds)]
         command += ["--fixed-tags", fixed_tags]
-        command += ["--log-level", "debug", "--log-format", "json"]
+        command += ["--log-level", "debug"]
         if agent is not None:
             command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]
         self._command = [str(word) for word in command]
