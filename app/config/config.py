@@ -124,8 +124,8 @@ class Config:
         "For `--engine serf`: a file with the agent's `rpc_auth`. It is read at each connect."
     )
     bootstrap: str = Option("--bootstrap KIND", values.choice("none", "static", "dns", "lease"), default="none").help(
-        "How this node finds the first members, and later those that it lost. It searches often while it is alone, and"
-        " otherwise once a minute. `none`: not at all, but others may join this node."
+        "How this node finds the first members, and later those that it lost. `static`: from a list. `dns`: by a DNS"
+        " name. `lease`: from a Lease in Kubernetes. `none`: not at all, but others may join this node."
     )
     bootstrap_peers: tuple[Address, ...] | None = Option(
         "--bootstrap-peers HOST[:PORT],…", values.peers, needed_by="--bootstrap static"
