@@ -136,7 +136,8 @@ class Peers:
             connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
             if _is_telling(error, method, timeout_s):
-                self.health.unanswered(member.name, asked_at, is_connected=not isinstance(error, NoConnection))
+                is_connected, is_refused = not isinstance(error, NoConnection), error.reason == "refused"
+                self.health.unanswered(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
             raise
         self.health.answered(member.name, None if method == "POST" else time.monotonic() - asked_at)
         length = 0 if method == "HEAD" else head.content_length

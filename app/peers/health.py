@@ -173,10 +173,11 @@ class PeerHealth:
         failures = record.failures
         failures.is_unanswered, failures.refused_at, failures.is_unreachable = False, inf, False
 
-    def unanswered(self, name: str, asked_at: float, *, is_connected: bool = True) -> None:
-        """Record a request that has got no response."""
+    def unanswered(self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False) -> None:
+        """Record a request that has got no response. `is_refused`: its port is closed, so the link is not just full."""
         self.failed(name, self._clock() - asked_at)
-        failures = self._record(name).failures
+        record = self._record(name)
+        failures, record.delivering_until = record.failures, 0.0 if is_refused else record.delivering_until
         failures.is_unanswered = True
         if not is_connected:
             failures.is_unreachable |= asked_at >= failures.refused_at

@@ -78,7 +78,7 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
                 result = measure(case, candidate, content, release).items()
                 figures = {key: value if key == "remark" else round(value, 3) for key, value in result}
                 measured[candidate.name] = figures
-                print(f"{time.monotonic() - began:5.0f} s  {name:16}{candidate.name:19}{figures}", flush=True)
+                print(f"{time.monotonic() - began:5.0f} s  {name:19}{candidate.name:19}{figures}", flush=True)
             if not turn:
                 image = f"{'real layers' if case.is_real else 'random bytes'}, {content.size / 1e6:.0f} MB"
                 results[name] = {"title": case.title.format(image=image), "figures": case.figures}

@@ -113,6 +113,13 @@ def test_a_dead_holder_is_replaced(run: Run, mishap: Mishap, lost_s: float, seed
     assert pull.seconds < 60 / 25 + lost_s
 
 
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_the_only_holder_is_killed(run: Run, release: str) -> None:
+    """The registry sends the rest as soon as the holder's port is closed, however lately it has delivered."""
+    pull = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.CRASH, AT_S + 2.5, 30, host=0))).pulls[1]
+    assert pull.seconds < 6 + 1
+
+
 @pytest.mark.parametrize(("options", "most_s"), [({}, 2 * 6 + 2), (NO_DEADLINE, 20 + 6 + 6)])
 def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], most_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
