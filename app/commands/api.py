@@ -105,6 +105,8 @@ class ApiClient:
     def get(self, path: str, kind: type[_D], headers: Mapping[str, str] | None = None, **query: str | None) -> _D:
         """Return the response, which must be of this kind. Parameters that are None are not sent."""
         base, remedy = self.base, "try again, or ask another mirror by --node" if self.tunnel else ""
+        if not (self.tunnel or self.address):
+            remedy = "is `rykte serve` running here? Else give a mirror's address by --api, or a cluster by --context"
         with explained_errors(base, "--api", remedy), requests.Session() as session:
             session.trust_env = False  # the environment's proxy may not reach this node
             with session.get(
