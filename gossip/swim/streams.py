@@ -15,7 +15,7 @@ from gossip.swim.effects import Address, CloseStream, OpenStream, WriteStream
 from gossip.swim.timers import Timer
 from gossip.wire import codec
 from gossip.wire.messages import ErrorReply, Message
-from gossip.wire.stream import IsKnown, StreamDecoder
+from gossip.wire.stream import IsKnown, StreamDecoder, StreamLimits
 
 #: Called once at the end of an exchange, with the reply or None, the reason for a missing reply, and the time.
 Done = Callable[[Message | None, str, float], None]
@@ -31,6 +31,11 @@ class _Exchange:
     received_bytes: int = 0
     request: Callable[[], bytes] | None = None
     done: Done | None = None  # None for accepted streams
+
+    @property
+    def size(self) -> int:
+        """The bytes that its message may take. A few compressed kilobytes can grow to the limit of a message."""
+        return StreamLimits().message_bytes if self.decoder.busy else self.received_bytes
 
 
 class Streams(Component):
@@ -123,11 +128,11 @@ class Streams(Component):
 
         Only a complete message shows whether its sender has the key. So strangers must not be able to take all room.
         """
-        while sum(each.received_bytes for each in self._open.values()) > self._settings.stream_buffer_bytes:
+        while sum(each.size for each in self._open.values()) > self._settings.stream_buffer_bytes:
             problem = f"incomplete messages take more than {self._settings.stream_buffer_bytes} bytes"
             by_host: Counter[str] = Counter()
             for each in self._open.values():
-                by_host[each.peer[0]] += each.received_bytes
+                by_host[each.peer[0]] += each.size
             ((host, _),) = by_host.most_common(1)
             if host == self._open[stream].peer[0]:
                 raise WireError(problem)

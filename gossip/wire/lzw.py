@@ -57,7 +57,7 @@ def decompressing(data: bytes, limit_bytes: int) -> Generator[None, None, bytes]
             raise WireError(f"compressed data grows beyond {limit_bytes} bytes")
         chunks.append(entry)
         if previous and len(table) < _MAX_ENTRIES:
-            table.append(previous + entry[:1])
+            table.append(entry if code == len(table) else previous + entry[:1])  # a copy would double the memory
         previous = entry
         if len(table) >= 1 << width and width < _MAX_WIDTH:
             width += 1

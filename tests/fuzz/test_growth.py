@@ -230,6 +230,22 @@ def test_incomplete_streams(has_key: bool) -> None:
         gc.enable()
 
 
+def test_many_compressed_streams() -> None:
+    """Small messages that are decompressed at the same time count with the size that they can reach."""
+    codes = [(0, 9), *((code, code.bit_length()) for code in range(258, 4096)), *[(0, 12)] * 10_000]  # 7 MB of zeros
+    bits = "".join(f"{code:0{width}b}" for code, width in reversed(codes))
+    data = b"\x09" + pack({"Algo": 0, "Buf": int(bits, 2).to_bytes(len(bits) // 8 + 1, "little")})
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
+    swim.start(0.0)
+
+    def flood() -> None:
+        for stream in range(-12, 0):
+            swim.streams.accepted(stream, ("10.0.0.2", 7946), 0.0)
+            swim.streams.received(stream, data, 0.0)
+
+    assert StreamLimits().message_bytes < growth(flood) < ALLOWED_BYTES
+
+
 def test_datagrams() -> None:
     """The largest datagram needs little memory, whether it has new members or values that nobody reads."""
     swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
