@@ -27,12 +27,12 @@ from gossip.membership import Member, Membership, MemberState
 log = structlog.get_logger()
 
 SPEEDS_PREFIX = "/_rykte/v1/speeds"
-#: Time limit for the timekeeper's response. After a failure, the next member takes its place for `_SKIPPED_S`.
-_CALL_S, _SKIPPED_S = 0.5, 5.0
+#: Time limit for the timekeeper's response. After a failure, the report goes to the next member.
+_CALL_S = 0.5
+#: If this many members don't respond to a report, the cause is probably this node's network. It then decides alone.
+_MOST_TRIED = 3
 #: A timekeeper that leaves tells this many members, since they may be leaving too, about this many registries.
 _HEIRS, _MOST_PASSED_ON = 3, 16
-#: If this many timekeepers in a row don't respond, the cause is probably this node's network. It then decides alone.
-_MOST_FAILURES = 2
 _MOST_REGISTRIES = 256
 
 
@@ -48,9 +48,9 @@ class _Learned:
     counted_until: float = 0.0
     #: The number of the latest run whose end was reported.
     told: int = -1
-    #: Whether a pull was late since the last report, and how many reports in a row have got no reply.
+    #: Whether a pull was late since the last report, and whether that report has got no reply.
     is_late: bool = False
-    failures: int = 0
+    is_alone: bool = False
 
 
 class SpeedExchange:
@@ -63,7 +63,6 @@ class SpeedExchange:
         self._speeds = Speeds(clock)
         self._intake = Intake()
         self._learned: LimitedDict[str, _Learned] = LimitedDict(_MOST_REGISTRIES)
-        self._skipped: dict[str, float] = {}
         self._greenlets = Group()
 
     def speed(self, registry: str) -> Speed:
@@ -79,7 +78,7 @@ class SpeedExchange:
         """Return whether a late pull may go to the registry while `nodes` pull. If not, the next report asks for it."""
         learned = self._learned.setdefault(registry, _Learned(Speed()))
         learned.is_late = True
-        return nodes <= FEW_NODES or self.speed(registry).is_scout or learned.failures >= _MOST_FAILURES
+        return nodes <= FEW_NODES or self.speed(registry).is_scout or learned.is_alone
 
     def tell(self, registry: str, run: Run | None, received: int, *, is_pulling: bool) -> None:
         """Send a report in the background, if one is due and has news.
@@ -122,15 +121,14 @@ class SpeedExchange:
     def _report(self, report: SpeedReport, learned: _Learned) -> None:
         pause_s = 0.0
         try:
-            (timekeeper,) = self._oldest(1) or (self._membership.local(),)
-            if learned.timekeeper not in ("", timekeeper.name):
-                report = replace(report, known=learned.speed)
-            if (speed := self._send(timekeeper, report)) is None:
-                learned.failures += 1
-            else:
-                learned.speed, learned.timekeeper, learned.failures = speed, timekeeper.name, 0
-                pause_s = min(max(REPORT_S, speed.pause_ms / 1000), MOST_PAUSE_S)
-                learned.counted_until = self._clock() + 2 * pause_s
+            for member in self._oldest(_MOST_TRIED) or [self._membership.local()]:
+                known = None if learned.timekeeper in ("", member.name) else learned.speed
+                if (speed := self._send(member, replace(report, known=known))) is not None:
+                    learned.speed, learned.timekeeper, learned.is_alone = speed, member.name, False
+                    pause_s = min(max(REPORT_S, speed.pause_ms / 1000), MOST_PAUSE_S)
+                    learned.counted_until = self._clock() + 2 * pause_s
+                    return
+            learned.is_alone = True
         finally:
             learned.due_at = self._clock() + pause_s
 
@@ -142,13 +140,10 @@ class SpeedExchange:
             speed: Speed = parse_message(reply, Speed)
         except (PeerError, BadMessage) as error:
             log.debug("timekeeper does not respond", peer=member.name, reason=str(error))
-            self._skipped[member.name] = self._clock() + _SKIPPED_S
             return None
         return speed
 
     def _oldest(self, count: int) -> list[Member]:
-        now = self._clock()
-        self._skipped = {name: until for name, until in self._skipped.items() if until > now}
         alive = (each for each in self._membership.members() if each.state is MemberState.ALIVE)
-        able = (each for each in alive if each.name not in self._skipped and started_at_ms(each) is not None)
+        able = (each for each in alive if self._peers.health.responds(each) and started_at_ms(each) is not None)
         return nsmallest(count, able, key=lambda member: (started_at_ms(member), member.name))

@@ -6,6 +6,7 @@ import gevent
 import pytest
 
 from app.peers.errors import PeerError
+from app.peers.health import PeerHealth
 from app.peers.messages import BadMessage
 from app.pulls.exchange import SpeedExchange
 from app.pulls.record import Run
@@ -23,6 +24,7 @@ class Cluster:
         self.nodes: dict[str, SpeedExchange] = {}
         self.listed: dict[str, Member] = {}
         self.posts = 0
+        self.health = PeerHealth(self.clock)
 
     def start(self, name: str) -> None:
         self.clock.now += 1
@@ -93,14 +95,25 @@ def test_leave_in_a_fleet(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.tell("r", None, 0, is_pulling=True)
     gevent.idle()
-    assert sum(node.may_leave("r", nodes=9) for node in cluster.nodes.values()) == 3
+    assert sum(node.may_leave("r", nodes=9) for node in cluster.nodes.values()) == 2
 
 
 def test_leave_without_a_timekeeper(cluster: Cluster) -> None:
     """A late node that reaches no timekeeper does not wait for leave."""
-    del cluster.nodes["a"], cluster.nodes["b"]
-    cluster.pull("c")
-    assert cluster.nodes["c"].may_leave("r", nodes=100)
+    cluster.start("d")
+    del cluster.nodes["a"], cluster.nodes["b"], cluster.nodes["c"]
+    cluster.pull("d")
+    assert cluster.nodes["d"].may_leave("r", nodes=100)
+
+
+def test_a_silent_timekeeper_is_not_asked(cluster: Cluster) -> None:
+    """A member that has not responded to any other request gets no report either."""
+    cluster.clock.now += 1
+    cluster.health.unanswered("a", cluster.clock.now)
+    before = cluster.posts
+    cluster.nodes["b"].tell("r", None, 0, is_pulling=True)
+    gevent.idle()
+    assert cluster.posts == before
 
 
 def test_no_report_without_news(cluster: Cluster) -> None:
