@@ -33,8 +33,9 @@ _SOLID_BYTES, STEADY_S = 4 * PIECE_BYTES, 2.0
 _WITNESSES = 3
 #: More pulling nodes than this are a *fleet*. Up to this number, all late nodes go to the registry at once.
 FEW_NODES = 8
-#: A fleet has `_WITNESSES` scouts, and `_FOLLOWERS` more for each scout that gets this share of the pace.
-_AT_PACE, _FOLLOWERS = 0.7, 3
+#: A fleet has `_FIRST_SCOUTS` scouts, and `_FOLLOWERS` more for each one that gets the share `_AT_PACE` of the pace.
+#: Each scout costs up to a copy. A single one could be a slow node, and would not show whether the uplink is shared.
+_FIRST_SCOUTS, _FOLLOWERS, _AT_PACE = 2, 3, 0.7
 #: A scout keeps its place for this long, so that its run is steady by then. After that, it keeps it only while it gets
 #: this share of the pace. So scouts that can't reach the registry don't hold up the others.
 _SCOUT_S, _USEFUL_SHARE = STEADY_S + 1.0, 0.25
@@ -122,10 +123,11 @@ class _Registry:
     #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and how many scouts may be.
     together: float = 0.0
     shared: float = 0.0
-    places: int = _WITNESSES
-    #: `Speed.latest`, and the highest speed of a solid run since the last `count`.
+    places: int = _FIRST_SCOUTS
+    #: `Speed.latest`, and the highest speed of a solid run: since the last `count`, and since the fleet began to pull.
     latest: float = 0.0
     reported: float = 0.0
+    peak: float = 0.0
     counted_at: float = -inf
 
     @property
@@ -148,6 +150,7 @@ class _Registry:
             del self.nodes[report.node]
         key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.is_steady
         self.reported = max(self.reported, report.speed * is_solid)
+        self.peak = max(self.peak, self.reported)
         if not report.is_downloading and report.received < PIECE_BYTES:
             self.runs.pop(key, None)  # the registry has refused it, or there was little to get
         elif key in self.runs or self._counts(report, is_solid=is_solid):
@@ -157,11 +160,15 @@ class _Registry:
         return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
 
     def admit(self, report: SpeedReport, now: float, until: float) -> bool:
-        """Return whether the node is a scout. A late node becomes one if a place is free."""
+        """Return whether the node is a scout. A late node becomes one if a place is free.
+
+        A scout is compared with the fastest download of this rollout. The present pace would not show a full uplink,
+        since it falls with the speed of the scouts.
+        """
         if report.is_late and len(self.scouts) < self.places:
             self.scouts.setdefault(report.node, _Scout(until + _SCOUT_S))
         if (scout := self.scouts.get(report.node)) is not None and report.run:
-            share = report.speed / Speed(int(self.alone), int(self.shared)).pace
+            share = report.speed / Speed(int(self.alone), latest=int(self.peak)).fleet_pace
             scout.is_at_pace = share >= _AT_PACE
             scout.until = max(scout.until, until if share >= _USEFUL_SHARE else now)
         return scout is not None
@@ -176,7 +183,8 @@ class _Registry:
         self.together, self.shared = sum(speeds), max(speeds) if len(speeds) >= _WITNESSES else 0.0
         is_fleet = len(self.nodes) > (0 if self.latest else FEW_NODES)  # it stays one until its last node is done
         self.latest, self.reported = (self.reported or self.latest) * is_fleet, 0.0
-        self.places = _WITNESSES + _FOLLOWERS * sum(each.is_at_pace for each in self.scouts.values())
+        self.peak *= is_fleet
+        self.places = _FIRST_SCOUTS + _FOLLOWERS * sum(each.is_at_pace for each in self.scouts.values())
 
 
 class Speeds:

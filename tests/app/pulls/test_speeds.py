@@ -85,11 +85,15 @@ def test_nodes_that_download_together(board: Board, speeds: list[int], during: i
     assert (board.during.pace, later.pace) == pytest.approx((during * MB, after * MB), rel=0.05)
 
 
-@pytest.mark.parametrize(("uplink", "scouts"), [(20, 3), (10_000, 100)], ids=["full", "open"])
-def test_scouts(board: Board, uplink: int, scouts: int) -> None:
-    """Of a hundred late nodes, three try the registry. The others follow only if these get the pace."""
+@pytest.mark.parametrize(
+    ("link", "uplink", "scouts"),
+    [(20, 40, 8), (20, 10_000, 100), (6, 10_000, 100)],
+    ids=["full", "open", "open, and a larger machine has pulled before"],
+)
+def test_scouts(board: Board, link: int, uplink: int, scouts: int) -> None:
+    """Of a hundred late nodes, two try the registry. Others follow only until that makes the downloads slower."""
     board.download(20 * MB)
-    assert board.late(100, lambda scouts: min(20, uplink / scouts) * MB, seconds=2 if uplink == 20 else 6) == scouts
+    assert board.late(100, lambda scouts: min(link, uplink / scouts) * MB, seconds=6) == scouts
 
 
 @pytest.mark.parametrize(("nodes", "root", "pace"), [(4, 8, 20), (20, 8, 8), (20, 1, 5)])
@@ -103,7 +107,7 @@ def test_the_root_outranks_history(board: Board, nodes: int, root: int, pace: in
 def test_scouts_without_a_way_to_the_registry(board: Board) -> None:
     """Scouts that get nothing make room for others."""
     board.download(20 * MB)
-    assert 6 <= board.late(100, lambda _scouts: 0, seconds=6) <= 9
+    assert 4 <= board.late(100, lambda _scouts: 0, seconds=6) <= 6
 
 
 def test_intake() -> None:
