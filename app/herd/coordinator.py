@@ -171,6 +171,10 @@ class _Herd:
         """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
         return any((self.rows[name].zone == row.zone) == (zone == row.zone) for name in row.children)
 
+    def children_lag(self, row: _Row, other: _Row, share: float = 1.0) -> bool:
+        """Whether the node has several children, and all of them lag; see `_Row.lags`."""
+        return len(row.children) > 1 and all(self.rows[name].lags(row, other, share) for name in row.children)
+
     def is_kept_free(self, row: _Row, zone: str) -> bool:
         """Whether the node should take no further child from this zone while the tree grows elsewhere.
 
@@ -178,6 +182,18 @@ class _Herd:
         registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
         """
         return (zone != row.zone or row.upstream_since is not None) and self.feeds(row, zone)
+
+    def is_passed_over(self, row: _Row, zone: str, now: float, waited_s: float) -> bool:
+        """Whether a node of this zone should wait for a better parent of large content than this one; see `CHAIN`."""
+        is_growing = min(waited_s, now - self.started_at) < PATIENCE_S
+        if len(self.rows) <= CHAIN and waited_s < CHAIN_S:
+            return row.start_s > SLOW_START * self.start_s or (is_growing and self.feeds(row, zone))
+        return is_growing and self.is_kept_free(row, zone)
+
+    def is_behind_gate(self, node: str, now: float) -> bool:
+        """Whether another node brings the content into this node's zone."""
+        zone = self.rows[node].zone
+        return bool(zone) and not self.is_small and self.zones[zone].gate != node and self.has_gate(zone, now)
 
     def has_gate(self, zone: str, now: float) -> bool:
         gate = self.rows.get(self.zones[zone].gate)
@@ -363,20 +379,21 @@ class Coordinator:
         """Return whether the node must stop sharing this download, since it is too slow. Call `report` first.
 
         Its children then get other parents. It is too slow if it falls behind its parent, and gets much less than a
-        sibling, or than its share of the parent's speed. It is also too slow if all its children get much less than
-        their share: then it can't send as fast as it receives.
+        sibling, or than its share of the parent's speed. It is also too slow if all its children get much less than a
+        sibling, or than their share of its own speed: then it can't send fast enough.
 
         That must be so at two reports in a row, since the speeds of two nodes are not measured at the same time.
         If the parent is what is slow, more children make it even slower. So only one child of each parent is blamed.
         """
-        rows = self._herds.get(report.herd, _Herd()).rows
-        row = rows.get(report.node)
-        parent = None if row is None else rows.get(row.parent)
+        herd = self._herds.get(report.herd, _Herd())
+        row = herd.rows.get(report.node)
+        parent = None if row is None else herd.rows.get(row.parent)
         if row is None or parent is None or not row.children:
             return False
-        sends_slowly = len(row.children) > 1 and all(rows[name].lags(row, row, 1 / CHILDREN) for name in row.children)
-        is_outrun = any(row.lags(parent, rows[name]) for name in parent.children)
-        is_behind = is_outrun or (len(parent.children) == 1 and row.lags(parent, parent, 1 / CHILDREN))
+        siblings = [herd.rows[name] for name in parent.children if name != report.node]
+        is_outrun = any(row.lags(parent, each) or herd.children_lag(row, each) for each in siblings)
+        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 / CHILDREN)
+        sends_slowly = herd.children_lag(row, row, 1 / CHILDREN)
         was_slow, row.seems_slow = row.seems_slow, sends_slowly or (is_behind and not parent.had_slow_child)
         parent.had_slow_child |= was_slow and row.seems_slow
         return was_slow and row.seems_slow
@@ -405,16 +422,11 @@ class Coordinator:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
         own = herd.rows[ask.node]
         is_overdue = herd.is_overdue(own, now)
-        is_chain = len(herd.rows) <= CHAIN and waited_s < CHAIN_S and not herd.is_small
-        is_growing = min(waited_s, now - herd.started_at) < PATIENCE_S and not herd.is_small
 
         def is_able(name: str) -> bool:
             row = herd.rows[name]
-            if is_chain and row.start_s > SLOW_START * herd.start_s:
-                return False
-            if is_growing and (herd.feeds(row, own.zone) if is_chain else herd.is_kept_free(row, own.zone)):
-                return False
-            is_free = herd.is_small or now - row.refused_at >= PATIENCE_S or is_overdue
+            has_refused = now - row.refused_at < PATIENCE_S and not is_overdue
+            is_free = herd.is_small or not (has_refused or herd.is_passed_over(row, own.zone, now, waited_s))
             return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
 
         def best(*zones: _Zone) -> str:
@@ -423,8 +435,7 @@ class Coordinator:
             return max(able, key=lambda name: herd.rows[name].offset, default="")
 
         zone = herd.zones[own.zone]
-        is_closed = bool(own.zone) and zone.gate != ask.node and herd.has_gate(own.zone, now) and not herd.is_small
-        if (parent := best(zone)) or (is_closed and not is_overdue):
+        if (parent := best(zone)) or (herd.is_behind_gate(ask.node, now) and not is_overdue):
             return parent
         return best(*(each for each in herd.zones.values() if each is not zone))
 

@@ -507,19 +507,25 @@ def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
 
 @pytest.mark.parametrize(
     ("speeds", "slow"),
-    [((40, 20, 20, 20), set()), ((40, 26, 13, 13), {"c"}), ((40, 20, 20, 2), set()), ((40, 4, 4, 4), {"a"})],
-    ids=["half the speed", "slower than its sibling", "a slow leaf", "sends slowly"],
+    [
+        pytest.param((40, 20, 20, 20, 20), set(), id="half the speed"),
+        pytest.param((40, 26, 13, 13, 13), {"c"}, id="slower than its sibling"),
+        pytest.param((40, 20, 20, 20, 2), set(), id="a slow leaf"),
+        pytest.param((40, 4, 4, 4, 4), {"a"}, id="sends slowly"),
+        pytest.param((40, 20, 18, 9, 9), {"c"}, id="keeps up, but can't feed two children"),
+        pytest.param((40, 4, 36, 20, 20), set(), id="its sibling is a slow leaf"),
+    ],
 )
 def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[str]) -> None:
-    """The node `a` has the children `b` and `c`, and `c` has the child `d`. A node that delays others is blamed."""
+    """The node `a` has the children `b` and `c`, and `c` has `d` and `e`. A node that delays others is blamed."""
     _crowd(bench)
     assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * 2
     bench.report("c", MIB)
-    assert bench.ask("d") == Parent("c")
+    assert [bench.ask("d"), bench.ask("e")] == [Parent("c")] * 2
     blamed = set()
     for second in range(1, 5):
         bench.clock.now += 1
-        for node, speed in zip(("root", *"abcd"), (speeds[0], *speeds), strict=True):
+        for node, speed in zip(("root", *"abcde"), (speeds[0], *speeds), strict=True):
             offset = (9 + second * speed) * MIB
             report = Report(DIGEST, node, offset, 1000 * MIB, node == "root", offset, complete=False, ended=False)
             bench.coordinator.report(report)
