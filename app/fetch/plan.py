@@ -322,6 +322,9 @@ class Plan:
         self._quiet_since = inf  # from when on the request has waited for its holders in vain
         self._pause_s = 0.0  # the longest pause before this round; 0 in the first one
         self._has_searched = self._has_waited = False  # in this round
+        #: Whether the last wait has ended with a coordinator that still looks for a parent. Then busy holders may
+        #: refuse: if all nodes that have waited insisted, a holder on a slow link could feed none of them.
+        self._is_in_line = False
         self._is_head_early = False  # the client has the head, and no body has begun
 
     def step(self, event: PlanEvent) -> None:
@@ -387,13 +390,14 @@ class Plan:
         if source.parent is not None:
             return Open(source, 2 * settings.SLOW_S, insists=not source.parent.may_refuse)
         others = [each.trouble for each in self._queue if each is not source]
+        insists = self._pause_s > 0 and not self._is_in_line
         if None in others or Trouble.BUSY in others:
-            return Open(source, settings.SLOW_S, insists=self._pause_s > 0)
+            return Open(source, settings.SLOW_S, insists)
         waited_s = max(0.0, self._at.now - self._quiet_since)
         least_s = settings.SLOW_S if self._need.is_lookup or others else 2 * settings.SLOW_S
         limit_s = max(least_s, min(waited_s, settings.LAST_SOURCE_S - waited_s))
         is_awaited = self._health.is_delivering(source.name) or self._at.registry_has_failed
-        return Open(source, limit_s, insists=self._pause_s > 0, is_awaited=is_awaited)
+        return Open(source, limit_s, insists, is_awaited)
 
     def _search(self) -> Action:
         known = [*self._dropped, *(each.name for each in (*self._queue, *self._far))]
@@ -576,7 +580,7 @@ class Plan:
             return self._free_slot(wait)
         if wait.avoided.keys() & wait.ask.avoid:
             return None
-        return self._end_wait(WaitEnd.GIVEN_UP) if self._queue else self._search()
+        return self._end_wait(WaitEnd.GIVEN_UP, is_in_line=True) if self._queue else self._search()
 
     def _free_slot(self, wait: _Wait) -> SendEmpty | None:
         """Send an empty response. If that is not possible, let the wait end soon."""
@@ -610,9 +614,9 @@ class Plan:
         is_silent = at.silent_s >= settings.GIVE_UP_S and at.now > wait.began_at + settings.LAST_CHANCE_S
         return self._end_wait(WaitEnd.GIVEN_UP) if is_silent or at.now >= min(doubt_until, wait.slot_until) else None
 
-    def _end_wait(self, end: WaitEnd, lost: str = "") -> Action:
+    def _end_wait(self, end: WaitEnd, lost: str = "", *, is_in_line: bool = False) -> Action:
         """Go on with the holders that are left. Without any, leave the request to the registry."""
-        self._wait, self._has_waited = None, True
+        self._wait, self._has_waited, self._is_in_line = None, True, is_in_line
         if not self._queue:
             self._use_far_holders()
         if self._queue and end is not WaitEnd.CANCELLED:

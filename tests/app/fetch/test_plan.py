@@ -253,6 +253,13 @@ def test_busy_holder_that_delivers() -> None:
     assert len(world.opened) < 300
 
 
+@pytest.mark.parametrize(("advice", "insists"), [(AskAgain(), False), (None, True)])
+def test_a_busy_holder_may_refuse(advice: Advice | None, insists: bool) -> None:
+    """The coordinator decides which node a busy holder must accept. Only without one, a node insists by itself."""
+    world = World({"a": Trouble.BUSY}, heals_at=10, advice=repeat(advice))
+    assert (world.request(), world.all(Open)[-1].insists) == ("a", insists)
+
+
 def test_a_parent_replaces_a_silent_holder() -> None:
     """While the only holder is silent, a node that is still downloading may send the content."""
     world = World({"a": STALLS}, parent=SENDS, advice=repeat(UseParent("b")))
