@@ -13,6 +13,8 @@ from tests.clusters.pulls.scenario import MB, Fault, Mishap
 Run = Callable[[Fleet], list[Rollout]]
 _SLOW = Fleet(16, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
 _FAST = Fleet(12, [50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB)
+_LARGER = replace(_FAST, nodes=16, uplink=125 * MB, larger=4)
+_MIXED = replace(_FAST, nodes=16, tenth=1 / 3)
 _NO_LIMIT = 1e6 * MB
 
 
@@ -24,14 +26,35 @@ def run() -> Iterator[Run]:
 
 @pytest.mark.parametrize(
     "fleet",
-    [_SLOW, replace(_FAST, nodes=16, uplink=125 * MB, larger=4, seed=1), replace(_FAST, nodes=16, tenth=1 / 3)],
+    [_SLOW, replace(_LARGER, first=[0]), replace(_MIXED, first=[0])],
     ids=["slow links", "one larger machine", "each tenth node is slow"],
 )
 def test_one_download(run: Run, fleet: Fleet) -> None:
     """The registry sends the image once, although the tree is slower than the speed that the mirrors know."""
     (rollout,) = run(fleet)
     assert rollout.copies < 1.15
-    assert rollout.last_fast_s < 3.5 * fleet.alone_s  # also if the root is one of the slow nodes
+    assert rollout.last_fast_s < 3 * fleet.alone_s
+
+
+def test_the_larger_machine_is_the_root(run: Run) -> None:
+    """All other nodes look late, but only the first two scouts get the rest of the image from the registry."""
+    (rollout,) = run(replace(_LARGER, first=[15]))
+    assert rollout.copies < 2.1
+    assert rollout.last_s < 3 * rollout.alone_s
+
+
+def test_a_slow_node_is_the_root(run: Run) -> None:
+    """The root stays, so the registry sends one copy. The other nodes get almost the root's speed."""
+    (rollout,) = run(replace(_MIXED, first=[5]))
+    assert rollout.copies < 1.15
+    assert rollout.last_s < 1.5 * rollout.alone_s / _MIXED.tenth
+
+
+def test_one_holder_on_slow_links(run: Run) -> None:
+    """The tree needs seconds to grow. Meanwhile, the nodes that wait leave the holder's link to its first children."""
+    (rollout,) = run(replace(_SLOW, is_held=True))
+    assert rollout.copies == 0
+    assert rollout.last_s < 3 * rollout.alone_s
 
 
 def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
@@ -46,6 +69,15 @@ def test_zones(run: Run, is_held: bool) -> None:
     (rollout,) = run(replace(_FAST, zones=3, is_held=is_held))
     assert 1.99 < rollout.crossed < 2.1
     assert rollout.copies < (0.01 if is_held else 1.01)
+
+
+@pytest.mark.parametrize("mishap", [Mishap.CRASH, Mishap.SLOW], ids=["dies", "is slow"])
+def test_the_zone_gate_fails(run: Run, mishap: Mishap) -> None:
+    """One other node of its zone takes over. Only the old zone gate needs the registry."""
+    (rollout,) = run(replace(_FAST, layers_mb=[150], zones=3, first=[0, 1], faults=[Fault(mishap, 2, 60, host=1)]))
+    assert rollout.crossed < 2.5
+    assert rollout.copies < 2
+    assert rollout.last_fast_s < 3 * rollout.alone_s
 
 
 def test_the_registry_becomes_slower(run: Run) -> None:

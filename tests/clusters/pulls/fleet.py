@@ -6,8 +6,8 @@ from random import Random
 
 from tests.clusters.pulls.scenario import MB, NEW, Fault, Host, Image, Outcome, Pull, PullResult, Scenario
 
-#: The pulls of a rollout begin within this time.
-_SPREAD_S = 1.0
+#: The pulls of a rollout begin within this time, and those of `Fleet.first` at this interval.
+SPREAD_S, _TURN_S = 1.0, 0.2
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class FleetScenario(Scenario):
 class Rollout:
     """What was measured. `copies` of the image came from the registry, and `crossed` copies from other zones.
 
-    The times are those of the last node, of the last one with the full speed, and of a node that downloads alone.
+    The times are those of the last node, of the last one with full speed and no fault, and of a single download.
     """
 
     copies: float
@@ -50,6 +50,8 @@ class Fleet:
     #: Each rollout has a new image. With `is_held`, the first node has the image already.
     rollouts: int = 1
     is_held: bool = False
+    #: These nodes begin first, in this order. So the first one is the root, and the next of each zone its zone gate.
+    first: Sequence[int] = ()
     containerd: str = NEW
     #: Their times count from the start of the first rollout. The gossip does not notice them.
     faults: Sequence[Fault] = ()
@@ -79,7 +81,7 @@ class Fleet:
         for number, image in enumerate(images):
             begin_s = at_s + number * (4 * self.alone_s + 10)
             hosts = range(self.is_held, self.nodes)
-            pulls += [Pull(host, image.name, begin_s + rng.uniform(0, _SPREAD_S), by_tag=True) for host in hosts]
+            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), by_tag=True) for host in hosts]
         return FleetScenario(
             [self._host(number) for number in range(self.nodes)],
             [earlier, *images],
@@ -98,7 +100,7 @@ class Fleet:
 
         def rollout(pulls: list[PullResult]) -> Rollout:
             copies = sum(each.registry_bytes for each in pulls) / self.size
-            last_fast_s = max(each.seconds for each in pulls if self._share(each.pull.host) == 1)
+            last_fast_s = max(each.seconds for each in pulls if self._is_fast(each.pull.host))
             crossed = outcome.crossed_bytes / self.size / self.rollouts
             return Rollout(copies, crossed, max(each.seconds for each in pulls), last_fast_s, self.alone_s)
 
@@ -106,6 +108,14 @@ class Fleet:
         timed = [each for each in outcome.pulls if each.pull.at_s >= began_s]
         images = outcome.scenario.images[1:]
         return [rollout([each for each in timed if each.pull.image == image.name]) for image in images]
+
+    def _start_s(self, number: int, rng: Random) -> float:
+        if number in self.first:
+            return _TURN_S * self.first.index(number)
+        return rng.uniform(_TURN_S * len(self.first), SPREAD_S)
+
+    def _is_fast(self, number: int) -> bool:
+        return self._share(number) == 1 and all(each.host != number for each in self.faults)
 
     def _share(self, number: int) -> float:
         return self.tenth if number % 10 == 5 else 1.0

@@ -1,0 +1,62 @@
+"""Runs the fleet with slow links on real containerds, without and with zones, and then simulates it.
+
+All nodes share this machine's CPUs, so faster links would only measure those. `idle` is the share of the CPU time that
+nothing used. Usage: python -m bench.fleet.real; needs root, `make setup` and 4 GB of memory.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+
+from bench.fleet.cases import CASES
+from bench.herd import Case, pull_all
+from tests.clusters.pulls import Simulator
+from tests.clusters.pulls.fleet import SPREAD_S, Fleet
+from tests.real.lab.containerd import known_releases
+from tests.real.lab.lab import Lab
+
+_NODES, _ROUNDS = 24, 3
+#: On a small machine, more mirrors at once would miss the lab's time limit for a start.
+_STARTED_AT_ONCE = 6
+_MBIT = 125_000
+
+
+def _run_real(fleet: Fleet) -> None:
+    names = [f"n{number}" for number in range(fleet.nodes)]
+    case = Case(fleet.nodes, [fleet.layers_mb], uplink=int(fleet.uplink / _MBIT), links=int(fleet.sends / _MBIT))
+    with Lab(known_releases()["containerd-2.4"], names, fixed_tags="") as lab:
+        lab.heal()
+        for number, node in enumerate(lab.nodes.values()):
+            node.rykte.options = ("--zone", f"zone{number % fleet.zones}") if fleet.zones > 1 else ()
+        for first in range(0, fleet.nodes, _STARTED_AT_ONCE):
+            lab.start_mirrors(*names[first : first + _STARTED_AT_ONCE])
+        pull_all(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
+        for _ in range(_ROUNDS):
+            before = _crossed_bytes(lab)
+            result = pull_all(lab, replace(case, start_s=lambda node, _: SPREAD_S * (node + 1) / fleet.nodes))
+            _show("real", fleet, result.uplink, (_crossed_bytes(lab) - before) / fleet.size, result.late_s)
+            print(f"  idle {result.idle:.0%}, {result.failed} failed", flush=True)
+
+
+def _crossed_bytes(lab: Lab) -> float:
+    with ThreadPoolExecutor(len(lab.nodes)) as threads:  # each sample takes a second
+        return sum(threads.map(lambda node: node.rykte.sample("rykte_cross_zone_bytes_total"), lab.nodes.values()))
+
+
+def _show(kind: str, fleet: Fleet, copies: float, crossed: float, last_s: float) -> None:
+    print(f"{kind}, zones={fleet.zones}: {copies=:.2f} {crossed=:.2f} {last_s=:.1f}", flush=True)
+
+
+def main() -> None:
+    """Print a line for each rollout."""
+    fleets = [replace(CASES["slow"][1], nodes=_NODES, zones=zones) for zones in (1, 3)]
+    for fleet in fleets:
+        _run_real(fleet)
+    with closing(Simulator()) as simulator:
+        for fleet in (replace(each, seed=seed) for each in fleets for seed in range(_ROUNDS)):
+            (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
+            _show("simulated", fleet, rollout.copies, rollout.crossed, rollout.last_s)
+
+
+if __name__ == "__main__":
+    main()
