@@ -142,7 +142,7 @@ class Pulls:
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self._metrics.registry_bytes.inc(more)
-            if part.is_layer:
+            if part.is_layer and part.why is not Why.UNSEEN:  # without its request, nobody knows how long it took
                 run = self._run(pull.registry, part)
                 run.received, run.seen_at = run.received + more, now
 

@@ -103,12 +103,13 @@ def test_a_pull_without_the_mirror(scene: PullScene, image: TestImage) -> None:
 
 
 def test_a_layer_without_a_request(scene: PullScene) -> None:
-    """If the mirror misses one request of a pull, the layer still counts, and only once."""
+    """If the mirror misses one request of a pull, the layer still counts, and only once. It shows no speed."""
     pull = scene.begin()
     before = scene.metrics.traffic().from_registries
     scene.grow(FIRST, 0)
     scene.commit(FIRST)
     assert (pull.parts[FIRST.digest].why, scene.metrics.traffic().from_registries - before) == (Why.UNSEEN, 10 * MB)
+    assert not scene.pulls.runs
 
 
 def test_another_client_at_the_registry(scene: PullScene) -> None:
