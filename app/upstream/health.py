@@ -118,9 +118,9 @@ class RegistryHealth:
         self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
         self._responded(tag, now)
 
-    def has_just_named(self, manifest: Key, now: float) -> bool:
-        """Return whether the registry has just resolved a tag to this manifest, and no check has failed since."""
-        recent = (each for each in self._of_repository(manifest) if each.is_answered and now - each.at < ANSWER_S)
+    def has_named(self, manifest: Key, now: float, within_s: float) -> bool:
+        """Return whether the registry has named this manifest to an unfinished pull, and no check has failed since."""
+        recent = (each for each in self._of_repository(manifest) if each.is_answered and now - each.at < within_s)
         return any(manifest.reference in each.manifests for each in recent) and not self._streak(None, now)
 
     def unanswered_at(self, now: float) -> float:

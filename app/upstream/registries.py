@@ -136,20 +136,19 @@ class Registries:
         """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check.
 
         A check of a distant registry takes a second, which a small pull can't spare. Until it ends, the pull's own tag
-        counts, if the registry has just resolved it.
+        counts, if the registry has just resolved it. The tag also counts if no check is possible. Earlier pulls never
+        show that a registry is up: an outage may have begun since.
         """
-        result, until = self._results.get(key, (CheckResult.SILENT, -inf))
-        if self.clock() >= until:
-            result, until = self._results[key] = CheckResult.SILENT, inf
+        health, now = self._of(key), self.clock()
+        result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
+        if now >= until:
+            result, until = self._results[key] = CheckResult.UNKNOWN, inf
             self._greenlets.spawn(self._check_content, key)
-        if until == inf:
-            return self._of(key).has_just_named(key, self.clock())
-        if result not in (CheckResult.DENIES, CheckResult.UNKNOWN):
-            return result is CheckResult.WORKS
-        # The check does not show what a pull would get. So the last real pull counts, if there was one.
-        health = self._of(key)
-        failed_at = health.unanswered_at(self.clock())
-        return health.pulled_at > failed_at or (result is CheckResult.DENIES and failed_at == -inf)
+        if result is CheckResult.UNKNOWN:
+            return health.has_named(key, now, within_s=ANSWER_S if until == inf else inf)
+        # A check has no credential. The node's last pull shows whether the registry accepts that of the pulls.
+        is_accepted = result is CheckResult.DENIES and health.pulled_at >= health.unanswered_at(now)
+        return result is CheckResult.WORKS or is_accepted
 
     def last_failure(self, tag: Key) -> str | None:
         """Return why the last attempt to pull this tag has got no digest, if that is known."""

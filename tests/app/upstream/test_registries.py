@@ -86,7 +86,7 @@ def test_the_tag_is_checked_in_an_outage(upstream: FakeUpstream, result: CheckRe
     ],
 )
 def test_can_deliver(upstream: FakeUpstream, result: CheckResult, last_pull: bool | None, can_deliver: bool) -> None:
-    """A pull is handed back only after one check of its manifest. If that can't tell, the last real pull decides."""
+    """A pull is handed back only after one check of its manifest. If that can't tell, the pull's own tag decides."""
     upstream.result = result
     if last_pull is not None:
         pull(upstream, gets_digest=last_pull)
@@ -94,6 +94,17 @@ def test_can_deliver(upstream: FakeUpstream, result: CheckResult, last_pull: boo
     gevent.idle()
     assert upstream.registries.can_deliver(MANIFEST) is can_deliver
     assert upstream.checked.count(MANIFEST) == 1
+
+
+def test_an_earlier_pull_does_not_show_that_the_registry_is_up(upstream: FakeUpstream) -> None:
+    """An outage may have begun since. Checks can't tell during an upgrade, when they reach the node's other mirror."""
+    registries, upstream.result = upstream.registries, CheckResult.UNKNOWN
+    pull(upstream, gets_digest=True)
+    assert registries.stored(TAG, DIGEST, changed_s_ago=0.0, committed_s_ago=0.0) is not None
+    for key in MANIFEST, Key("a.test", "other", Digest.of(b"other")):
+        registries.can_deliver(key)
+        gevent.idle()
+        assert not registries.can_deliver(key)
 
 
 def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(upstream: FakeUpstream) -> None:
