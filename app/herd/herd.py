@@ -45,16 +45,13 @@ class Herd:
         self._roots = roots = Roots(pulls, clock)
         self._membership, self._store, self._growth = membership, store, Growth()
         self._sharers = sharers = Sharers(membership, clock)
-        self._parent = GrowingSource(store, self._growth, may_serve)
         self._may_serve = may_serve
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
         client = CoordinatorClient(sharers, peers, server, clock)
-        self._reporter: Reporter = Reporter(
-            store, pulls, roots, self._growth, sharers, client, self._parent.children, clock
-        )
+        self._reporter: Reporter = Reporter(store, pulls, roots, self._growth, sharers, client, clock)
         self._sharing = Sharing(sharers, client, roots, self._reporter, clock, metrics)
         #: Where other mirrors get content from, besides the store.
-        self.sources = (self._parent,) if is_on else ()
+        self.sources = (GrowingSource(store, self._growth, self._reporter, may_serve),) if is_on else ()
         #: Responds to other mirrors; see `MessageLayer`.
         self.services = {PREFIX: (server.answer, MAX_BYTES)} if is_on else {}
         self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_S)
@@ -107,7 +104,7 @@ class Herd:
             "awaited_by": {name for each in downloads for name in each.awaited_by},
         }
         nodes = {key: sorted({names.get(name, name) for name in each}) for key, each in members.items()}
-        return nodes | {"children": sorted({node for node, _ in self._parent.children})}
+        return nodes | {"children": sorted({node for node, _ in self._reporter.children})}
 
     def _announce(self) -> float:
         """Clear the gossip tag `herd` while this node can't read containerd's files. Return when to check again.

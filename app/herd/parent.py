@@ -11,6 +11,7 @@ from gevent.socket import socket
 from app.content.growth import Growth
 from app.content.store import ContentStore
 from app.content.values import Descriptor, StoreError
+from app.herd.reporter import Reporter
 from app.herd.settings import REPORT_S, STALLED_S
 from app.oci.key import Digest
 from app.source import SMALL_BYTES, Content, Interrupted, Kind, Query, SourceGone, Span
@@ -23,20 +24,24 @@ class GrowingSource:
     name = "growing"
 
     def __init__(
-        self, store: ContentStore, growth: Growth, may_serve: Callable[[Digest], bool] = lambda _: True
+        self, store: ContentStore, growth: Growth, reporter: Reporter, may_serve: Callable[[Digest], bool]
     ) -> None:
         self._store = store
         self._may_serve = may_serve
         self._growth = growth
-        #: The node name and the digest of each download from this node.
-        self.children: list[tuple[str, Digest]] = []
+        self._reporter = reporter
 
     def find(self, query: Query) -> Content | None:
-        """See `Source`."""
+        """See `Source`. The store is asked before, so without a growing file the coordinator is wrong, and hears so.
+
+        It would otherwise name this node for some seconds after the image was removed, and a whole zone could wait.
+        """
         digest = query.key.reference
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):
             return None
         ingest = self._store.ingest(digest) if self._may_serve(digest) else None
+        if ingest is None:
+            self._reporter.withdraw(digest, query.key.registry)
         if ingest is None or ingest.total is None or ingest.total <= SMALL_BYTES or not ingest.offset:
             return None
         return Content(
@@ -55,8 +60,8 @@ class GrowingSource:
         if os.fstat(number).st_size <= span.start:
             os.close(number)
             raise SourceGone(f"the download has not reached byte {span.start}")
-        self.children.append((child, digest))
-        closed = partial(self.children.remove, (child, digest))
+        self._reporter.children.append((child, digest))
+        closed = partial(self._reporter.children.remove, (child, digest))
         return GrowingBody(self._store, self._growth, digest, number, span, closed)
 
 

@@ -68,12 +68,12 @@ class Reporter:
     _growth: Growth
     _sharers: Sharers
     _client: CoordinatorClient
-    #: The node name and the digest of each growing file that this node sends, kept up to date by `GrowingSource`.
-    _children: Sequence[tuple[str, Digest]]
     _clock: Callable[[], float]
 
     def __post_init__(self) -> None:
         self.downloads: dict[Digest, Reported] = {}
+        #: The node name and the digest of each growing file that this node sends, kept up to date by `GrowingSource`.
+        self.children: list[tuple[str, Digest]] = []
         self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
         self._grew_at = 0.0  # when a reported download last began, grew or was complete
         self._greenlets = Group()
@@ -110,8 +110,8 @@ class Reporter:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
 
-    def cancelled(self, digest: Digest, registry: str) -> None:
-        """Tell the coordinator that containerd has closed its request, unless a download of this digest is running."""
+    def withdraw(self, digest: Digest, registry: str) -> None:
+        """Tell the coordinator that this node neither awaits nor has the content, unless its download is running."""
         if digest not in self.downloads:
             self._report(digest, Reported(registry), 0, 0, ended=True)
 
@@ -253,7 +253,7 @@ class Reporter:
 
     def _hand_over_if_slow(self, digest: Digest, download: Reported) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""
-        child = next((node for node, copied in self._children if copied == digest), None)
+        child = next((node for node, copied in self.children if copied == digest), None)
         pull = None if child is None else self._roots.pull_of(digest, download.registry)
         if child is not None and pull is not None and self._roots.must_hand_over(pull):
             log.info("this node downloads slowly, another one replaces it as the root", image=pull.name)

@@ -157,4 +157,4 @@ class Share:
 
     def cancelled(self) -> None:
         """Tell the coordinator that this node no longer waits."""
-        self._reporter.cancelled(self._digest, self._registry)
+        self._reporter.withdraw(self._digest, self._registry)

@@ -74,6 +74,16 @@ def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
     assert all("peer=n3-" in line for line in served)
 
 
+@pytest.mark.parametrize("mishap", [Mishap.REMOVE, Mishap.CRASH, Mishap.CUT], ids=lambda mishap: mishap.name.lower())
+def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
+    """The coordinator still knows that the gate had the image. Its zone does not wait for it."""
+    hosts = [Host(options={"zone": zone, **NO_DEADLINE}) for zone in "abb"]
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 2)]
+    outcome = run(Scenario(hosts, [_IMAGE], pulls, [Fault(mishap, AT_S + 1.5, 30, host=1)], 10 * MB))
+    assert outcome.pulls[2].seconds < 2
+    assert outcome.pulls[2].registry_bytes < NO_LAYER
+
+
 def test_a_filtered_download_is_not_shared(run: Run) -> None:
     """A mirror does not send the growing layer of an image that its filter excludes, whatever name a peer gives it."""
     images = [Image(name, [], base=[60 * MB]) for name in ("secret", "app")]

@@ -10,6 +10,7 @@ import pytest
 
 from app.content.growth import Growth
 from app.herd.parent import GrowingSource
+from app.oci.key import Digest
 from app.source import Interrupted, SourceGone, Span
 from tests.app.fetch.clients import receive
 from tests.app.herd.growing_file import GrowingFile
@@ -20,14 +21,18 @@ CONTENT = Random(1).randbytes(3_000_000)
 
 
 class Bench:
-    """A source with one growing file."""
+    """A source with one growing file, and its reporter."""
 
     def __init__(self, directory: Path) -> None:
         self.growth = Growth()
         self.store = FakeStore()
-        self.source = GrowingSource(self.store, self.growth)
+        self.children: list[tuple[str, Digest]] = []
+        self.source = GrowingSource(self.store, self.growth, self, may_serve=lambda _digest: True)
         self.file = GrowingFile(self.store, directory, CONTENT)
         self.query = replace(query_for(CONTENT), forwarded_by="n2", placed=True)
+
+    def withdraw(self, digest: Digest, registry: str) -> None:
+        """`tests/clusters/test_holders.py` shows its effect."""
 
 
 @pytest.fixture
@@ -46,7 +51,7 @@ def test_growing_file_is_sent_completely(bench: Bench, start: int) -> None:
     assert content is not None
     assert content.descriptor.size == len(CONTENT)
     body = content.open(Span(start, len(CONTENT)))
-    assert bench.source.children == [("n2", bench.file.digest)]
+    assert bench.children == [("n2", bench.file.digest)]
     assert bench.growth.waiting == 0
     receiving = gevent.spawn(receive, body)
     while body.sent < 1_000_000 - start:
@@ -56,7 +61,7 @@ def test_growing_file_is_sent_completely(bench: Bench, start: int) -> None:
     gevent.sleep(0)
     bench.file.finish()
     assert receiving.get(timeout=10) == (CONTENT[start:], None)
-    assert not bench.source.children
+    assert not bench.children
     assert bench.growth.waiting == 0
 
 

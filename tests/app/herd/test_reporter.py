@@ -34,11 +34,8 @@ class Bench(Pulling):
         self.reports: Queue[Report] = Queue()
         self.reply: Noted | None = None
         self.on_report: Callable[[Report], None] = lambda _report: None
-        self.children: list[tuple[str, Digest]] = []
         sharers = Network("n1", "n2").nodes["n1"].sharers
-        self.reporter = Reporter(
-            self.store, self.pulls, self.roots, self.growth, sharers, self, self.children, self.clock
-        )
+        self.reporter = Reporter(self.store, self.pulls, self.roots, self.growth, sharers, self, self.clock)
         self.file = GrowingFile(self.store, directory, CONTENT)
 
     def report(self, report: Report) -> Noted | None:
@@ -116,7 +113,7 @@ def test_deleted(bench: Bench) -> None:
 
 def test_cancelled_before_the_first_byte(bench: Bench) -> None:
     """If a download is cancelled before its first byte, this is reported, so that another node can start."""
-    bench.reporter.cancelled(Digest.of(b"other"), "registry.example")
+    bench.reporter.withdraw(Digest.of(b"other"), "registry.example")
     report = bench.next_report()
     assert (report.ended, report.registry) == (True, "registry.example")
 
@@ -217,7 +214,7 @@ def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool, ha
     pull = bench.begin(image)
     bench.roots.set_root(pull, "n1", is_first=is_first)
     pull.is_slow = True
-    bench.children += [("n2", bench.file.digest)] * has_child
+    bench.reporter.children += [("n2", bench.file.digest)] * has_child
     bench.follow(bench.file.digest)
     bench.next_report()
     assert bench.roots.root(pull) == ("n2" if hands_over else "n1")

@@ -48,7 +48,7 @@ class Bench(Pulling):
     def __init__(self) -> None:
         super().__init__()
         self.coordinator = it = Coordinator()
-        self.reporter = Reporter(self.store, self.pulls, self.roots, Growth(), it, it, (), self.clock)
+        self.reporter = Reporter(self.store, self.pulls, self.roots, Growth(), it, it, self.clock)
         self.sharing = Sharing(it, it, self.roots, self.reporter, self.clock, self.metrics)
 
     def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, *, in_chunks: bool = False) -> Share:

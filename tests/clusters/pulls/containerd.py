@@ -21,6 +21,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from random import Random
 from socket import SO_RCVLOWAT, SOL_SOCKET
@@ -212,6 +213,14 @@ class Containerd:
                 return "failed to copy: not found"
         finally:
             self.resolved_checks.remove(digest)
+
+    def remove_images(self) -> None:
+        """Remove all images and their content."""
+        names, self.images, self.contents = list(self.images), {}, {}
+        for path in (self.root / "blobs/sha256").iterdir():
+            path.unlink()
+        for name, notify in product(names, self.subscribers):
+            notify(name)
 
     def collect_garbage(self) -> None:
         """Delete the files of cancelled downloads."""

@@ -70,6 +70,7 @@ class Mishap(Enum):
     SLOW = "the link has a tenth of its speed"
     CANCEL = "the pulls are cancelled"
     REBOOT = "the machine is off"
+    REMOVE = "the images are removed"
 
 
 @dataclass(frozen=True)
@@ -264,7 +265,7 @@ def scenario_of(seed: int) -> Scenario:
     busy_s = spread_s + Scenario(hosts, images, pulls, uplink=uplink).fastest_s
     faults = [
         Fault(
-            rng.choice([each for each in Mishap if each not in (Mishap.REFUSE, Mishap.LIE)]),
+            rng.choice([each for each in Mishap if each not in (Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE)]),
             round(rng.uniform(0, busy_s), 3),
             rng.choice([0.3, 2.0, 8.0, 20.0]),
             rng.choice([None, rng.randrange(len(hosts))]),

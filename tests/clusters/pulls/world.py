@@ -163,6 +163,7 @@ class Computer:
             Mishap.SLOW: [self._slow],
             Mishap.CANCEL: [self._cancelled],
             Mishap.REBOOT: [self._cancelled, self._killed, self._cut, self._off],
+            Mishap.REMOVE: [self._emptied],
         }[fault.mishap]
         with self.one_fault, ExitStack() as healing:
             self._world.note(self.name, f"FAULT: {fault.mishap.value}")
@@ -200,6 +201,11 @@ class Computer:
     def _off(self) -> Iterator[None]:
         yield
         self.containerd.start()
+
+    @contextmanager
+    def _emptied(self) -> Iterator[None]:
+        self.containerd.remove_images()
+        yield
 
     @contextmanager
     def _blocked(self) -> Iterator[None]:
