@@ -82,7 +82,8 @@ def judge(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
     if others := {name: each.version for name, each in seen.items() if each.version != own and not each.refused}:
         what = join_names([f"{name} ({version or 'without a version'})" for name, version in others.items()])
         yield Finding("versions-differ", f"{node.name} is {own}; {what}", blamed(list(others), len(seen)))
-    yield from _shared_names(checks, node)
+    if not node.is_new:  # in a surge upgrade, the node's old mirror runs until the new one is ready
+        yield from _shared_names(checks, node)
     yield from _clocks(node.name, {name: -each.ahead_s for name, each in seen.items() if each.ahead_s is not None})
 
 

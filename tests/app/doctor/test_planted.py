@@ -507,6 +507,11 @@ def _new(scene: Scene) -> None:
     _member(keys=None, age_s=None)(scene)
 
 
+def _surge(scene: Scene) -> None:
+    scene.status["uptime_s"] = 3.0
+    _name("n1", 3)(scene)
+
+
 def _new_member(scene: Scene) -> None:
     _member(keys=None, age_s=3.0)(scene)
 
@@ -590,6 +595,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _exports("/a", discards=False, then=_store(keeps_layers=False, incomplete_images=6)),
         _layout,
         _new,
+        _surge,
         _new_member,
         _stranger,
         _slow_start,
