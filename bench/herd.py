@@ -63,6 +63,8 @@ class Case:
     held: Sequence[int] = ()
     #: The speed of the registry's link in Mbit/s; 0 is unlimited.
     uplink: int = 200
+    #: Whether the registry had no limit when the `held` images were pulled. The mirrors then overrate it.
+    was_unlimited: bool = False
     #: The speed of each node's link in Mbit/s; 0 is unlimited.
     links: int = 0
     #: How long packets wait at most if a node's link is full. A long queue also delays the acknowledgements for the
@@ -158,6 +160,7 @@ CASES = {
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
+    "seeded-overrated": Case(7, [_IMAGE], held=[0], links=400, was_unlimited=True, most_uplink=inf),
     "seeded-small-layers": Case(7, [[3] * 20], held=[0], links=200),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
     "base-unpacked": Case(4, [_IMAGE], start_s=_in_turn, unpacked=6),
@@ -205,6 +208,8 @@ def pull_all(lab: Lab, case: Case) -> Result:
     images = _push(lab, case)
     names = list(images)
     for number in case.held:
+        if case.uplink and not case.was_unlimited:
+            lab.upstream.namespace.slow_down(case.uplink)
         lab.nodes[_IDLE].pull(names[number])
         eventually(partial(_knows_idle, nodes[0], images[names[number]]), 10, "the image is known")
     if case.unpacked:
