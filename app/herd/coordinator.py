@@ -342,6 +342,15 @@ class Coordinator:
         herd = self._use(digest, now)
         herd.confirmed, herd.confirmed_until = root, now + CONFIRMED_S
 
+    def departed(self, digest: Digest, node: str) -> None:
+        """Forget that a node has all the content, since it is no member any more.
+
+        A running download keeps its lease: containerd goes on, and the mirror may be restarting.
+        """
+        herd = self._herds.get(digest, _Herd())
+        if node in herd.rows and herd.rows[node].complete:
+            self._forget(herd, node)
+
     def replace_root(self, digest: Digest, lost: str, node: str) -> str:
         """Make `node` the root of the image, unless another node has already replaced `lost`. Return the root."""
         if self._roots.get(digest, lost) == lost:

@@ -40,9 +40,8 @@ class GrowingSource:
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):
             return None
         ingest = self._store.ingest(digest) if self._may_serve(digest) else None
-        if ingest is None:
-            self._reporter.withdraw(digest, query.key.registry)
         if ingest is None or ingest.total is None or ingest.total <= SMALL_BYTES or not ingest.offset:
+            self._reporter.withdraw(digest, query.key.registry)
             return None
         return Content(
             Descriptor(digest, ingest.total, ""), partial(self._open, digest, ingest.path, query.forwarded_by or "")

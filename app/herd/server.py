@@ -103,6 +103,9 @@ class CoordinatorServer:
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
         deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < MOST_HELD else 0.0)
+        for name in ask.avoid:
+            if self._sharers.member(name) is None:
+                self._coordinator.departed(ask.herd, name)
         self._held += 1
         try:
             while isinstance(decision := self._coordinator.decide(ask), Wait):

@@ -74,7 +74,7 @@ def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
     assert all("peer=n3-" in line for line in served)
 
 
-@pytest.mark.parametrize("mishap", [Mishap.REMOVE, Mishap.CRASH, Mishap.CUT], ids=lambda mishap: mishap.name.lower())
+@pytest.mark.parametrize("mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda it: it.name)
 def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
     """The coordinator still knows that the gate had the image. Its zone does not wait for it."""
     hosts = [Host(options={"zone": zone, **NO_DEADLINE}) for zone in "abb"]
