@@ -359,6 +359,8 @@ class Coordinator:
 
     def report(self, report: Report) -> bool:
         """Record a node's progress. Return whether this may help a node that waits."""
+        if report.ended and report.herd not in self._herds:  # a new herd could push out one that is in use
+            return False
         now = self._clock()
         herd = self._use(report.herd, now)
         if report.ended:

@@ -417,6 +417,15 @@ def test_bounded(bench: Bench) -> None:
     assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MOST_ROWS
 
 
+def test_ends_of_unknown_downloads_take_no_room(bench: Bench) -> None:
+    """Any client of an open mirror can cause such reports."""
+    assert bench.ask("a") == Upstream()
+    for number in range(MOST_DIGESTS):
+        digest = Digest.of(str(number).encode())
+        bench.coordinator.report(Report(digest, "c", 0, 0, upstream=False, received=0, complete=False, ended=True))
+    assert bench.ask("b") == Wait()
+
+
 _EVENTS = st.lists(
     st.tuples(
         st.sampled_from(["ask", "ask", "report", "end", "wait"]),
