@@ -136,8 +136,8 @@ class Registries:
         """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check.
 
         A check of a distant registry takes a second, which a small pull can't spare. Until it ends, the pull's own tag
-        counts, if the registry has just resolved it. The tag also counts if no check is possible. Earlier pulls never
-        show that a registry is up: an outage may have begun since.
+        counts, if the registry has just resolved it. If no check is possible, the tag counts for `MEMORY_S`. Finished
+        pulls never show that a registry is up: an outage may have begun since.
         """
         health, now = self._of(key), self.clock()
         result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
@@ -145,7 +145,7 @@ class Registries:
             result, until = self._results[key] = CheckResult.UNKNOWN, inf
             self._greenlets.spawn(self._check_content, key)
         if result is CheckResult.UNKNOWN:
-            return health.has_named(key, now, within_s=ANSWER_S if until == inf else inf)
+            return health.has_named(key, now, within_s=ANSWER_S if until == inf else MEMORY_S)
         # A check has no credential. The node's last pull shows whether the registry accepts that of the pulls.
         is_accepted = result is CheckResult.DENIES and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted

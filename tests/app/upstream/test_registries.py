@@ -6,7 +6,7 @@ import gevent
 import pytest
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANSWER_S, PAUSE_S
+from app.upstream.health import ANSWER_S, MEMORY_S, PAUSE_S
 from app.upstream.result import CheckResult
 from tests.fake_upstream import FakeUpstream
 
@@ -105,6 +105,16 @@ def test_an_earlier_pull_does_not_show_that_the_registry_is_up(upstream: FakeUps
         registries.can_deliver(key)
         gevent.idle()
         assert not registries.can_deliver(key)
+
+
+def test_a_tag_that_was_never_stored_counts_only_for_a_time(upstream: FakeUpstream) -> None:
+    """A build or a cancelled pull stores no tag, so the mirror does not see its end."""
+    upstream.result = CheckResult.UNKNOWN
+    pull(upstream, gets_digest=True)
+    upstream.clock.now += MEMORY_S
+    upstream.registries.can_deliver(MANIFEST)
+    gevent.idle()
+    assert not upstream.registries.can_deliver(MANIFEST)
 
 
 def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(upstream: FakeUpstream) -> None:
