@@ -39,7 +39,9 @@ class GrowingSource:
         digest = query.key.reference
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):
             return None
-        ingest = self._store.ingest(digest) if self._may_serve(digest) else None
+        if not self._may_serve(digest):  # no other node may hear of it
+            return None
+        ingest = self._store.ingest(digest)
         if ingest is None or ingest.total is None or ingest.total <= SMALL_BYTES or not ingest.offset:
             self._reporter.withdraw(digest, query.key.registry)
             return None
