@@ -162,6 +162,11 @@ class Connection:
         """Whether the app has admitted the latest request."""
         return ADMITTED in self._request
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no request has arrived yet."""
+        return not self._request
+
     def serve(self) -> None:
         """Serve requests until the connection ends, then close the socket. Raises no errors that a client causes."""
         self.client.settimeout(self.stall_s)

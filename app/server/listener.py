@@ -168,10 +168,16 @@ class Listener:
             connections.pop(connection, None)
 
     def _make_room(self, origin: str) -> bool:
-        """Close a connection of any client, to make room for one of `origin`. Return False if none may be closed."""
-        if self._close_one(self._replaceable()):
+        """Close a connection of any client, to make room for one of `origin`. Return False if none may be closed.
+
+        A client with very many connections replaces no new one of others, or a flood could close each before its
+        request has arrived.
+        """
+        numbers, replaceable = Counter(self._connections.values()), self._replaceable()
+        if numbers[origin] > self.max_strangers:
+            replaceable = [each for each in replaceable if not each.is_new or self._connections[each] == origin]
+        if self._close_one(replaceable):
             return True
-        numbers = Counter(self._connections.values())
         largest = max(numbers, key=numbers.__getitem__)
         if numbers[largest] <= max(self.max_strangers, numbers[origin] + 1):
             return False

@@ -172,6 +172,20 @@ def test_client_with_many_busy_connections() -> None:
         assert [each.answer().body for each in (other, *greedy[1:])] == [b"halfhalf"] * 66
 
 
+def test_a_flood_does_not_replace_a_new_connection() -> None:
+    """Until its request has arrived, the connection of another client is the only one that is not busy."""
+    gate = Gate()
+    with listening(gate, max_connections=66) as listener, ExitStack() as opened:
+        for _ in range(65):
+            opened.enter_context(Client(listener.address)).send("GET / HTTP/1.1", "Host: t")
+            gate.entered.clear()
+            gate.entered.wait()
+        containerd = opened.enter_context(Client(listener.address, source="127.0.0.2"))
+        assert opened.enter_context(Client(listener.address)).get("/", method="HEAD").status == 503
+        gate.open.set()
+        assert containerd.get("/").body == b"halfhalf"
+
+
 def test_connection_that_waits_for_a_body() -> None:
     """If the port is full, a new connection replaces one that waits for the rest of a request's body."""
     with listening(hello, max_connections=1) as listener, Client(listener.address) as silent:
