@@ -1,14 +1,15 @@
-"""Limits the size of the documents that come from peers, and of the responses that are made from them. Pure.
+"""Limits the size of the documents that peers exchange, and of the responses that are made from them. Pure.
 
 The limits apply to every field, whatever its name and type. So a new field needs no limit of its own.
 """
 
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from app.admin.documents import Document, to_json
+from app.admin.documents import Document, PullInfo, to_json
 from app.json_size import MOST_VALUES, count_values
 
 #: A longer text of a peer is cut. The doctor's longest sentences have about 400 characters.
@@ -43,6 +44,38 @@ def _cut(value: Any) -> Any:
     elif isinstance(value, (list, tuple, set, frozenset)):
         return type(value)(map(_cut, value))
     return value
+
+
+def fit_entries(entries: Sequence[T], most_bytes: int, shorten: Callable[[T], T]) -> list[T]:
+    """Return a list that has at most `most_bytes` as JSON, and few enough values for `read_document`.
+
+    The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
+    goes first.
+    """
+    value_bytes = most_bytes / (0.8 * MOST_VALUES)  # a fifth of the values is left for the rest of the document
+
+    def size(entry: T) -> float:
+        text = to_json(entry) + b","
+        return max(len(text), value_bytes * count_values(text))
+
+    kept, sizes = dict(enumerate(entries)), list(map(size, entries))
+    excess = sum(sizes) - most_bytes
+    waiting = sorted(kept, key=sizes.__getitem__)
+    while excess > 0 and waiting:
+        at = waiting.pop()
+        kept[at] = shorten(kept[at])
+        before, sizes[at] = sizes[at], size(kept[at])
+        excess -= before - sizes[at]
+    waiting = sorted(kept, key=sizes.__getitem__)
+    while excess > 0 and waiting:
+        del kept[at := waiting.pop()]
+        excess -= sizes[at]
+    return list(kept.values())
+
+
+def fit_pulls(pulls: Sequence[PullInfo], most_bytes: int) -> list[PullInfo]:
+    """See `fit_entries`. The largest pulls lose their parts, and keep their sums."""
+    return fit_entries(pulls, most_bytes, lambda pull: replace(pull, parts=[]))
 
 
 def fit_response(response: T, most_bytes: int = MOST_RESPONSE_BYTES) -> tuple[T, int]:

@@ -26,7 +26,7 @@ _FAILURES = {
 
 def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentence, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
-    if pull.took_s is None:
+    if pull.took_s is None or not pull.parts:
         return None
     moving_s = _covered_s(_stretches(pull))
     registry_s = _covered_s(_stretches(pull, "registry"))

@@ -337,6 +337,7 @@ class PullInfo(Document, frozen=True):
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
+    - `parts` is also empty for the largest pulls of a report or logbook that would be too large.
     """
 
     id: str

@@ -15,7 +15,7 @@ from zlib import crc32
 import msgspec
 from gevent.pool import Group
 
-from app.admin.bounds import read_document
+from app.admin.bounds import fit_pulls, read_document
 from app.admin.collector import Cluster, Post
 from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
 from app.peers.errors import PeerError
@@ -114,11 +114,11 @@ class Logbooks:
     def write(
         self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
     ) -> None:
-        """Update this run's logbook. The oldest pulls are left out if it is too large."""
+        """Update this run's logbook. The largest pulls lose their parts if it is too large."""
         own, last = self.cluster.local(), self._own.book if self._own else None
         # The rest of a logbook has less than 8 kB.
-        while len(encoded := to_json(details)) > MOST_BYTES - 8192 and details.finished:
-            details = Details(details.history, details.finished[:-1])
+        room = MOST_BYTES - 8192 - len(to_json(details.history))
+        encoded = to_json(Details(details.history, fit_pulls(details.finished, room)))
         content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
         # An idle run renews its logbook too. Otherwise that would be too old to count as soon as the run has ended.
         is_old = last is None or last.saved_at < self.wall_clock() - HOUR_S

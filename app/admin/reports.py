@@ -18,6 +18,8 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from app import __version__
+from app.admin.bounds import fit_entries, fit_pulls
+from app.admin.collector import MOST_REPORT_BYTES
 from app.admin.documents import MOST, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
 from app.admin.logbooks import HOUR_S, Details, Hour, Logbooks, Totals, counted_since
 from app.admin.progress import describe
@@ -34,6 +36,13 @@ from app.pulls.table import Pulls
 STEP_S, HISTORY_S = 5, 1800
 #: Number of finished pulls that outlive the mirror.
 _SAVED_PULLS = 20
+#: Room for the pulls in a report to a peer. The rest of the report has much less.
+_MAX_PULLS_BYTES = MOST_REPORT_BYTES // 2
+#: The room for each finished pull that the peer asks for: about 120 layers. In a large cluster it asks for few, so
+#: huge pulls on all nodes don't fill its memory.
+_MAX_BYTES_PER_PULL = 50_000
+#: An image keeps this many names if the list of images is too large.
+_MIN_NAMES = 3
 #: No mirror reports that many entries. Far more would stall the node that merges them, and the page.
 _FEW = msgspec.Meta(max_length=1000)
 
@@ -156,6 +165,10 @@ class Reports:
         """Return the node's state, with all running pulls and the latest finished ones."""
         # A request for an image that does not exist leaves a record too.
         running = (pull for pull in self.pulls.running if pull.received or pull.missing or pull.held)
+        pulls = [self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)]
+        pulls += self._finished_pulls(most_finished, for_peer)
+        if for_peer:
+            pulls = fit_pulls(pulls, min(_MAX_PULLS_BYTES, (most_finished + 1) * _MAX_BYTES_PER_PULL))
         return StateReport(
             version=__version__,
             started_at=self._started_at,
@@ -164,8 +177,8 @@ class Reports:
             history=self._whole_history(),
             outages=self.node.outages(),
             findings=findings_of(self.node.diagnosis()),
-            running=[self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)],
-            finished=self._finished_pulls(most_finished, for_peer),
+            running=[pull for pull in pulls if pull.state == "running"],
+            finished=[pull for pull in pulls if pull.state != "running"],
             earlier=self.logbooks.earlier(),
             found_pull_at=self._found_pull(),
         )
@@ -205,6 +218,9 @@ class Reports:
                 # Beside a tag, containerd stores the name with the digest, which tells nothing new.
                 named = [key for key in told if isinstance(key.reference, Tag)] or told
                 images.append(self._held(digest, sorted({key.image_name for key in named})))
+        if for_peer:
+            room = MOST_REPORT_BYTES - 1024
+            images = fit_entries(images, room, lambda it: replace(it, names=sorted(it.names, key=len)[:_MIN_NAMES]))
         return Holdings(own_platform(), images)
 
     def _is_told(self, key: Key, for_peer: bool) -> bool:

@@ -19,13 +19,14 @@ from app.doctor.diagnosis import join_names
 
 #: The chart's value `nameOverride` changes the label with the name, but not these two.
 _SELECTOR = "app.kubernetes.io/component=mirror,helm.sh/chart"
-#: One line for each pod, with the fields of `Pod`.
+#: One line for each pod, with the fields of `Pod`. Kubernetes allows no comma and no line break in any of them.
 _FIELDS = (
     ".metadata.namespace",
     ".metadata.name",
     ".spec.nodeName",
     r".metadata.labels.helm\.sh/chart",
     r".metadata.labels.app\.kubernetes\.io/instance",
+    '.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
     '.spec.containers[?(@.name=="mirror")].ports[?(@.name=="metrics")].containerPort',
     '.status.containerStatuses[?(@.name=="mirror")].state.running.startedAt',
     '.status.conditions[?(@.type=="Ready")].status',
@@ -57,10 +58,16 @@ class Pod(NamedTuple):
     node: str
     chart: str
     release: str
+    #: Any pod can have the labels. But a tenant can't mount a directory of the node, as a mirror does.
+    host_mount: str
     port: str
     running_since: str
     ready: str
     deleted_at: str
+
+    @property
+    def installation(self) -> str:
+        return f"{self.namespace}/{self.release}"
 
     @property
     def is_ready(self) -> bool:
@@ -117,7 +124,7 @@ class Tunnel:
     def _candidates(self) -> list[Pod]:
         """Return the running mirrors, the ready ones first. One that is not ready can still tell why."""
         pods = self._pods()
-        if len(releases := {f"{each.namespace}/{each.release}" for each in pods}) > 1:
+        if len(releases := {each.installation for each in pods}) > 1:
             raise KubectlError(f"Rykte is installed more than once ({join_names(list(releases))}): give -n or --node")
         running = [each for each in pods if each.running_since]
         if not running:
@@ -129,20 +136,23 @@ class Tunnel:
         return sorted(running, key=lambda each: not each.is_ready)
 
     def _pods(self) -> list[Pod]:
-        """Return the pods of the mirrors; at least one."""
+        """Return the pods of the mirrors; at least one. Names their installation if other pods look like mirrors."""
         places = {"the cluster": ["--all-namespaces"], "the context's namespace": []}
         if self.namespace:
             places = {}
         name = self.namespace or _USUAL_NAMESPACE
         places[f"the namespace {name}"] = [f"--namespace={name}"]
-        selectors = [f"--selector={_SELECTOR}", *([f"--field-selector=spec.nodeName={self.node}"] if self.node else [])]
+        query = f"--selector={_SELECTOR}", f"--output=jsonpath={_TEMPLATE}"
         problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
         for place, flags in places.items():
             if not self._output("auth", "can-i", "list", "pods", *flags).startswith("yes"):
                 continue
-            lines = self._output("get", "pods", *flags, *selectors, f"--output=jsonpath={_TEMPLATE}").splitlines()
-            pods = (Pod(*line.split(",")) for line in lines)
-            if found := [each for each in pods if each.chart.startswith("rykte-")]:
+            pods = (Pod(*line.split(",")) for line in self._output("get", "pods", *flags, *query).splitlines())
+            labelled = [each for each in pods if each.chart.startswith("rykte-")]
+            if found := [each for each in labelled if each.host_mount and (not self.node or each.node == self.node)]:
+                used = {each.installation for each in found}
+                if len(used) == 1 and (others := {each.installation for each in labelled} - used):
+                    click.echo(f"warning: using the installation {min(used)}, not {join_names(list(others))}", err=True)
                 return found
             on_node = f" on the node {self.node!r}" if self.node else ""
             problem = f"{place} has no mirror{on_node}: check --context and -n, or give an address by --api"

@@ -250,6 +250,8 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         yield from (BLANK, Paragraph(pull.cause, "bold"))
     if pull.parts:
         yield from (BLANK, _waterfall(pull), legend([pull]))
+    else:
+        yield from (BLANK, Paragraph("The node's report had no room for the parts of this pull."))
     yield from _reasons(pull)
 
 

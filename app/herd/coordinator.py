@@ -52,7 +52,7 @@ from app.herd.settings import (
     SLOW_START,
     SMALL_CHILDREN,
 )
-from app.limited_dict import LimitedDict
+from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
 from app.peers.messages import Pauses
 from app.source import PIECE_BYTES, SMALL_BYTES
@@ -464,22 +464,23 @@ class Coordinator:
     def _use(self, digest: Digest, now: float) -> _Herd:
         """Return the herd of a digest. Deletes herds that were not used for a long time."""
         while self._herds and next(iter(self._herds.values())).used_at < now - MEMORY_S:
-            self._drop_oldest()
+            self._rows -= len(self._herds.popitem(last=False)[1].rows)
         herd = self._herds.setdefault(digest, _Herd())
         herd.used_at = now
         self._herds.move_to_end(digest)
         if len(self._herds) > MOST_DIGESTS:
-            self._drop_oldest()
+            self._drop_least_needed()
         return herd
 
-    def _drop_oldest(self) -> None:
-        _, old = self._herds.popitem(last=False)
+    def _drop_least_needed(self) -> None:
+        """Drop a herd. Those with bytes of large content stay longest: a manifest can invent thousands of others."""
+        old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at and not each.is_small))
         self._rows -= len(old.rows)
 
     def _make_room(self, herd: _Herd) -> None:
         """Make room for another row of this herd."""
         while self._rows >= MOST_ROWS and len(self._herds) > 1:
-            self._drop_oldest()
+            self._drop_least_needed()
         if self._rows >= MOST_ROWS:
             self._forget(herd, next(iter(herd.rows)))
 

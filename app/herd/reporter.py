@@ -35,7 +35,8 @@ from app.source import SMALL_BYTES
 log = structlog.get_logger()
 
 #: Maximum number of downloads that are reported. Other nodes can't copy further ones while they grow.
-_MOST = 256
+#: One registry gets no more of these places than stay free, so its endless downloads leave room for the others.
+_MOST = 512
 
 
 @dataclass(slots=True)
@@ -101,7 +102,7 @@ class Reporter:
     def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
         if digest not in self.downloads:
-            if len(self.downloads) >= _MOST:
+            if sum(each.registry == registry for each in self.downloads.values()) >= _MOST - len(self.downloads):
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, Reported(registry))

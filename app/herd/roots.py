@@ -125,7 +125,9 @@ class Roots:
     def _of(self, pull: Pull | None) -> _Root:
         if pull is None or pull.manifest is None:
             return _Root()
-        return self._roots.setdefault((pull.registry, pull.manifest), _Root())
+        key = pull.registry, pull.manifest
+        known = self._roots[key] = self._roots.get(key) or _Root()  # a root that is in use never becomes the oldest
+        return known
 
     def _is_active(self, pull: Pull) -> bool:
         is_recent = self._clock() - pull.active_at < STALLED_S

@@ -97,8 +97,9 @@ class Lag:
         for other, rival in self._rivals.items():
             is_ahead = self.shares_slots and other.began_at < min(pull.layers_at, pull.began_at + _AT_ONCE_S)
             most_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
-            missing = sum(part.missing for digest, part in other.parts.items() if digest not in pull.parts)
-            work_s += min((rival.received + (0 if other.ending else missing)) / pace_of(other), most_s)
+            parts_to_come = () if other.ending else other.parts.items()
+            missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
+            work_s += min((rival.received + missing) / pace_of(other), most_s)
             done_s += min(rival.received / pace_of(other), most_s)
         round_trips_s = _ROUND_TRIPS * pull.resolve_s if pull.resolve_s <= _LONGEST_RESOLVE_S else 0.0
         parts = sum(part.origin is not Origin.REGISTRY for _, part in pull.open_parts())

@@ -192,7 +192,7 @@ class Speeds:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MOST_REGISTRIES)
+        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MOST_REGISTRIES, lambda each: each.alone)
         self._pauses = Pauses()
 
     def report(self, report: SpeedReport) -> Speed:
@@ -220,10 +220,9 @@ class Speeds:
                 excess -= 1
 
     def known(self, most: int) -> Iterator[tuple[str, Speed]]:
-        """Yield the registries that were used last, with their speeds."""
-        for name, each in islice(reversed(self._registries.items()), most):
-            if each.alone:
-                yield name, Speed(int(each.alone))
+        """Yield the measured registries that were used last, with their speeds."""
+        latest = reversed(self._registries.items())
+        return islice(((name, Speed(int(each.alone))) for name, each in latest if each.alone), most)
 
 
 class Intake:

@@ -5,11 +5,12 @@ children, so the table finds a request's pull by reading the manifests. It sees 
 containerd's growing files.
 """
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, count, islice
 from math import inf
+from operator import attrgetter
 from random import Random
 
 import structlog
@@ -40,10 +41,16 @@ _TAG_S = 60.0
 _REPEATED_S = 600.0
 #: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
 _UNPACKING_S = 1800.0
-#: If more pulls are running, the oldest counts as failed.
+#: If more pulls are running, one of them counts as failed; see `_surplus`.
 _MOST_RUNNING, _MOST_FINISHED = 256, 64
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
 _MOST_PARTS = 1_000
+#: Maximum number of parts of all running pulls, and of all finished ones. Each takes 700 bytes, and time in each look.
+MAX_TOTAL_PARTS = 6_000
+#: A manifest up to this size, which is about 150 layers, is always parsed at once.
+_MAX_USUAL_MANIFEST_BYTES = 32 * 1024
+#: Larger manifests wait if more than this was parsed in a second. Meanwhile, their blobs form a pull without manifest.
+MAX_PARSED_BYTES_PER_S = 1024 * 1024
 
 
 class Pulls:
@@ -59,15 +66,16 @@ class Pulls:
         self._metrics = metrics
         #: The pull with the latest request is the last one.
         self.running: list[Pull] = []
-        self.finished: deque[Pull] = deque(maxlen=_MOST_FINISHED)
+        self.finished: list[Pull] = []
         #: The latest run of each registry.
-        self.runs: LimitedDict[str, Run] = LimitedDict(_MOST_RUNNING)
+        self.runs: LimitedDict[str, Run] = LimitedDict(_MOST_RUNNING, lambda run: not run.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received, self.received_at = 0, 0.0
         self._tags: LimitedDict[Key, float] = LimitedDict(_MOST_RUNNING)  # requested tags that no pull has yet
         self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MOST_PARTS)  # pulled blobs that no pull has yet
         self._run_numbers = count()
         self._looked_at = 0.0
+        self._parse_at = -inf  # when the next large manifest may be parsed
 
     def find(self, digest: Digest, registry: str) -> Pull | None:
         """Return the latest pull from this registry that has this part. It may have ended."""
@@ -190,6 +198,7 @@ class Pulls:
         now, ingests = self._clock(), set(self._store.ingests())
         passed_s, self._looked_at = now - self._looked_at, now
         unseen: dict[str, list[int]] = {}
+        self._limit_running(_MOST_RUNNING)
         for pull in self.running[:]:
             pull.silent_s += passed_s if pull.held else 0.0
             self._find_skipped(pull, ingests)
@@ -260,10 +269,13 @@ class Pulls:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
         if earlier is not None and earlier.ending is Ending.FAILED and now - earlier.active_at < _REPEATED_S:
             pull.needs_peers = earlier.is_refused or earlier.needs_peers
-        if len(self.running) >= _MOST_RUNNING:
-            self._end(self.running[0])
+        self._limit_running(_MOST_RUNNING - 1)
         self.running.append(pull)
         return pull
+
+    def _limit_running(self, most: int) -> None:
+        while pull := _surplus(self.running, most):
+            self._end(pull)
 
     def _new_id(self) -> str:
         return self._rng.randbytes(4).hex()
@@ -278,8 +290,7 @@ class Pulls:
         if pull.children is not None or pull.manifest is None:
             return pull.children or ()
         try:
-            # Read the file, since on a busy machine containerd requests the config before the store lists the manifest.
-            if (content := relayed or self._store.reader.read(pull.manifest, MAX_MANIFEST_BYTES + 1)) is None:
+            if (content := relayed or self._read(pull.manifest)) is None:
                 return ()
             manifest = parse_manifest(content, str(pull.manifest))
         except MalformedManifest:
@@ -295,6 +306,18 @@ class Pulls:
                 part = Part(size, is_layer=digest != pull.config, is_complete=digest in self._store.contents)
                 pull.parts.setdefault(digest, part)
         return pull.children
+
+    def _read(self, manifest: Digest) -> bytes | None:
+        """Return a manifest for parsing, or None if it is missing or has to wait. Raises `StoreError`."""
+        now = self._clock()
+        is_due = now >= self._parse_at
+        # Read the file, since on a busy machine containerd requests the config before the store lists the manifest.
+        content = self._store.reader.read(manifest, 1 + (MAX_MANIFEST_BYTES if is_due else _MAX_USUAL_MANIFEST_BYTES))
+        if content is not None and len(content) > _MAX_USUAL_MANIFEST_BYTES:
+            if not is_due:
+                return None
+            self._parse_at = max(self._parse_at, now - 1) + len(content) / MAX_PARSED_BYTES_PER_S
+        return content
 
     # -- progress --
 
@@ -399,6 +422,8 @@ class Pulls:
     def _report(self, pull: Pull) -> None:
         """Keep, count and log a pull that has ended."""
         self.finished.append(pull)
+        while surplus := _surplus(self.finished, _MOST_FINISHED):
+            self.finished.remove(surplus)
         self._metrics.pulls.labels(pull.ending, "yes" if pull.was_late else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
@@ -422,6 +447,29 @@ class Pulls:
             from_registry=pull.from_registry,
             **{name: value for name, value in details.items() if value},
         )
+
+
+def _surplus(pulls: Sequence[Pull], most: int) -> Pull | None:
+    """Return the pull that a list must give up, or None if it has room. The list has its oldest pull first.
+
+    If there are too many parts, that is the largest pull. If there are too many pulls, it is the oldest one of those
+    that fill over a quarter of the list: pulls without a byte of a layer, of one registry, or of one repository.
+    """
+    if sum(map(_count_parts, pulls)) > MAX_TOTAL_PARTS:
+        return max(pulls, key=_count_parts)
+    if len(pulls) <= most:
+        return None
+    unproven = [pull for pull in pulls if not any(part.is_layer and part.offset for part in pull.parts.values())]
+    pulls = unproven if len(unproven) > most / 4 else pulls
+    for group_of in attrgetter("key.registry"), attrgetter("key.repository"):
+        ((group, members),) = Counter(map(group_of, pulls)).most_common(1)
+        if members > most / 4:
+            pulls = [pull for pull in pulls if group_of(pull) == group]
+    return pulls[0]
+
+
+def _count_parts(pull: Pull) -> int:
+    return max(len(pull.parts), len(pull.children or ()))
 
 
 def _place(key: Key) -> tuple[str, str]:

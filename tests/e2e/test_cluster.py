@@ -241,6 +241,10 @@ def test_a_missing_image_holds_back_no_other(cluster: Cluster, mirrors: Release)
 def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
     """From outside the cluster, the commands find a mirror and show all nodes, or name the missing permission."""
     mirrors.present()
+    # A tenant's pod with the labels of a mirror changes nothing.
+    cluster.run_pod("impostor", "n2", pushed(cluster, "impostor"), volumes=[{"name": "containerd-run", "emptyDir": {}}])
+    labels = "app.kubernetes.io/component=mirror", "helm.sh/chart=rykte-0.1.0"
+    cluster.run("kubectl", "label", "--namespace=default", "pod/impostor", *labels)
     for words, wanted in {
         "kubectl rykte status": r"(n[123] +well .*\n){3}",
         f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
@@ -252,6 +256,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     }.items():
         said = eventually(partial(cluster.run, *words.split()), 60, f"{words} succeeds")
         assert re.search(wanted, said), said
+    cluster.run("kubectl", "delete", "--namespace=default", "pod/impostor", "--wait=false")
 
     with cluster.start("kubectl", "rykte", "ui", "--no-browser") as ui:
         try:

@@ -316,6 +316,7 @@ function events(pull) {
   return [
     pull.state !== "done" && `${bytes(pull.received)} of ${bytes(pull.size)} have arrived.`,
     pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
+    !pull.parts.length && "The node's report had no room for the parts of this pull.",
     present && `${count(present, "layer was", "layers were")} on the node already.`,
     ...[...new Set(reasons)].map((why) => `The registry sent ${count(reasons.filter((each) => each === why).length, "layer")}: ${why}.`),
     failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,

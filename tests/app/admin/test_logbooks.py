@@ -63,13 +63,13 @@ def test_an_idle_mirror_renews_its_logbook() -> None:
     assert counts == [2, 2, 4]
 
 
-def test_large_pulls_are_left_out() -> None:
-    """A logbook fits into a message, and keeps the latest pulls."""
+def test_large_pulls_lose_their_parts() -> None:
+    """A logbook fits into a message, and keeps the sums of all pulls."""
     bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
     bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 4)) for at in range(30)], Details([], pulls), is_pulling=False)
     bench.books.send()
     body = bench.sent[0][1]
-    assert (len(body) <= MOST_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, False)
+    assert (len(body) <= MOST_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
 
 
 def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:
@@ -122,3 +122,12 @@ def test_invalid_logbooks() -> None:
             bench.books.answer("keep", body, "")
     bench.receive("ended", details=b'{"finished": 5}')
     assert bench.books.earlier_details() == [Details([], [])]
+
+
+def test_a_huge_pull_pushes_no_other_out() -> None:
+    """The latest pull alone would fill the logbook. It loses its parts, and the pull before it stays whole."""
+    bench, huge, usual = Bench(), fake_pull("node-0", "huge", 1, layers=999), fake_pull("node-0", "app", 1)
+    bench.books.write(0, [], Details([], [huge, usual]), is_pulling=False)
+    bench.books.send()
+    book = msgspec.json.decode(bench.sent[0][1], type=Logbook)
+    assert bytes(book.details) == to_json(Details([], [replace(huge, parts=[]), usual]))

@@ -1,13 +1,17 @@
 """What a node reports about itself."""
 
-from app.admin.documents import Sample
+import pytest
+
+from app.admin.bounds import read_document
+from app.admin.collector import MOST_REPORT_BYTES
+from app.admin.documents import Sample, to_json
 from app.admin.logbooks import Logbooks
-from app.admin.reports import HISTORY_S, Reports
+from app.admin.reports import HISTORY_S, Holdings, Reports, StateReport
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
 from tests.app.admin.scene import NAME, Scene
-from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene, query
+from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene, query, wide_image
 from tests.images import build_image, build_index
 
 
@@ -105,3 +109,29 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
             assert REGISTRY in repr(report(5, False))
             assert REGISTRY not in repr(report(5, True))
         bench.pulling.wait(5)
+
+
+@pytest.mark.parametrize(("most_finished", "most_bytes"), [(250, MOST_REPORT_BYTES), (1, 110_000)])
+def test_huge_pulls_hide_no_other(most_finished: int, most_bytes: int) -> None:
+    """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
+    bench = Bench()
+    bench.pull()
+    bench.pulling.wait(3)
+    for number in range(5):
+        bench.pulling.begin(wide_image(number))
+    body = to_json(bench.reports.report(most_finished, True))
+    report = read_document(body, StateReport)
+    assert len(body) <= most_bytes
+    assert (len(report.running), len(report.finished[0].parts)) == (5, 5)
+
+
+@pytest.mark.parametrize("images", [1, 1300])
+def test_long_names_hide_no_image(images: int) -> None:
+    """A peer accepts the list of images, whether one image has thousands of long names or many images have a few."""
+    bench, own = Bench(), [build_image([b"%d" % number]) for number in range(images)]
+    bench.store.put_image(NAME, build_image([b"usual"]))
+    for number in range(3900):
+        bench.store.put_image(f"{'tenant.' * 30}test/{'a' * 250}:{number:0128}", own[number % images])
+    body = to_json(bench.reports.holdings(0, True))
+    assert len(body) <= MOST_REPORT_BYTES
+    assert [NAME] in [each.names for each in read_document(body, Holdings).images]

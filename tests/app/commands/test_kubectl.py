@@ -52,7 +52,7 @@ class FakeKubectl:
 
 
 def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", state: str = "noon,True,") -> str:
-    return f"{namespace},pod-{number},node-{number},{chart},rykte,7951,{state}"
+    return f"{namespace},pod-{number},node-{number},{chart},rykte,Directory,7951,{state}"
 
 
 def _plugin(*arguments: str) -> Result:
@@ -123,7 +123,7 @@ def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> Non
     [
         ("pods", [], "the cluster has no mirror"),
         ("pods", [_pod(0, state=",False,")], "`kubectl -n mirrors describe pod pod-0` shows why"),
-        ("pods", [_pod(0), _pod(1, "b")], "more than once (b/rykte, mirrors/rykte): give -n"),
+        ("pods", [_pod(0), _pod(0, "b")], "more than once (b/rykte, mirrors/rykte): give -n"),
         ("may-list", ["nowhere"], "you need `list` on `pods`"),
         ("pod-0.error", ['error: pods "pod-0" is forbidden'], "you need `create` on `pods/portforward`"),
         ("kubectl", ["#!/bin/sh", "exit 1"], "kubectl has failed, see above"),
@@ -136,6 +136,24 @@ def test_no_mirror_can_be_reached(kubectl: FakeKubectl, command: str, file: str,
     result = _plugin(*command.split())
     assert (result.exit_code, result.stdout) == (3, "")
     assert wanted in result.stderr
+
+
+@pytest.mark.parametrize("options", ["", "--node node-0"])
+def test_a_tenants_pod_is_no_mirror(kubectl: FakeKubectl, options: str) -> None:
+    """A pod with the chart's labels, but without a directory of its node, is never asked."""
+    impostor = _pod(0, "tenant").replace("Directory", "")
+    kubectl.write("pods", impostor, _pod(0))
+    result = _plugin("status", *options.split())
+    assert (result.exit_code, result.stderr) == (0, "warning: using the installation mirrors/rykte, not tenant/rykte\n")
+    kubectl.write("pods", impostor)
+    assert "has no mirror" in _plugin("status", *options.split()).stderr
+    assert [each.split()[1] for each in kubectl.calls("port-forward")] == ["--namespace=mirrors"]
+
+
+def test_a_node_chooses_among_installations(kubectl: FakeKubectl) -> None:
+    """The command names the installation that it uses."""
+    kubectl.write("pods", _pod(0), _pod(1, "b"))
+    assert "using the installation b/rykte, not mirrors/rykte" in _plugin("status", "--node", "node-1").stderr
 
 
 def test_the_port_outlives_its_pod(kubectl: FakeKubectl, api: str) -> None:

@@ -417,6 +417,14 @@ def test_bounded(bench: Bench) -> None:
     assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MOST_ROWS
 
 
+def test_invented_layers_make_room_first(bench: Bench) -> None:
+    """Layers of which no node has a byte don't push out a running download, whatever size they claim."""
+    bench.report("a", MIB, upstream=True)
+    for number in range(2 * MOST_DIGESTS):
+        bench.coordinator.decide(ParentRequest(Digest.of(b"%d" % number), "c", 0, "", (), "", SIZE, 0))
+    assert bench.ask("b") == Parent("a")
+
+
 def test_ends_of_unknown_downloads_take_no_room(bench: Bench) -> None:
     """Any client of an open mirror can cause such reports."""
     assert bench.ask("a") == Upstream()

@@ -386,3 +386,12 @@ def test_new_manifest(bench: Bench) -> None:
     assert bench.reports.empty()
     bench.store.put_blob(manifest.content, {("registry.example", "app")})
     assert bench.next_report().complete
+
+
+def test_one_registry_cannot_take_all_places(bench: Bench) -> None:
+    """While a tenant's registry keeps many downloads open, those from another registry are still reported."""
+    for number in range(1000):
+        bench.reporter.follow(Digest.of(b"%d" % number), "tenant.test")
+    bench.follow(bench.file.digest)
+    assert bench.file.digest in bench.reporter.downloads
+    assert len(bench.reporter.downloads) < 300

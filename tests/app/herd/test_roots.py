@@ -138,3 +138,11 @@ def test_bounded(node: Pulling) -> None:
     for pull in pulls:
         node.roots.set_root(pull, "n2")
     assert [node.roots.root(pull) for pull in (pulls[-1], pulls[0])] == ["n2", ""]
+
+
+def test_a_root_in_use_is_kept(node: Pulling) -> None:
+    """A long pull keeps its root, however many other pulls begin meanwhile."""
+    node.roots.set_root(pull := node.begin(IMAGE), "n2")
+    for number in range(300):
+        node.roots.set_root(node.request(Digest.of(b"%d" % number), Kind.MANIFEST, "tenant.test"), "n3")
+        assert node.roots.root(pull) == "n2"

@@ -22,6 +22,11 @@ def query(kind: Kind, reference: Digest | Tag, start: int | None = 0, registry: 
     return Query(kind, Key(registry, "app", reference), start=start, client=Client(is_containerd=True))
 
 
+def wide_image(number: int, layers: int = 999) -> TestImage:
+    """Return an image with many layers that no other has."""
+    return build_image([b"%d %d" % (number, each) for each in range(layers)])
+
+
 class PullScene:
     def __init__(self) -> None:
         self.store, self.clock, self.metrics = FakeStore(), FakeClock(), Metrics()

@@ -131,3 +131,14 @@ def test_invalid_report(cluster: Cluster, body: bytes) -> None:
     """An invalid report is refused."""
     with pytest.raises(BadMessage):
         cluster.nodes["a"].answer("report", body, "")
+
+
+def test_invented_registries(cluster: Cluster) -> None:
+    """Registries without a download push no measured one out: not on a node, its timekeeper, or the next timekeeper."""
+    for number in range(600):
+        cluster.nodes["c"].tell(f"invented-{number}", None, 0, is_pulling=True)
+        gevent.idle()
+    assert cluster.nodes["c"].speed("r").alone == SPEED
+    cluster.nodes["a"].pass_on()
+    del cluster.listed["a"]
+    assert cluster.pull("b") == SPEED

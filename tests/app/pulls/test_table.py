@@ -6,9 +6,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.oci.key import Digest, Key, Tag
-from app.pulls.record import Ending, Origin, Why
+from app.pulls.record import Ending, Origin, Part, Why
+from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind
-from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query
+from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query, wide_image
 from tests.images import TestImage, build_image, build_index
 
 FIRST, SECOND, THIRD = IMAGE.layers
@@ -276,3 +277,47 @@ def test_a_pull_that_unpacks(scene: PullScene) -> None:
     assert (scene.pulls.running, scene.pulls.is_pulling(request.key)) == ([], True)
     scene.store.put_image(request.key.image_name, IMAGE)
     assert not scene.pulls.is_pulling(request.key)
+
+
+def test_the_largest_pulls_make_room(scene: PullScene) -> None:
+    """Images with many layers push out each other, and neither a running pull nor a finished one of a usual image."""
+    finished = scene.begin(build_image([b"small"]))
+    scene.wait(3)
+    running = scene.begin()
+    scene.request(FIRST)
+    for image in map(wide_image, range(14)):
+        scene.begin(image)
+        scene.request(image.layers[0])
+        scene.wait(0.2)
+    for pulls, usual in (scene.pulls.running, running), (scene.pulls.finished, finished):
+        assert usual in pulls
+        assert MAX_TOTAL_PARTS / 2 < sum(len(each.parts) for each in pulls) <= MAX_TOTAL_PARTS
+
+
+@pytest.mark.parametrize(
+    ("registry", "repository", "received"), [("r{}.test", "a{}", 0), ("tenant.test", "a{}", 1), (REGISTRY, "own", 1)]
+)
+def test_a_flood_of_pulls(scene: PullScene, registry: str, repository: str, received: int) -> None:
+    """Pulls without bytes, of one registry, or of one repository push out each other."""
+    finished = scene.begin(image := build_image([b"small"]))
+    scene.request(image.layers[0])
+    scene.commit(image.layers[0])
+    scene.wait(3)
+    running = scene.begin()
+    scene.request(FIRST, MB)
+    for number in range(330):
+        key = Key(registry.format(number), repository.format(number), Digest.of(b"%d" % number))
+        scene.requested(replace(query(Kind.MANIFEST, key.reference), key=key))
+        pull = scene.pulls.running[-1]
+        pull.was_late, pull.children, pull.parts[SECOND.digest] = True, (), Part(offset=received, is_layer=True)
+    assert (scene.pulls.running[0], scene.pulls.finished[0]) == (running, finished)
+
+
+def test_large_manifests_wait_for_their_turn(scene: PullScene) -> None:
+    """The table parses a limited number of bytes in a second, but a usual manifest never waits."""
+    images = [wide_image(number) for number in range(10)]
+    parsed = sum(scene.begin(image).config is not None for image in images)
+    assert parsed == 1 + MAX_PARSED_BYTES_PER_S // len(images[0].manifest.content) < len(images)
+    assert scene.begin().config == IMAGE.config.digest
+    scene.wait(1)
+    assert scene.pulls.find(images[-1].layers[0].digest, REGISTRY).manifest == images[-1].digest
