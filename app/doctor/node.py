@@ -109,7 +109,7 @@ class ExaminedNode:
         if store["files_problem"] is not None:
             yield Finding("content-unreadable", store["files_problem"])
         if dropped := store["dropped_layers"]:
-            yield Finding("layers-dropped", f"the mirror has dropped {dropped} of its layers to leave room on the disk")
+            yield Finding("layers-dropped", f"the mirror has dropped {dropped} of the layers of its latest images")
 
     def judge_layers(self, discards_layers: bool | None) -> Iterator[Finding]:
         """Yield a finding if nobody keeps the layers. Without a report of containerd, its images show that."""

@@ -174,7 +174,7 @@ class Metrics:
             "store_skipped_images", "Images that are not served by name, for example because their manifest is invalid."
         )
         self.kept_bytes = gauge("kept_bytes", "Bytes of layers that containerd would discard, and the mirror keeps.")
-        self.dropped_layers = gauge("dropped_layers", "Layers of this node's images that were dropped to make room.")
+        self.dropped_layers = gauge("dropped_layers", "Dropped layers of the latest image of each repository.")
         self.incomplete_images = gauge("incomplete_images", "Images that lack layers which containerd has discarded.")
         self.advertised_images = gauge("advertised_images", "Image names that this node advertises.")
         self.advertised_keys = gauge("advertised_keys", "Keys (digests and tags) that this node advertises.")

@@ -5,7 +5,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
@@ -24,6 +24,7 @@ from tests.real.lab.waiting import eventually
 from tests.real.programs import directory
 
 _MACHINE = Path(__file__).with_name("machine.py")
+_ALL_UNUSED = {"imageMaximumGCAge": "2ns"}
 
 
 class Node:
@@ -98,12 +99,12 @@ class Node:
         """Kill containerd. The node restarts it after a moment."""
         self._crash("containerd")
 
-    def collect_images(self, until: Callable[[], bool]) -> None:
-        """Let the kubelet's garbage collection delete all unused images, and wait for this condition."""
+    def collect_images(self, until: Callable[[], bool], settings: Mapping[str, object] = _ALL_UNUSED) -> None:
+        """Let the kubelet's garbage collection run with these settings, and wait for this condition."""
         file = self._folder / "etc/kubelet.json"
         usual = file.read_text()
         # The kubelet collects when it starts, and after that only every five minutes.
-        file.write_text(json.dumps(json.loads(usual) | {"imageMinimumGCAge": "1ns", "imageMaximumGCAge": "2ns"}))
+        file.write_text(json.dumps(json.loads(usual) | {"imageMinimumGCAge": "1ns", **settings}))
         try:
             self._crash("kubelet")
             eventually(until, 30, f"the kubelet of {self.name} has deleted unused images")
