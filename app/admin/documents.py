@@ -49,25 +49,27 @@ class Traffic(Document, frozen=True):
     """Numbers of bytes. In `Status` they count since the start of the mirror, and in `NodeList` since its `since_at`.
 
     `from_peers` and `from_registries` are what containerd has got. `saved_share` is the part of that, from 0 to 1,
-    which did not come from a registry; null before the first byte. `across_zones` is a part of `from_peers`.
+    which did not come from a registry; null before the first byte. `across_zones` is a part of `from_peers`. So is
+    `zone_unknown`: the sender or the receiver had no zone, so these bytes may have crossed zones too.
     """
 
     from_peers: Count = 0
     from_registries: Count = 0
     to_peers: Count = 0
     across_zones: Count = 0
+    zone_unknown: Count = 0
     saved_share: Amount | None = None
 
     @classmethod
-    def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int) -> Self:
+    def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int, zone_unknown: int = 0) -> Self:
         share = from_peers / (from_peers + from_registries) if from_peers or from_registries else None
-        counts = [min(each, MOST) for each in (from_peers, from_registries, to_peers, across_zones)]
-        return cls(counts[0], counts[1], counts[2], counts[3], share)
+        counts = [min(each, MOST) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)]
+        return cls(counts[0], counts[1], counts[2], counts[3], counts[4], share)
 
     @property
-    def counts(self) -> tuple[int, int, int, int]:
+    def counts(self) -> tuple[int, int, int, int, int]:
         """The arguments of `of`."""
-        return self.from_peers, self.from_registries, self.to_peers, self.across_zones
+        return self.from_peers, self.from_registries, self.to_peers, self.across_zones, self.zone_unknown
 
     @classmethod
     def sum(cls, parts: Iterable["Traffic"]) -> Self:

@@ -87,6 +87,8 @@ def _state(node: NodeInfo) -> Styled:
 def _traffic(nodes: NodeList) -> list[tuple[str, str | Styled]]:
     traffic, period = nodes.traffic, f"in the last {span(nodes.now_at - nodes.since_at)}"
     across = f", {size(traffic.across_zones)} of it from other zones" if traffic.across_zones else ""
+    if traffic.zone_unknown and (across or any(node.zone for node in nodes.nodes)):
+        across += f", {size(traffic.zone_unknown)} with an unknown zone"
     saved: str | Styled = f"nothing yet: containerd has pulled nothing {period}"
     if traffic.saved_share is not None:
         saved = Styled(f"{percent(traffic.saved_share)} of the bytes that were pulled {period}", "bold")

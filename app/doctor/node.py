@@ -28,6 +28,7 @@ class PeerMirror:
     gossip: Address
     is_stale: bool
     answers_datagrams: bool
+    zone: str
 
 
 def peer_mirrors(members: Mapping[str, Any], own_name: str, by_stream_only: Collection[str]) -> Iterator[PeerMirror]:
@@ -40,6 +41,7 @@ def peer_mirrors(members: Mapping[str, Any], own_name: str, by_stream_only: Coll
             # without a filter, the age is the time since the member joined
             is_stale=row["age_s"] is None or row["age_s"] > (_SETTLED_S if row["keys"] is None else TTL_S),
             answers_datagrams=row["name"] not in by_stream_only,
+            zone=row["zone"],
         )
         for row in members["members"]
         if row["http"] and row["state"] in _TAKES_PART and row["name"] != own_name
@@ -72,6 +74,7 @@ class ExaminedNode:
     throttled_s: float = 0.0
     failed: Sequence[str] = ()
     needs_check: bool = True
+    zone: str = ""
 
     @property
     def name(self) -> str:
@@ -96,6 +99,8 @@ class ExaminedNode:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:
             yield Finding("blobs-damaged", f"{damaged} blobs are damaged")
+        if not (self.zone or self.is_new) and (zones := {each.zone for each in self.peers if each.zone}):
+            yield Finding("zone-missing", f"{self.name} has no zone, but its peers are in {join_names(sorted(zones))}")
         stale = [each.node for each in self.peers if each.is_stale]
         if stale and status["uptime_s"] >= _SETTLED_S:
             about = blamed(stale, len(self.peers))

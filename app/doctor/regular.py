@@ -23,6 +23,7 @@ from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network
 from app.doctor.node import ExaminedNode, failed_nodes, peer_mirrors
 from app.doctor.throttling import Throttling, read_throttled_s
+from app.peers.tags import zone
 from app.registry.probes import Probes
 from app.telemetry.metrics import Metrics
 from gossip.membership import Engine
@@ -201,6 +202,7 @@ def node_doctor(
             throttling.recent_s(time.monotonic(), read_throttled_s()),
             failed_nodes(membership.members(), membership.local()),
             needs_check=config.resolve_tags and has_no_fallback,
+            zone=zone(membership.local()),
         )
         return examine(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 

@@ -94,7 +94,7 @@ class _Transfer:
 
     source: Candidate
     stream: PeerStream
-    crosses_zones: bool
+    zones: set[str]  # of both nodes; empty if the bytes are not those of a pull
     allowed_s: float = 0.0
     missing: int = 0
 
@@ -228,8 +228,8 @@ class Fetch:
             except BaseException:
                 self._health.ended(source.name)
                 raise
-            own, other = self.means.resolver.zone, zone(member)
-            self._transfer = _Transfer(source, stream, bool(own and other) and own != other and self.query.is_download)
+            zones = {self.means.resolver.zone, zone(member)} if self.query.is_download else set()
+            self._transfer = _Transfer(source, stream, zones)
             self._begin(self._transfer, action.limit_s)
         except PeerError as error:
             return self._failed(source, error)
@@ -400,7 +400,9 @@ class Fetch:
         self.bytes_by_peer[self.peer] += count
         senders, node = self.part.senders, node_name(self._transfer.stream.member)
         senders[node] = senders.pop(node, 0) + count
-        if self._transfer.crosses_zones:
+        if "" in self._transfer.zones:
+            self.means.metrics.unknown_zone_bytes.inc(count)
+        elif len(self._transfer.zones) > 1:
             self.means.metrics.cross_zone_bytes.inc(count)
 
     def _gained(self) -> int:

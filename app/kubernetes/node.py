@@ -1,6 +1,6 @@
-"""What a node does once with its object in Kubernetes: read its zone, and remove its start-up taint.
+"""What a node does with its object in Kubernetes: follow its zone, and remove its start-up taint.
 
-Both are retried until they succeed. Meanwhile, the node already serves content.
+A cloud may set the zone's label after the mirror has started. Meanwhile, the node already serves content.
 """
 
 import os
@@ -20,7 +20,7 @@ from gossip.membership import Membership
 
 log = structlog.get_logger()
 
-#: Seconds between two attempts of `NodeSetup`. Each consecutive error of the API server doubles the wait.
+#: Seconds between two attempts of `NodeSetup`. The wait doubles after an error, and once the taint is removed.
 _POLL_S = 1.0
 _LONGEST_WAIT_S = 60.0
 #: Source: Kubernetes, "Well-Known Labels, Annotations and Taints".
@@ -29,7 +29,7 @@ _ZONE_LABEL = "topology.kubernetes.io/zone"
 
 @dataclass
 class NodeSetup:
-    """Passes the node's zone to `use_tags`, removes the taint once the mirror `is_ready`, and then ends."""
+    """Passes each new zone of the node to `use_tags`, and removes the taint once the mirror `is_ready`."""
 
     api: KubernetesApi
     resource: Resource
@@ -39,7 +39,8 @@ class NodeSetup:
     wait_s: float = _POLL_S
 
     def __post_init__(self) -> None:
-        self._after_error_s = self.wait_s
+        self._backoff_s = self.wait_s
+        self._tags: Mapping[str, str] = {}
         self._problem = ""  # the last one that was logged
         self._task = BackgroundTask("node setup", self.run, retry_s=_LONGEST_WAIT_S)
 
@@ -51,16 +52,17 @@ class NodeSetup:
         self.api.close()
 
     def step(self) -> bool:
-        """Do what can be done now, and return whether all is done. Blocks for seconds. Raises `KubernetesError`."""
+        """Do what can be done now, and return whether the taint is gone. Blocks. Raises `KubernetesError`."""
         taint = self.taint if self.is_ready() else None
-        if self.use_tags is None and taint is None:
+        # While the mirror gets ready, the attempts are frequent. A known zone needs no request then.
+        if taint is None and (self.use_tags is None or (self.taint and self._tags)):
             return self.taint is None
         found = self.api.get(self.resource)
         if found is None:
             raise KubernetesError(f"{self.resource} does not exist: is --node-name the node's name in Kubernetes?")
-        if self.use_tags is not None:
-            self.use_tags(zone_tag(found))
-            self.use_tags = None
+        if self.use_tags is not None and (tags := zone_tag(found)) and tags != self._tags:
+            self.use_tags(tags)
+            self._tags = tags
         if taint is not None:
             if operations := without_taint(found, taint):
                 self.api.patch(self.resource, operations)
@@ -71,15 +73,17 @@ class NodeSetup:
     def run(self) -> float | None:
         """Make one attempt. Returns the seconds until the next one, or None if all is done."""
         try:
-            is_done = self.step()
+            if not self.step():
+                self._backoff_s = self.wait_s
+                return self.wait_s  # check often: other pods can't start until the taint is removed
+            if self.use_tags is None:
+                return None
         except KubernetesError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
                 log.warning("can't use the node's object in Kubernetes", reason=self._problem)
-            self._after_error_s = min(2.0 * self._after_error_s, _LONGEST_WAIT_S)
-            return self._after_error_s
-        self._after_error_s = self.wait_s  # check often: other pods can't start until the taint is removed
-        return None if is_done else self.wait_s
+        self._backoff_s = min(2.0 * self._backoff_s, _LONGEST_WAIT_S)
+        return self._backoff_s
 
 
 def node_setup(config: Config, membership: Membership, is_ready: Callable[[], bool]) -> NodeSetup:
@@ -94,10 +98,10 @@ def node_setup(config: Config, membership: Membership, is_ready: Callable[[], bo
 
 
 def add_tags(membership: Membership, found: Mapping[str, str]) -> None:
-    """Add the gossip tags `found`, except those that an option has set. A Serf agent's other tags don't change."""
+    """Add or replace the gossip tags `found`. A Serf agent's other tags don't change."""
     given = {tag: value for tag, value in membership.local().tags.items() if tag in TAG_NAMES}
     try:
-        membership.set_tags({**found, **given})
+        membership.set_tags({**given, **found})
     except UsageError as error:  # a Serf agent may have large tags of its own
         log.warning("the node's zone can't be announced", reason=str(error))
 

@@ -41,12 +41,13 @@ Collected = TypeVar("Collected", CounterMetricFamily, GaugeMetricFamily)
 
 @dataclass(frozen=True, slots=True)
 class ByteCounts:
-    """Bytes since the start of this mirror. `across_zones` is the part of `from_peers` that came from other zones."""
+    """Bytes since the start of this mirror. `across_zones` and `zone_unknown` are parts of `from_peers`."""
 
     from_peers: int = 0
     from_registries: int = 0
     to_peers: int = 0
     across_zones: int = 0
+    zone_unknown: int = 0
 
 
 class Metrics:
@@ -66,7 +67,8 @@ class Metrics:
         """Return the bytes that pulls got from peers and from registries, and those that other mirrors got."""
         self._catch_up()
         to_peers = total(self.sent_bytes, to="peer")
-        counts = total(self.peer_bytes), total(self.registry_bytes), to_peers, total(self.cross_zone_bytes)
+        by_zone = total(self.cross_zone_bytes), total(self.unknown_zone_bytes)
+        counts = total(self.peer_bytes), total(self.registry_bytes), to_peers, *by_zone
         return ByteCounts(*map(int, counts))
 
     def add_registry(self, registry: str) -> None:
@@ -144,6 +146,7 @@ class Metrics:
         self.registry_bytes = counter("registry_bytes", "Bytes that containerd got from registries.")
         self.peer_bytes = counter("peer_bytes", "Bytes that containerd got from peers.")
         self.cross_zone_bytes = counter("cross_zone_bytes", "Bytes that containerd got from peers in other zones.")
+        self.unknown_zone_bytes = counter("unknown_zone_bytes", "Bytes from peers while either node had no zone.")
         self.herd_wait = histogram(
             "herd_wait_seconds",
             "Time until another node shared its download of new content, or until the registry was chosen.",

@@ -66,7 +66,7 @@ def test_an_idle_mirror_renews_its_logbook() -> None:
 def test_large_pulls_lose_their_parts() -> None:
     """A logbook fits into a message, and keeps the sums of all pulls."""
     bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
-    bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 4)) for at in range(30)], Details([], pulls), is_pulling=False)
+    bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False)
     bench.books.send()
     body = bench.sent[0][1]
     assert (len(body) <= MOST_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)

@@ -53,7 +53,7 @@ def test_sums(fleet_of: FleetOf) -> None:
     change(fleet, 2, traffic=Traffic.of(200, 0, 0, 0), history=[Sample(at - 4000, 150, 0), Sample(at - 20, 50, 0)])
     assert (get(fleet, "nodes")["traffic"]["saved_share"], fleet.asked) == (0.0, [])
     nodes = get(fleet, "nodes", scope="cluster")
-    assert list(nodes["traffic"].values()) == [300, 100, 300, 100, 0.75]
+    assert list(nodes["traffic"].values()) == [300, 100, 300, 100, 0, 0.75]
     assert [list(each.values()) for each in nodes["history"]] == [[at - 20, 50, 0], [at - 5, 100, 100]]
     assert nodes["outages"] == [{"registry": "a.test", "nodes": 2}]
 

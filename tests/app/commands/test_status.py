@@ -99,7 +99,9 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
     """The worst node comes first. The totals and the saved share follow, and then each problem with its nodes."""
     first, second, third = fleet.mirrors
     first.state = replace(first.state, started_at=2**40, traffic=Traffic.of(0, 100 * MB, 300 * MB, 0))
-    second.state = replace(second.state, started_at=2**40, traffic=Traffic.of(300 * MB, 0, 0, 0), outages=["quay.io"])
+    second.state = replace(
+        second.state, started_at=2**40, traffic=Traffic.of(300 * MB, 0, 0, 0, MB), outages=["quay.io"]
+    )
     second.state = replace(second.state, findings=[_finding("notice"), _finding("error")])
     third.fail()
     result = run(api, "status", "--cluster")
@@ -111,7 +113,7 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         f"node-0 well 10.0.0.0 zone-a {__version__} 0s 0 B 100.0 MB 300.0 MB -",
         "",
         "nodes 1 well, 1 faulty, 1 failed",
-        "from peers 300.0 MB",
+        "from peers 300.0 MB, 1.0 MB with an unknown zone",
         "from registry 100.0 MB",
         "to peers 300.0 MB",
         "saved 75% of the bytes that were pulled in the last 0s",

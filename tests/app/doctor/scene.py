@@ -197,6 +197,7 @@ def _member(number: int) -> dict[str, Any]:
         "port": 7946,
         "http": "5000",
         "state": "alive",
+        "zone": "",
         "keys": 12,
         "age_s": 2.5,
     }

@@ -79,7 +79,7 @@ def test_no_request_before_the_mirror_is_ready(world: _World) -> None:
 def test_missing_taint(world: _World) -> None:
     """A node without the taint needs no patch."""
     world.ready = True
-    assert world.setup(taint="another").step()
+    assert world.setup(labels=False, taint="another").run() is None
     assert "PATCH" not in world.fake.asked
 
 
@@ -119,15 +119,25 @@ def test_wait_after_errors(world: _World) -> None:
     assert setup.run() == 0.002  # the taint can't be removed
 
 
-def test_options_take_precedence_over_labels() -> None:
-    """Labels don't replace tags that an option has set.
+def test_zone_that_comes_late_or_changes(world: _World) -> None:
+    """Each new zone is passed on once. The label is read often after the start, and then once a minute."""
+    setup = world.setup(taint=None)
+    waits = []
+    for zone in ("", "", "b", "b", "", *"c" * 15):
+        world.fake.objects["/api/v1/nodes/n1"]["metadata"] = {"labels": {"topology.kubernetes.io/zone": zone}}
+        waits.append(setup.run())
+    assert (world.labels, waits[0], waits[-1]) == ([{"zone": "b"}, {"zone": "c"}], 0.002, 60)
+
+
+def test_labels_take_precedence_over_options() -> None:
+    """The node's label replaces the zone that the pod got at its start.
 
     Tags that the operator gave the Serf agent (`theirs`) are not passed to `set_tags`, since the agent keeps them.
     """
     membership = FakeCluster().node("n1", {"zone": "given", "http": "5000", "theirs": "x"})
     membership.start(Recorder())
     add_tags(membership, {"zone": "a"})
-    assert membership.local().tags == {"zone": "given", "http": "5000"}
+    assert membership.local().tags == {"zone": "a", "http": "5000"}
     membership.stop()
 
 

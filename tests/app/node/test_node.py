@@ -136,16 +136,17 @@ def test_three_nodes(tmp_path: Path) -> None:
         wait(lambda: second.counted("rykte_directory_filters") == 2)  # also the empty filter of the third node
 
 
-def test_pull_of_another_client(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("zone", "counted_as"), [("b", "across_zones"), ("", "zone_unknown")])
+def test_pull_of_another_client(tmp_path: Path, zone: str, counted_as: str) -> None:
     """A client that stores nothing gets a record of its pull, and its bytes count. Those of a measurement don't."""
     size = sum(len(each.content) for each in IMAGE.blobs.values())
-    with cluster(tmp_path, [IMAGE, None], zones=("a", "b")) as (first, second):
+    with cluster(tmp_path, [IMAGE, None], zones=("a", zone)) as (first, second):
         wait(lambda: second.ask("manifests/1.0", method="HEAD").status == 200)
         for agent in ("rykte/1.0", "curl/8"):
             assert (second.node.pulls.running, second.node.metrics.traffic()) == ([], ByteCounts())
             for path in ("manifests/1.0", *(f"blobs/{blob.digest}" for blob in (IMAGE.config, *IMAGE.layers))):
                 assert second.ask(path, agent=agent).status == 200
-        wait(lambda: second.node.metrics.traffic() == ByteCounts(from_peers=size, across_zones=size))
+        wait(lambda: second.node.metrics.traffic() == ByteCounts(from_peers=size, **{counted_as: size}))
         wait(lambda: first.node.metrics.traffic().to_peers > 2 * size)
         pull = [*second.node.pulls.finished, *second.node.pulls.running][0]
         assert (pull.name, pull.manifest, pull.slowest_peer) == (NAME, IMAGE.digest, "node-1")
