@@ -169,7 +169,8 @@ class Attempts:
         """Decide whether the pull is late. If so, end its requests."""
         may_be_late = attempt.may_end and not pull.needs_peers and pull.missing + len(attempt.held) > 0
         delay_s = sorted(self._delays_s)[1]  # the median, since a single stall says nothing about the next request
-        used = attempt.lag.used(self._pace, self.max_slowdown, delay_s, attempt.nodes) if may_be_late else 0.0
+        pulls = len(self._attempts)
+        used = attempt.lag.used(self._pace, self.max_slowdown, delay_s, attempt.nodes, pulls) if may_be_late else 0.0
         is_due = used > _CHECK_AT and (pull.is_late or self.registries.can_deliver(pull.key)) and used > 1
         pull.is_late = is_due and (pull.is_late or self.exchange.may_leave(pull.registry, attempt.nodes))
         if not pull.is_late:

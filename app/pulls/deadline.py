@@ -15,6 +15,7 @@ is too slow.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from math import inf, log2
 
 from app.limited_dict import LimitedDict
@@ -36,6 +37,9 @@ _SLOW_SHARE, _SLOW_S, _PAUSED_SHARE = 0.25, 2.0, 0.05
 _AT_ONCE_S = 1.0
 #: A pull remembers this many rivals. Forgetting one only makes the deadline earlier.
 _MOST_RIVALS = 32
+#: All pulls together look at this many parts of their rivals, which takes 15 ms. That is enough for 20 pulls of 50
+#: layers. Leaving parts out only makes the deadline earlier.
+MAX_RIVAL_PARTS = 20_000
 
 
 def stretch(nodes: int) -> float:
@@ -81,11 +85,17 @@ class Lag:
         self.spent_s += seconds
 
     def used(
-        self, pace_of: Callable[[Pull], float], max_slowdown: float, delay_s: float = 0.0, nodes: int = 1
+        self,
+        pace_of: Callable[[Pull], float],
+        max_slowdown: float,
+        delay_s: float = 0.0,
+        nodes: int = 1,
+        pulls: int = 1,
     ) -> float:
         """Return which part of the allowed time the pull has lost. Above 1, it is late.
 
         `delay_s` is how long the mirror's greenlets wait for their turn. `nodes` pull from the same registry.
+        `pulls` are running on this node.
 
         Without the mirror, a rival would get about as many bytes as this pull while both run. If they share their
         download slots, a rival that is ahead in containerd's queue would get all its bytes first. These bytes count
@@ -94,10 +104,11 @@ class Lag:
         pull, pace = self.pull, pace_of(self.pull)
         work_s = own_s = (pull.received + pull.missing) / pace
         done_s = self.received / pace
+        most_parts = MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         for other, rival in self._rivals.items():
             is_ahead = self.shares_slots and other.began_at < min(pull.layers_at, pull.began_at + _AT_ONCE_S)
             most_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
-            parts_to_come = () if other.ending else other.parts.items()
+            parts_to_come = () if other.ending else islice(other.parts.items(), most_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / pace_of(other), most_s)
             done_s += min(rival.received / pace_of(other), most_s)

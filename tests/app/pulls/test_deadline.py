@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key
-from app.pulls.deadline import SLACK_S, Lag
+from app.pulls.deadline import MAX_RIVAL_PARTS, SLACK_S, Lag
 from app.pulls.record import Ending, Part, Pull
 
 MB = 1_000_000
@@ -125,3 +125,21 @@ def test_a_wrong_pace_for_a_moment() -> None:
     """A node is not slow because the first estimate of the pace was much too high."""
     lag = Lag(pull_of(100 * MB))
     assert not any(lag.downloaded(0.4, {lag.pull: 0}, pace) for pace in (1000 * MB, 6 * MB, 6 * MB))
+
+
+def test_many_pulls_of_many_layers() -> None:
+    """Each pull is compared with all others several times a second. The work for that has a limit."""
+    looks = []
+
+    class CountedPart(Part):
+        @property
+        def missing(self) -> int:
+            looks.append(self)
+            return MB
+
+    lag, rivals = Lag(pull_of(MB)), [pull_of(MB, f"rival-{number}") for number in range(5)]
+    for rival in rivals:
+        rival.parts = {Digest.of(b"%d" % number): CountedPart() for number in range(999)}
+    lag.waited(1, dict.fromkeys(rivals, 0))
+    lag.used(lambda _pull: _PACE, 2, pulls=100)
+    assert len(looks) == MAX_RIVAL_PARTS / 100
