@@ -79,10 +79,15 @@ class Admission:
         """
         if not self.restricted:
             return None
-        registries = {registry, canonical(registry)}
+        registries = {registry, registry.lower(), canonical(registry)}
         if self.registries and registries.isdisjoint(self.registries):
             return f"the registry {registry} is not mirrored (--mirrored-registry)"
         names = [f"{each}/{repository}" for each in registries]
-        names += [] if tag is None else [f"{name}:{tag}" for name in names]
-        matching = (each.pattern for each in self.filters if any(each.search(text) for text in names))
+        tagged = [] if tag is None else [f"{name}:{tag}" for name in names]
+        matching = (
+            each.pattern
+            for each in self.filters
+            # The pattern may have the host in capitals. Of a name without its tag, only the host can have any.
+            if any(map(each.search, names + tagged)) or any(re.search(each.pattern, it, re.IGNORECASE) for it in names)
+        )
         return next((f"the filter {pattern!r} excludes it (--registry-filter)" for pattern in matching), None)

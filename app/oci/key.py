@@ -95,7 +95,10 @@ class Tag:
 
 @dataclass(frozen=True)
 class Key:
-    """Names one piece of content. `registry` is a host in lower case with an optional port, as in containerd's `ns`."""
+    """Names one piece of content. `registry` is a host with an optional port, as in containerd's `ns`.
+
+    It keeps its spelling: containerd reads another hosts.toml for a host in capitals, and may get another image there.
+    """
 
     registry: str
     repository: str
@@ -128,11 +131,16 @@ class Key:
 
 
 def parse_registry(text: str) -> str:
-    """Return a host with an optional port in lower case. Raises `InvalidName`."""
+    """Return the text if it is a host with an optional port. Raises `InvalidName`."""
     match = _REGISTRY.fullmatch(text) if len(text) <= _MAX_NAME else None
     if match is None or (match["port"] is not None and not 0 < int(match["port"]) < 65536):
         raise InvalidName("registry", text)
-    return text.lower()
+    return text
+
+
+def is_check_registry(registry: str) -> bool:
+    """Return whether this is `CHECK_REGISTRY`, or a name below it."""
+    return f".{registry}".endswith(f".{CHECK_REGISTRY}")
 
 
 def canonical(registry: str) -> str:

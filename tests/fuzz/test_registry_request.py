@@ -64,7 +64,7 @@ def test_a_path_names_content_or_is_refused(path: str, ns: list[str]) -> None:
     kind, key = result
     assert Key.parse(key.registry, key.repository, str(key.reference)) == key
     name, (first, _, rest) = f"{key.repository}/{kind.value}/{key.reference}", path.partition("/")
-    assert path == name or (not ns and (first.lower(), rest) == (key.registry, name))
+    assert path == name or (not ns and (first, rest) == (key.registry, name))
     assert not {"..", "", "."} & set(key.repository.split("/"))
 
 

@@ -179,3 +179,12 @@ def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: 
 def test_private_manifest_during_its_pull(asked: str, label: str) -> None:
     """A repository is recognised without the registry's port, which containerd's labels lack."""
     assert Admission().gives_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
+
+
+@pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
+@pytest.mark.parametrize("registry", ["myteam.test:443", "MyTeam.test:443", "MYTEAM.TEST:443"])
+def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
+    """Neither a filter nor a private registry depends on the case of the host."""
+    key = Key.parse(registry, "app", "v1")
+    assert Admission(filters=[re.compile(pattern)]).exclusion(key)
+    assert Admission(private=("myteam.test/",)).exclusion(key)

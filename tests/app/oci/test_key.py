@@ -18,7 +18,7 @@ LONG = Digest.of(b"manifest", "sha512")
         (f"nginx.example/nginx:1.27@{DIGEST}", "nginx.example", "nginx", DIGEST),
         ("localhost:5000/team/app/part:v1_2.3-4", "localhost:5000", "team/app/part", Tag("v1_2.3-4")),
         ("[fd00::1]:5000/app:1", "[fd00::1]:5000", "app", Tag("1")),
-        ("Registry.Example/app:1", "registry.example", "app", Tag("1")),
+        ("Registry.Example/app:1", "Registry.Example", "app", Tag("1")),
     ],
 )
 def test_image_name(name: str, registry: str, repository: str, reference: Digest | Tag) -> None:
@@ -64,7 +64,7 @@ def test_invalid_image_name(name: str) -> None:
         ("index.docker.io/bitnami/redis:7", "docker.io/bitnami/redis:7"),
         ("localhost/app:1", "localhost/app:1"),
         ("localhost:5000/app", "localhost:5000/app:latest"),
-        ("Registry/app:1", "registry/app:1"),
+        ("Registry/app:1", "Registry/app:1"),
         ("[fd00::1]:5000/app:1", "[fd00::1]:5000/app:1"),
         ("quay.io/team/app", "quay.io/team/app:latest"),
         (str(DIGEST), f"localhost/any@{DIGEST}"),

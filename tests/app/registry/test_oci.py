@@ -38,10 +38,10 @@ def test_a_path_names_kind_repository_and_reference(path: str, kind: Kind, repos
 
 @pytest.mark.parametrize(
     ("ns", "registry"),
-    [("other.invalid:5000", "other.invalid:5000"), ("GHCR.io", "ghcr.io"), ("[::1]:5000", "[::1]:5000")],
+    [("other.invalid:5000", "other.invalid:5000"), ("GHCR.io", "GHCR.io"), ("[::1]:5000", "[::1]:5000")],
 )
 def test_ns_names_the_registry(ns: str, registry: str) -> None:
-    """`ns` is a host with an optional port, and is converted to lower case."""
+    """`ns` is a host with an optional port, and keeps its spelling."""
     assert parse_path("a/manifests/v1", [ns], default_registry="docker.io")[1].registry == registry
 
 
