@@ -64,7 +64,7 @@ log = logging.getLogger(__name__)  # not structlog, see `master.py`
 def decline_tls(client: socket) -> None:
     """Respond to a TLS handshake in plain HTTP. Raises no errors that a client causes.
 
-    If hosts.toml has a TLS option for a mirror, as it has for checks, containerd tries TLS first. So this is no invalid
+    If hosts.toml has a TLS option for a mirror, as it may for checks, containerd tries TLS first. So this is no invalid
     request. containerd continues in plain HTTP if the response begins with `HTTP/`, but not after a reset or a close
     (its `httpFallback`).
     """

@@ -58,3 +58,13 @@ def read_plain(received: bytes, base: Mapping[str, Any]) -> dict[str, Any] | Non
             return None
         environ[key] = value
     return environ
+
+
+def peek_known(received: bytes, base: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Like `read_plain`, but skip unknown fields, such as those of containerd's `registry.headers`.
+
+    This is enough to see who connects, but not to respond.
+    """
+    start, *lines = received.partition(b"\r\n\r\n")[0].split(b"\r\n", 32)
+    known = (line for line in lines if line.partition(b":")[0].decode("latin-1").lower() in _FIELDS)
+    return read_plain(b"\r\n".join((start, *known, b"", b"")), base)

@@ -26,7 +26,7 @@ from gunicorn.workers.ggevent import GeventWorker
 from app.net.address import Address, host_port
 from app.server import memory
 from app.server.listener import Listener
-from app.server.plain_head import read_plain
+from app.server.plain_head import peek_known
 from app.server.watchdog import Watchdog
 from app.source import WsgiApp
 
@@ -93,7 +93,7 @@ def bind_registry(service: Service, settings: GunicornConfig) -> Listener:
     """Bind the registry port. Raises `StartError`."""
 
     def admits(head: bytes, environ: Mapping[str, Any]) -> bool:
-        request = read_plain(head, environ)
+        request = peek_known(head, environ)
         return request is not None and service.admits(request)
 
     limits = {"max_connections": settings.worker_connections, "admits": admits, "refused": service.refused}

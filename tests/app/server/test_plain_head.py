@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.server.plain_head import environ_of, read_plain
+from app.server.plain_head import environ_of, peek_known, read_plain
 
 BASE = environ_of(("10.0.0.2", 40000), ("10.0.0.1", 5000))
 DIGEST = f"sha256:{'0' * 64}"
@@ -57,3 +57,11 @@ def test_wsgi_environment() -> None:
 def test_other_requests(old: str, new: str) -> None:
     """Heads that are not simple are left to gunicorn's parser."""
     assert read_plain(CONTAINERD.replace(old, new, 1).encode(), BASE) is None
+
+
+def test_peek_with_an_unknown_field() -> None:
+    """The header that containerd sends on AKS does not hide who connects."""
+    head = CONTAINERD.replace("Range:", "X-Meta-Source-Client: azure/aks\r\nAuthorization: Bearer x\r\nRange:")
+    environ = peek_known(head.encode(), BASE)
+    assert environ is not None
+    assert environ["HTTP_AUTHORIZATION"] == "Bearer x"
