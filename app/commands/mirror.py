@@ -22,7 +22,7 @@ from app.mirrors.plan import (
     later_directories,
     parse_mirror,
 )
-from app.oci.key import CHECK_REGISTRY, canonical
+from app.oci.key import canonical
 from app.registry.probes import PROBE_REGISTRY
 
 # The characters that the name of a header field may have (RFC 9110, section 5.6.2).
@@ -138,7 +138,8 @@ def add(
     files. Running this again changes nothing; with other options or certificates it updates the files. If the settings
     of a registry can't be kept, they are reported and not changed.
 
-    It also writes a file for check.rykte.invalid, with which containerd tells the mirror whether a registry is down.
+    It also writes files for check.rykte.invalid and names below it. With these, containerd tells the mirror whether a
+    registry is down.
 
     Only root and its group can read a hosts.toml with a credential or other header fields.
 
@@ -166,12 +167,10 @@ def add(
     if not covers_all:
         # `rykte doctor` pulls from this registry to see whether containerd asks the mirror
         parsed.append(Registry(PROBE_REGISTRY, wanted.urls[0]))
-    parsed.append(Registry(CHECK_REGISTRY, None))
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
     files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
-    _report(
-        certs_dir, lambda: files.add(parsed, wanted, replace=replace, private=_private(private_registries, prefixes))
-    )
+    private = _private(private_registries, prefixes)
+    _report(certs_dir, lambda: files.add(parsed, wanted, replace=replace, private=private, with_checks=True))
 
 
 @mirror.command()

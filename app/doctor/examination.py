@@ -141,7 +141,10 @@ class Examination:
                 return problem
         if self.try_check is None or self.try_check(_PULL_S):
             return None
-        return f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end"
+        return (
+            f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end; or the"
+            f" mirror may not read all of {certs_dir}, and has not got its hosts from `rykte mirror add`"
+        )
 
     def _examine_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):

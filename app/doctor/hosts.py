@@ -16,7 +16,7 @@ from app.doctor.node import ExaminedNode
 from app.mirrors.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
 from app.mirrors.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
-from app.oci.key import CHECK_REGISTRY, canonical, host_of, is_local
+from app.oci.key import CHECK_REGISTRY, canonical, host_of, is_check_registry, is_local
 
 _MAX_ASKED = 8  # one `HostsCheck` sends at most this many requests
 
@@ -57,7 +57,7 @@ class HostsCheck:
         # A missing directory counts as empty. If a pod does not mount it, its parent is missing too: `iterdir` raises.
         exists = certs_dir.exists() or not certs_dir.parent.exists()
         directories = sorted(certs_dir.iterdir()) if exists else []
-        directories = [each for each in directories if not each.name.startswith(".") and each.name != CHECK_REGISTRY]
+        directories = [each for each in directories if not (each.name.startswith(".") or is_check_registry(each.name))]
         self._files = [_read(each / HOSTS_FILE) for each in directories]
 
     def judge(self, version: tuple[int, int], registries: Collection[str], was_asked: bool | None) -> Iterator[Result]:

@@ -17,11 +17,12 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from app.mirrors.atomic import Files, FileSnapshot
 from app.mirrors.lock import locked
@@ -37,7 +38,16 @@ from app.mirrors.plan import (
     names_any,
     without_mirrors,
 )
-from app.oci.key import CHECK_REGISTRY
+from app.mirrors.routes import (
+    ROUTES_HEADER,
+    ROUTES_REGISTRY,
+    UNREADABLE,
+    Route,
+    check_settings,
+    encode_routes,
+    parse_route,
+)
+from app.oci.key import CHECK_REGISTRY, is_check_registry
 
 BACKUP_DIRECTORY = ".rykte-backup"
 HOSTS_FILE = "hosts.toml"
@@ -62,6 +72,23 @@ def hosts_file(certs_dir: Path, registry: Registry) -> Path:
     """Return the hosts.toml that containerd uses for a registry. It uses the first directory that exists."""
     directories = [certs_dir / name for name in (*registry.directories, DEFAULT)]
     return next(filter(Path.is_dir, directories), directories[-1]) / HOSTS_FILE
+
+
+def read_routes(certs_dir: Path, is_own_token: Callable[[str], bool]) -> dict[str, Route]:
+    """Return the route of each directory in which containerd looks for a hosts.toml."""
+    try:
+        names = [name for name in Files().names(certs_dir) if not name.startswith(".") and name != ROUTES_REGISTRY]
+    except OSError:
+        return {DEFAULT: UNREADABLE}
+    routes = {}
+    for name in names:
+        try:
+            routes[name] = parse_route(name, (certs_dir / name / HOSTS_FILE).read_bytes(), is_own_token)
+        except (FileNotFoundError, NotADirectoryError):
+            routes[name] = UNREADABLE if hidden_link(certs_dir / name) else Route()
+        except OSError:
+            routes[name] = UNREADABLE
+    return routes
 
 
 def hidden_link(directory: Path) -> Path | None:
@@ -237,12 +264,15 @@ class HostsFiles:
         *,
         replace: bool = False,
         private: Iterable[Registry] = (),
+        with_checks: bool = False,
     ) -> list[Outcome]:
         """Put the mirrors first for these registries. With `replace`, remove them from all others.
 
         `_default` means every registry. If a registry has a directory of its own, containerd ignores `_default` for it,
         so the mirrors are written there too. The `private` registries then get a directory, since their files differ
         from `_default`. An error with one file does not stop the others. Raises if all failed.
+
+        `with_checks`: also write the files that `routes.py` describes.
         """
         with self._locked():
             wanted = {self._name(registry): registry for registry in registries}
@@ -257,7 +287,9 @@ class HostsFiles:
                 put = partial(self._put, wanted[aliases[0]], own, by_default=named.isdisjoint(aliases))
                 outcomes += self._attempt(name, put)
             if replace:
-                outcomes += self._restore_all(but=directories)
+                outcomes += self._restore_all(lambda name: name not in directories and not is_check_registry(name))
+            if with_checks:
+                outcomes += self._add_checks(mirrors)
         return _checked(outcomes, all)
 
     def remove(self) -> list[Outcome]:
@@ -274,9 +306,31 @@ class HostsFiles:
                 os.truncate(watch_file, 1)  # needs no space on the disk
                 self._files.discard(watch_file)
             orphans = [name for name in self._files.names(self._certs_dir) if self._is_orphan(name)]
-            outcomes = self._restore_all(but=(), more=orphans)
+            outcomes = self._restore_all(lambda _name: True, more=orphans)
             self._files.discard_directory(self._certs_dir / BACKUP_DIRECTORY)
         return _checked(outcomes, any)
+
+    def _add_checks(self, mirrors: Mirrors) -> list[Outcome]:
+        """Write the files for checks. They follow from all other files, so they come last."""
+        routes = partial(read_routes, self._certs_dir, lambda token: token == mirrors.token)
+        hosts = [host for name, it in routes().items() if not is_check_registry(name) for host in it.hosts]
+        wanted = {CHECK_REGISTRY: {}, **{host.check_registry: host.trust for host in hosts}}
+        outcomes = []
+        for name, trust in wanted.items():
+            outcomes += self._attempt(name, partial(self._put_check, mirrors, trust))
+        outcomes += self._restore_all(lambda name: is_check_registry(name) and name not in {*wanted, ROUTES_REGISTRY})
+        header = {ROUTES_HEADER: encode_routes(routes())}
+        return outcomes + self._attempt(ROUTES_REGISTRY, partial(self._put_check, mirrors, {"header": header}))
+
+    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> Outcome:
+        """Write a file for checks. It keeps no other settings, and replaces an edited one too."""
+        directory = self._open(name)
+        if directory.is_orphan:
+            directory.original, directory.is_made = None, True
+        content = (HEAD + check_settings(mirrors.urls[0], options)).encode()
+        # The options may come from files that only root may read.
+        wanted = FileSnapshot(content, _SECRET_MODE if options else _FILE_MODE, os.geteuid(), os.getegid())
+        return Outcome(name, directory.write(wanted, mirrors, by_default=False))
 
     def _unnamed(self, named: Collection[str], *, replace: bool) -> dict[str, Registry]:
         """Return the registries for which containerd ignores `_default`, by the name of their directory.
@@ -286,7 +340,7 @@ class HostsFiles:
         found = {}
         for name in self._files.names(self._certs_dir):
             path, registry = self._certs_dir / name, Registry.of_directory(name)
-            is_other = name not in named and (path.is_symlink() or path.is_dir())
+            is_other = name not in named and not is_check_registry(name) and (path.is_symlink() or path.is_dir())
             if registry is not None and is_other and self._is_free(name, replace=replace):
                 found[name] = registry
         return found
@@ -366,7 +420,7 @@ class HostsFiles:
                 directory.restore()
             raise
         # Our file includes the settings of the existing one, so no more users than before may read it.
-        has_secrets = mirrors.has_secrets and registry.host != CHECK_REGISTRY
+        has_secrets = mirrors.has_secrets
         mode = _FILE_MODE if source is None else source.mode
         uid, gid = (os.geteuid(), os.getegid()) if source is None or has_secrets else (source.uid, source.gid)
         wanted = FileSnapshot(content, mode & _SECRET_MODE if has_secrets else mode, uid, gid)
@@ -385,8 +439,6 @@ class HostsFiles:
 
         Raises `MirrorError` if they can't be seen from here.
         """
-        if registry.host == CHECK_REGISTRY:  # its file keeps no other settings
-            return None, Existing()
         place, file, moved_from = directory.path.parent, directory.original, ""
         if directory.is_only_ours:
             source = self._source(registry)
@@ -424,10 +476,10 @@ class HostsFiles:
                     return root / name
         return None
 
-    def _restore_all(self, but: Collection[str], more: Collection[str] = ()) -> list[Outcome]:
+    def _restore_all(self, is_chosen: Callable[[str], bool], more: Collection[str] = ()) -> list[Outcome]:
         root = self._certs_dir / BACKUP_DIRECTORY
         names = sorted(
-            {name for name in self._files.names(root) if name not in but and (root / name).is_dir()} | {*more}
+            {name for name in self._files.names(root) if is_chosen(name) and (root / name).is_dir()} | {*more}
         )
         return [outcome for name in names for outcome in self._attempt(name, self._restore)]
 

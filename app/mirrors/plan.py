@@ -29,7 +29,7 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from app.oci.key import CHECK_REGISTRY, InvalidName, canonical, host_of, is_local, parse_registry
+from app.oci.key import InvalidName, canonical, host_of, is_local, parse_registry
 
 #: The directory for all registries that have none of their own.
 DEFAULT = "_default"
@@ -238,8 +238,6 @@ def parse_mirror(text: str) -> tuple[str, dict[str, Any]]:
 
 def hosts_toml(registry: Registry, mirrors: Mirrors, existing: Existing) -> bytes:
     """Return the file for one registry. The same arguments give the same bytes. Raises `MirrorError`."""
-    if registry.host == CHECK_REGISTRY:
-        return (HEAD + check_settings(mirrors.urls[0])).encode()
     if is_local(registry.host):  # the mirrors don't resolve its tags (`Admission`), so containerd must ask the registry
         mirrors = replace(mirrors, upstream=True)
     document = _document(registry, mirrors, existing) if mirrors.upstream else {}
@@ -267,16 +265,6 @@ def _tables(document: dict[str, Any], mirrors: Mirrors, existing: Existing) -> s
     if behind and not was_dotted:
         parts += ["\n", tomli_w.dumps({"host": behind})]
     return "".join(parts)
-
-
-def check_settings(url: str) -> str:
-    """Return the hosts.toml of `CHECK_REGISTRY` for the mirror at `url`.
-
-    It has no header, because containerd would send it on to the registry that is checked. It has no other host, whose
-    error could hide that of the registry. `skip_verify` is for registries with their own CA, whose certificates are in
-    another directory; a check sends no secret and accepts no content.
-    """
-    return tomli_w.dumps({"server": url, "skip_verify": True, "host": {}})
 
 
 def without_mirrors(content: bytes, urls: Collection[str]) -> bytes:
@@ -366,14 +354,14 @@ def _document(registry: Registry, mirrors: Mirrors, existing: Existing) -> dict[
     if existing.moved_from:
         for table in (document, *document.get("host", {}).values()):
             for key in [key for key in table if key.lower() in ("ca", "client")]:  # containerd ignores the case
-                table[key] = _moved(table[key], existing.moved_from)
+                table[key] = moved(table[key], existing.moved_from)
     return document
 
 
-def _moved(value: Any, directory: str) -> Any:
+def moved(value: Any, directory: str) -> Any:
     """Adapt paths that are relative to `directory`, which is beside the new file's directory or absolute."""
     if isinstance(value, list):
-        return [_moved(each, directory) for each in value]
+        return [moved(each, directory) for each in value]
     return str(PurePosixPath("..", directory, value)) if value and isinstance(value, str) else value
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from app.access.access import Gate
-from app.oci.key import CHECK_REGISTRY
+from app.oci.key import is_check_registry
 from app.source import ResponseBody
 from app.upstream.check import RegistryCheck
 
@@ -22,7 +22,7 @@ class RedirectLayer:
         return self.check.is_running(environ) or self.gate.admits(environ)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
-        if environ.get("QUERY_STRING") != f"ns={CHECK_REGISTRY}":
+        if not is_check_registry(environ.get("QUERY_STRING", "").removeprefix("ns=")):
             return self.gate(environ, start_response)
         # No request is marked as `ADMITTED`, or whoever knows the digest could keep all connections of the port busy.
         # containerd would leave the connection open, where it counts against the limit of its address.

@@ -2,7 +2,8 @@
 
 The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. The only host of that name is the mirror,
 which redirects containerd to the real tag. The pull always fails, and its error says what the registry has done. It
-sends no credential, and leaves nothing behind but an error in containerd's log.
+sends no credential, and leaves nothing behind but an error in containerd's log. `app/mirrors/routes.py` has the
+hosts.toml files for this.
 """
 
 import re
@@ -17,14 +18,18 @@ import gevent
 import structlog
 from gevent.pool import Group
 
+from app.access.access import variable
 from app.content.values import StoreError
-from app.oci.key import CHECK_REGISTRY, Digest, Key
-from app.upstream.hosts import UpstreamHost, hosts_of
+from app.mirrors.files import read_routes
+from app.mirrors.plan import DEFAULT, Registry
+from app.mirrors.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
+from app.oci.key import CHECK_REGISTRY, Digest, Key, is_local
 from app.upstream.result import CheckResult, read_error
 
 log = structlog.get_logger()
 
-#: The header fields that containerd sends by itself. Any other may be a credential, which would follow the redirect.
+#: The header fields that containerd sends by itself. Any other would follow the redirect. That is harmless for those
+#: of its setting `registry.headers`, which go to every registry. But one of a hosts.toml may be a credential.
 _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION|TRACEPARENT|TRACESTATE|BAGGAGE)")
 #: After a 404 for the manifest, containerd asks for a blob. The error of this URL does not hide an earlier one.
 _NOWHERE = "end:"
@@ -36,7 +41,10 @@ _CONTROL_S = 2.0
 class _Errand:
     """One running pull. `targets` has the URLs to redirect to, for `manifests` and for `blobs`."""
 
-    targets: Mapping[str, str]
+    registry: str
+    targets: Mapping[str, str] = field(default_factory=lambda: {"manifests": _NOWHERE, "blobs": _NOWHERE})
+    allows_headers: bool = False  # the hosts.toml of `registry` is known to have none
+    routes: str = ""  # the request's `ROUTES_HEADER`
     is_redirected: bool = False
     is_circular: bool = False  # the target is this mirror itself. With `--open`, no token shows that in hosts.toml
     is_resolved: bool = False  # containerd has got a digest, and so requests the manifest
@@ -57,24 +65,27 @@ class RegistryCheck:
     def __call__(self, key: Key, timeout_s: float) -> CheckResult:
         """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
 
-        A host that may deliver the image decides. Otherwise the last one does, so a cache's 404 hides no outage.
+        A host that may deliver the image decides. Otherwise the last one that responds does. So a cache's 404 hides no
+        server error, and a host that a firewall blocks on purpose is no outage.
         """
-        group = Group()
+        routes, group = self._routes(), Group()
         try:
-            hosts = hosts_of(key.registry, self.certs_dir, self.is_own_token)
-            asks = [group.spawn(self._ask, host, key, timeout_s) for host in hosts]
+            hosts = _route_of(key.registry, routes).hosts
+            asks = [group.spawn(self._ask, host, key, routes, timeout_s) for host in hosts]
             for each in gevent.iwait(asks):
-                if each.get() in (CheckResult.WORKS, CheckResult.DENIES):
-                    return each.get()
+                if (result := each.get()) and result in (CheckResult.WORKS, CheckResult.DENIES, CheckResult.ERRS):
+                    return result
         finally:
             group.kill(block=False)
-        results = [each.get() for each in asks]
-        return results[-1] if results and CheckResult.UNKNOWN not in results else CheckResult.UNKNOWN
+        results = [result for each in asks if (result := each.get())]
+        if not results or CheckResult.UNKNOWN in results:
+            return CheckResult.UNKNOWN
+        return ([each for each in results if each.is_response] or results)[-1]
 
     def works(self, timeout_s: float = _CONTROL_S) -> bool:
-        """Return whether containerd brings a check to this mirror, and ends it in time. No registry is asked."""
-        error = self._run(_Errand({"manifests": _NOWHERE, "blobs": _NOWHERE}), "control", timeout_s)
-        return error is not None and read_error(error) is not CheckResult.SILENT
+        """Return whether all registries can be checked. None is asked."""
+        routes = self._routes(timeout_s)
+        return all(each is not UNREADABLE for each in routes.values()) and self._arrives(routes, timeout_s)
 
     def is_running(self, environ: Mapping[str, Any]) -> bool:
         """Return whether this request is of a running check. The registry learns the digest too, from `Referer`."""
@@ -84,7 +95,11 @@ class RegistryCheck:
         """Return the URL to which this request must be redirected, or None if it must get a 404."""
         rest, _, digest = environ["PATH_INFO"].rpartition("/")
         errand = self._errands.get(digest)
-        if errand is None or not all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_")):
+        if errand is None:
+            return None
+        errand.routes = environ.get(variable(ROUTES_HEADER), "")
+        is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))
+        if "HTTP_AUTHORIZATION" in environ or not (is_plain or errand.allows_headers):
             return None
         if environ["REQUEST_METHOD"] != "HEAD":
             errand.is_resolved = True
@@ -95,29 +110,47 @@ class RegistryCheck:
         errand.is_redirected = True
         return errand.targets.get(rest.rpartition("/")[2])
 
-    def _ask(self, host: UpstreamHost, key: Key, timeout_s: float) -> CheckResult:
-        manifest, blob = (
-            f"{host.api}/{key.repository}/{kind}/{key.reference}{host.query}" for kind in ("manifests", "blobs")
-        )
-        errand = _Errand({"manifests": manifest, "blobs": blob if isinstance(key.reference, Digest) else _NOWHERE})
+    def _routes(self, timeout_s: float = _CONTROL_S) -> Mapping[str, Route]:
+        """Return the routes by directory. If a file is closed to the mirror, containerd brings them."""
+        routes = read_routes(self.certs_dir, self.is_own_token)
+        if all(each is not UNREADABLE for each in routes.values()):
+            return routes
+        self._run(errand := _Errand(ROUTES_REGISTRY), "control", timeout_s)
+        return decode_routes(errand.routes) or routes
+
+    def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_S) -> bool:
+        """Return whether containerd brings a check to this mirror, and ends it in time."""
+        errand = _Errand(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
+        error = self._run(errand, "control", timeout_s)
+        return error is not None and read_error(error) is not CheckResult.SILENT
+
+    def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckResult | None:
+        """Return what one host says. None if it is this mirror."""
+        name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
+        blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
+        targets = {"manifests": host.url(key, "manifests"), "blobs": blob}
+        errand = _Errand(name, targets, _route_of(name, routes).has_no_header)
         error = self._run(errand, key.repository, timeout_s)
         if errand.is_circular:
-            return CheckResult.LACKS  # so the other hosts decide
+            return None
         if error is None:
             return CheckResult.UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
         # containerd 2 also requests the manifest after a 403, to read the reason.
         if errand.is_resolved and result is not CheckResult.DENIES:
             return CheckResult.WORKS
+        # A pull may trust more than this check: containerd verifies no certificate of localhost.
+        if result is CheckResult.UNTRUSTED and (host.check_registry not in routes or is_local(key.registry)):
+            return CheckResult.ERRS
         # A timeout does not name its cause. That may be containerd itself, or a further host of `CHECK_REGISTRY`.
-        return CheckResult.UNKNOWN if result is CheckResult.SILENT and not self.works() else result
+        return CheckResult.UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else result
 
     def _run(self, errand: _Errand, repository: str, timeout_s: float) -> str | None:
         """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""
         digest = f"sha256:{secrets.token_hex(32)}"
         self._errands[digest] = errand
         try:
-            error = self.pull(f"{CHECK_REGISTRY}/{repository}@{digest}", timeout_s)
+            error = self.pull(f"{errand.registry}/{repository}@{digest}", timeout_s)
         except StoreError as problem:
             log.debug("containerd can't check a registry", reason=str(problem))
             return None
@@ -126,3 +159,9 @@ class RegistryCheck:
         log.debug("containerd has checked a registry", url=errand.targets["manifests"], error=error[-300:])
         # Go names the URL of a request that got no response. Only the registry's URL lacks the digest.
         return error if errand.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
+
+
+def _route_of(registry: str, routes: Mapping[str, Route]) -> Route:
+    """Containerd uses the first directory that exists."""
+    names = (*Registry(registry, None).directories, DEFAULT)
+    return next((routes[name] for name in names if name in routes), Route())

@@ -26,7 +26,7 @@ OUTAGE_S = 10.0
 SILENCE_S = 15.0
 #: The pause between two checks that fail: until they prove an outage, and from then on.
 PAUSE_S, OUTAGE_PAUSE_S = 2.0, 10.0
-#: Maximum number of entries in each table. The oldest are forgotten first.
+#: Maximum number of entries in each table.
 _MOST = 256
 
 
@@ -38,6 +38,7 @@ class Referral:
     """
 
     at: float
+    is_held: bool = False  # a node may have the tag, so nobody has just invented it
     may_leave_no_trace: bool = False  # see `Client.is_builder`
     attempts: int = 1  # several pods may pull the tag at once
     is_answered: bool = False
@@ -71,7 +72,7 @@ class RegistryHealth:
     """See the module's description."""
 
     def __init__(self) -> None:
-        self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST)
+        self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST, lambda each: each.is_held or each.is_answered)
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MOST)
         #: When a real pull last got a digest, and when one last began in vain.
@@ -79,19 +80,22 @@ class RegistryHealth:
         #: When the registry last gave a verdict, to a pull or to a check.
         self.responded_at = -inf
         self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MOST)  # None stands for the whole registry
+        #: It has given an image, to this node or another. A pod can name any number of registries that have not.
+        self.is_proven = False
 
     # -- real pulls --
 
-    def referred(self, tag: Key, now: float, *, may_leave_no_trace: bool = False) -> None:
+    def referred(self, tag: Key, now: float, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:
         """Record that containerd goes to the registry for this tag. Requests in quick succession share a referral."""
         self._settle(now)
         for each in self._of_repository(tag):
             each.is_overtaken |= now - each.at >= ANSWER_S
+        self.is_proven |= is_held
         self._unrepeated.pop(tag, None)
         known = self.referrals.get(tag)
         if known is None or known.is_overtaken:
             unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
-            self.referrals[tag] = Referral(now, may_leave_no_trace, awaited=frozenset().union(*unfinished))
+            self.referrals[tag] = Referral(now, is_held, may_leave_no_trace, awaited=frozenset().union(*unfinished))
         else:
             known.attempts += 1
 
@@ -116,6 +120,7 @@ class RegistryHealth:
     def pulled(self, tag: Key, now: float) -> None:
         """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""
         self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
+        self.is_proven = True
         self._responded(tag, now)
 
     def has_named(self, manifest: Key, now: float, within_s: float) -> bool:

@@ -30,8 +30,11 @@ log = structlog.get_logger()
 
 #: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
 _HOLD_S = 27.0
-#: Maximum number of registries, and of digests that the deadline asks about. The oldest are forgotten first.
+#: Maximum number of registries, and of digests that the deadline asks about.
 _MOST = 256
+#: Maximum number of failing registries that are checked again and again; each takes 0.1 % of a core. The others are
+#: checked only while a request waits for the verdict.
+_MAX_FOLLOWED = 16
 
 
 class PullRecords(Protocol):
@@ -52,8 +55,10 @@ class Registries:
     pulls: PullRecords
     clock: Callable[[], float]  # monotonic
     rng: Random
-    _health: LimitedDict[str, RegistryHealth] = field(default_factory=lambda: LimitedDict(_MOST), init=False)
-    _watched: set[RegistryHealth] = field(default_factory=set, init=False)
+    _health: LimitedDict[str, RegistryHealth] = field(
+        default_factory=lambda: LimitedDict(_MOST, lambda each: each.is_proven), init=False
+    )
+    _watchers: dict[RegistryHealth, "gevent.Greenlet[..., None]"] = field(default_factory=dict, init=False)
     #: For `can_deliver`: the latest result about some content, and until when it counts.
     _results: LimitedDict[Key, tuple[CheckResult, float]] = field(
         default_factory=lambda: LimitedDict(_MOST), init=False
@@ -66,12 +71,13 @@ class Registries:
 
     # -- real pulls; see `RegistryHealth` --
 
-    def referred(self, tag: Key, *, may_leave_no_trace: bool = False) -> None:
+    def referred(self, tag: Key, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:
         health = self._health[tag.registry] = self._of(tag)
-        health.referred(tag, self.clock(), may_leave_no_trace=may_leave_no_trace)
-        if health not in self._watched and len(self._watched) < _MOST:
-            self._watched.add(health)
-            self._greenlets.spawn(self._watch, health)
+        health.referred(tag, self.clock(), is_held=is_held, may_leave_no_trace=may_leave_no_trace)
+        if health not in self._watchers:
+            for forgotten in self._watchers.keys() - self._health.values():
+                self._watchers.pop(forgotten).kill(block=False)
+            self._watchers[health] = self._greenlets.spawn(self._watch, health)
 
     def bypassed(self, key: Key) -> None:
         self._of(key).bypassed(key, self.clock())
@@ -108,6 +114,17 @@ class Registries:
     def has_failed_pull(self, tag: Key) -> bool:
         """Return whether the last attempt to pull this tag has got no digest from the registry."""
         return self._of(tag).failed_pull(tag, self.clock()) is not None
+
+    def last_check(self, tag: Key) -> CheckResult | None:
+        """Return the result of the check that followed the last attempt to pull this tag, if that has failed."""
+        failed = self._of(tag).failed_pull(tag, self.clock())
+        return failed.result if failed else None
+
+    def gives_no_digest(self, tag: Key) -> bool:
+        """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
+        health = self._of(tag)
+        result = self._check(health, tag, health.patience_s(tag, self.clock()))
+        return result is not CheckResult.WORKS and self.has_failed_pull(tag)  # the attempt may only have been slow
 
     def is_suspect(self, tag: Key) -> bool:
         """Return at once whether `is_down` could be true."""
@@ -147,7 +164,7 @@ class Registries:
         if result is CheckResult.UNKNOWN:
             return health.has_named(key, now, within_s=ANSWER_S if until == inf else MEMORY_S)
         # A check has no credential. The node's last pull shows whether the registry accepts that of the pulls.
-        is_accepted = result is CheckResult.DENIES and health.pulled_at >= health.unanswered_at(now)
+        is_accepted = not result.is_refusal and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted
 
     def last_failure(self, tag: Key) -> str | None:
@@ -210,11 +227,12 @@ class Registries:
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
         finally:
-            self._watched.discard(health)
+            self._watchers.pop(health, None)
 
     def _again_at(self, health: RegistryHealth, tag: Key) -> float:
         now = self.clock()
-        if now - health.unanswered_at(now) >= MEMORY_S:
+        rivals = sum(each is not health and each.is_proven >= health.is_proven for each in self._watchers)
+        if now - health.unanswered_at(now) >= MEMORY_S or rivals >= _MAX_FOLLOWED:
             return inf
         # All nodes see an outage at the same moment, and must not keep asking in step.
         return now + (self.rng.uniform(0.5, 1.5) * OUTAGE_PAUSE_S if health.is_down(tag, now) else PAUSE_S)
@@ -246,6 +264,6 @@ def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool)
 
 
 def _problem(referral: Referral) -> str | None:
-    if referral.result in (None, CheckResult.WORKS, CheckResult.UNKNOWN):
+    if referral.result in (None, CheckResult.WORKS, CheckResult.ERRS, CheckResult.UNKNOWN):
         return None
     return f"left to the registry, which {referral.result.value}"

@@ -10,23 +10,31 @@ from enum import Enum
 class CheckResult(Enum):
     """The result of a check. Each value completes the sentence "the registry …"."""
 
-    WORKS = "works"  # also for each error that is not understood
+    WORKS = "works"
+    ERRS = "responds with an error"  # one that is not understood
     DENIES = "demands a credential"
     LACKS = "lacks the image"
     LIMITS = "limits the rate"
-    FAILS = "is down"
+    UNTRUSTED = "has a certificate that this node does not accept"
+    FAILS = "responds with a server error"
+    UNREACHABLE = "can't be reached"
     SILENT = "does not respond"
     UNKNOWN = "can't be checked"  # containerd did not get as far as the registry
 
     @property
     def is_failure(self) -> bool:
         """Whether the registry has given no verdict."""
-        return self in (CheckResult.FAILS, CheckResult.SILENT)
+        return self in (CheckResult.FAILS, CheckResult.UNREACHABLE, CheckResult.SILENT)
+
+    @property
+    def is_response(self) -> bool:
+        """Whether a host has responded. A certificate that is not accepted may be that of a firewall."""
+        return self not in (CheckResult.UNREACHABLE, CheckResult.SILENT, CheckResult.UNTRUSTED, CheckResult.UNKNOWN)
 
     @property
     def is_refusal(self) -> bool:
         """Whether a pull would get nothing, even with the right credential."""
-        return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS)
+        return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
 
 
 #: The first match counts. A name can't imitate these texts, since it has no spaces.
@@ -35,8 +43,11 @@ _ERRORS = {
     r": 429\b": CheckResult.LIMITS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,
     r"context deadline exceeded": CheckResult.SILENT,
-    r": (dial tcp|proxyconnect tcp|5\d\d\b|net/http: (TLS handshake )?timeout)": CheckResult.FAILS,
-    r": (Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.FAILS,  # of a proxy
+    r": x509: ": CheckResult.UNTRUSTED,
+    r": 5\d\d\b": CheckResult.FAILS,
+    r": (dial tcp|proxyconnect tcp|net/http: (TLS handshake )?timeout)": CheckResult.UNREACHABLE,
+    # These are of a proxy.
+    r": (Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
     r"failed to resolve .*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
 }
 _BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
@@ -47,5 +58,6 @@ def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
 
     A check has no client certificate. So if the host `wants_certificate`, a broken connection is its verdict.
     """
-    errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.FAILS}
-    return next((result for error, result in errors.items() if re.search(error, text)), CheckResult.WORKS)
+    errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.UNREACHABLE}
+    otherwise = CheckResult.ERRS if "failed to resolve" in text else CheckResult.WORKS
+    return next((result for error, result in errors.items() if re.search(error, text)), otherwise)

@@ -4,7 +4,7 @@ The mirror sends containerd to the registry for each tag, by a 404. So pulls fol
 checks the credential. The cluster resolves a tag only in three cases:
 
 - The tag never moves (`--fixed-tags`).
-- The last attempt has got no digest from the registry, and the tag is in `--fallback-tags`.
+- The last attempt has got no digest from the registry, a check gets none either, and the tag is in `--fallback-tags`.
 - The registry is down; see `health.py`.
 """
 
@@ -25,6 +25,7 @@ from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
 from app.upstream.registries import Registries
+from app.upstream.result import CheckResult
 
 log = structlog.get_logger()
 
@@ -70,9 +71,8 @@ class TagRule:
         """Decide who resolves this tag. After a failed pull, this may wait for checks of the registry."""
         if self._is_fixed(tag):
             return Choice.FIRST
-        if self._falls_back(tag) or (self._is_held(tag) and self.registries.is_down(tag)):
-            return Choice.LATEST
-        return Choice.REGISTRY
+        is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.is_down
+        return Choice.LATEST if self._is_held(tag) and is_lost(tag) else Choice.REGISTRY
 
     def predict(self, tag: Key, is_held: bool) -> tuple[Choice, str]:
         """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
@@ -82,7 +82,7 @@ class TagRule:
         is_down = self.registries.is_suspect(tag) and self.registries.has_failed(tag)
         if is_held and self._is_fixed(tag):
             return Choice.FIRST, "the tag matches --fixed-tags"
-        if is_held and self._falls_back(tag):
+        if is_held and self._falls_back(tag) and self.registries.last_check(tag) is not CheckResult.WORKS:
             return Choice.LATEST, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
         if is_held and is_down:
             return Choice.LATEST, f"{tag.registry} is down"
@@ -121,8 +121,8 @@ class TagRule:
         """Record that the client gets a 404, and so goes to the registry."""
         key = query.key
         if isinstance(key.reference, Tag):
-            if query.begins_pull and (not self.is_open or self._is_held(key)):
-                self.registries.referred(key, may_leave_no_trace=query.client.is_builder)
+            if query.begins_pull and ((is_held := self._is_held(key)) or not self.is_open):
+                self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
             return
         tag, at = self._resolved.get((key.registry, key.repository), (key, -inf))
         if query.is_download and abs(self.clock() - at) < _LEADS_TO_S:

@@ -17,6 +17,8 @@ from app.access.key_file import parse_keys
 from app.cli import cli
 from app.config.config import OPTIONS
 
+CHECKS = "check.rykte.invalid", "routes.check.rykte.invalid"
+
 
 def _run(*arguments: str, **environ: str) -> Result:
     return CliRunner(env=environ).invoke(cli, arguments, prog_name="rykte")
@@ -143,7 +145,7 @@ def test_mirror_add_and_remove(tmp_path: Path) -> None:
     """`mirror add` and `mirror remove` print what they did in each directory."""
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:5000"]
     both = [*add, "--registry", "https://docker.io", "--registry", "_default", "--no-resolve-tags"]
-    names = ["docker.io", "_default", "check.rykte.invalid"]
+    names = ["docker.io", "_default", *CHECKS]
     assert _run(*both).stdout.splitlines() == [f"written {tmp_path}/{name}" for name in names]
     assert '"resolve"' not in (tmp_path / "docker.io" / "hosts.toml").read_text()
     assert _run(*both).stdout.splitlines() == [f"unchanged {tmp_path}/{name}" for name in names]
@@ -171,7 +173,7 @@ def test_mirror_add_for_private_registries(tmp_path: Path, private: str, without
     result = _run(*add, "--replace", "--private-registry", private)
     files = tmp_path.glob("*/hosts.toml")
     found = {file.parent.name for file in files if '"resolve"' not in file.read_text()}
-    assert found - {"check.rykte.invalid"} == without_resolve
+    assert found - {*CHECKS} == without_resolve
     assert ("still asks the mirror for tags" in result.stderr) == (not without_resolve)
     _run(*add, "--replace")
     files = tmp_path.glob("*/hosts.toml")
@@ -204,14 +206,15 @@ def test_mirror_add_keeps_other_registries(tmp_path: Path) -> None:
         "_default",
         "a.test",
         "rykte.invalid",
-        "check.rykte.invalid",
+        *CHECKS,
     }
     lines = _run(*add, "_default", "--replace").stdout.splitlines()
     assert lines == [
         f"unchanged {tmp_path}/_default",
-        f"unchanged {tmp_path}/check.rykte.invalid",
         f"removed {tmp_path}/a.test",
         f"removed {tmp_path}/rykte.invalid",
+        f"unchanged {tmp_path}/check.rykte.invalid",
+        f"written {tmp_path}/routes.check.rykte.invalid",
     ]
 
 
@@ -224,7 +227,7 @@ def test_mirror_add_with_an_invalid_file(tmp_path: Path) -> None:
     )
     assert (result.exit_code, result.stdout.splitlines()) == (
         0,
-        [f"written {tmp_path}/_default", f"written {tmp_path}/check.rykte.invalid", f"kept {tmp_path}/docker.io"],
+        [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io", *(f"written {tmp_path}/{it}" for it in CHECKS)],
     )
     assert f"note: {tmp_path}/docker.io/hosts.toml is left as it is" in result.stderr
 
@@ -261,7 +264,7 @@ def test_the_file_for_checks_has_only_the_mirror(tmp_path: Path) -> None:
     file = certs / "check.rykte.invalid/hosts.toml"
     for _ in ("at first", "after the backups were lost"):
         assert _run(*add).exit_code == 0
-        assert tomllib.loads(file.read_text()) == {"server": "http://[::1]:7950", "skip_verify": True, "host": {}}
+        assert tomllib.loads(file.read_text()) == {"server": "http://[::1]:7950", "host": {}}
         assert file.stat().st_mode & 0o777 == 0o644
         shutil.rmtree(certs / ".rykte-backup")
     _run(*add)

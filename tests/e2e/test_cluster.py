@@ -18,7 +18,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
-from app.oci.key import CHECK_REGISTRY
+from app.oci.key import is_check_registry
 from tests.chart.helm import CHART, rendered
 from tests.images import TestBlob
 from tests.kubernetes.api import CORE
@@ -100,8 +100,8 @@ def upstream_blocked(cluster: Cluster, *, refusing: bool = False) -> Iterator[No
 @contextmanager
 def without_mirror(node: Node) -> Iterator[None]:
     """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them."""
-    written = {file: file.read_bytes() for file in node.certs.glob("*/hosts.toml")}
-    del written[node.certs / CHECK_REGISTRY / "hosts.toml"]  # the chart would replace it, and restore it at the end
+    # The chart would replace the files for checks, and restore them at the end.
+    written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml") if not is_check_registry(it.parent.name)}
     try:
         for file in written:
             file.write_text("server = ")

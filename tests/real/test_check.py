@@ -1,5 +1,6 @@
 """What containerd's errors mean: the real check and registry port, a real containerd, and a scripted registry."""
 
+import socket
 import ssl
 import time
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from app.content.containerd.api import ContainerdApi
 from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
 from app.registry.redirects import RedirectLayer
 from app.server.listener import Listener
-from app.server.plain_head import read_plain
+from app.server.plain_head import peek_known
 from app.telemetry.metrics import Metrics
 from app.upstream.check import RegistryCheck
 from app.upstream.result import CheckResult
@@ -27,11 +28,13 @@ from tests.real.lab.rykte import REGISTRY_PORT
 from tests.real.lab.waiting import eventually
 
 HOST, PLAIN, TLS, CLOSED = "registry.test", 5001, 5002, 5003
+#: These ports have the certificate of `TLS`, but no hosts.toml with its CA. The second has `skip_verify`.
+STRANGE, UNVERIFIED = 5004, 5005
 BLOB = f"sha256:{'b' * 64}"
 #: By repository. Most have the name of the status with which the registry, or its token service, responds.
 EXPECTED = {
     "200": CheckResult.WORKS,
-    "400": CheckResult.WORKS,
+    "400": CheckResult.ERRS,
     "token-200": CheckResult.WORKS,
     "401": CheckResult.DENIES,
     "403": CheckResult.DENIES,
@@ -42,7 +45,8 @@ EXPECTED = {
     "404": CheckResult.LACKS,
     "429": CheckResult.LIMITS,
     "token-429": CheckResult.LIMITS,
-    **dict.fromkeys(("500", "502", "503", "504", "522", "token-503", "closes"), CheckResult.FAILS),
+    **dict.fromkeys(("500", "502", "503", "504", "522", "token-503"), CheckResult.FAILS),
+    "closes": CheckResult.UNREACHABLE,
 }
 
 
@@ -72,6 +76,8 @@ class Registry:
         elif name in ("closes", "silent", "stuck"):
             self.stuck += name == "stuck"
             gevent.sleep(60 * (name != "closes"))
+            with socket.fromfd(environ["wsgi.input"].rfile.fileno(), socket.AF_INET, socket.SOCK_STREAM) as client:
+                client.shutdown(socket.SHUT_RDWR)
             raise gevent.GreenletExit
         start_response(f"{status} Status", [*headers.items(), ("Content-Length", str(len(body)))])
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
@@ -82,7 +88,6 @@ class Scene:
 
     def __init__(self, lab: Lab, ending: ExitStack) -> None:
         self.node, self.registry = lab.nodes["n1"], Registry()
-        self.node.rykte.add_to_containerd()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = RegistryCheck(api.try_pull, self.node.containerd.certs, lambda _token: False)
         gate = Gate(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
@@ -93,25 +98,27 @@ class Scene:
                 layer,
                 settings(),
                 max_connections=1000,
-                admits=lambda head, environ: layer.admits(read_plain(head, environ)),
+                admits=lambda head, environ: layer.admits(peek_known(head, environ)),
                 refused=gate.refused,
             )
         port.open()
         ending.callback(port.cut)
         pem = str(lab.directory / "registry.pem")
         curve = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"
-        run("openssl", "req", "-x509", *curve, "-nodes", "-subj", "/CN=own", "-keyout", pem, "-out", f"{pem}.crt")
+        names = "-subj", "/CN=own", "-addext", f"subjectAltName=DNS:{HOST}"
+        run("openssl", "req", "-x509", *curve, "-nodes", *names, "-keyout", pem, "-out", f"{pem}.crt")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(f"{pem}.crt", pem)
-        for number, more in (PLAIN, {}), (TLS, {"ssl_context": context}):
+        for number, more in (PLAIN, {}), *((each, {"ssl_context": context}) for each in (TLS, STRANGE, UNVERIFIED)):
             with lab.upstream.namespace.entered():
                 server = WSGIServer(("0.0.0.0", number), self.registry, spawn=1000, log=None, error_log=None, **more)
                 server.start()
             ending.callback(server.stop, 0)
-        (self.node.containerd.certs / f"{HOST}:{PLAIN}").mkdir()
-        (self.node.containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(
-            f'server = "http://{HOST}:{PLAIN}"\n[host]'
-        )
+        lines = {PLAIN: f'server = "http://{HOST}:{PLAIN}"', TLS: f'ca = "{pem}.crt"', UNVERIFIED: "skip_verify = true"}
+        for number, line in lines.items():
+            (self.node.containerd.certs / f"{HOST}:{number}").mkdir()
+            (self.node.containerd.certs / f"{HOST}:{number}/hosts.toml").write_text(f"{line}\n[host]")
+        self.node.rykte.add_to_containerd()
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +127,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         config = lab.nodes["n1"].containerd.config
         plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
         login = f'[plugins."{plugin}".registry.configs."{HOST}:{PLAIN}".auth]\nusername = "node"\npassword = "secret"'
-        config.write_text(f"{config.read_text()}\n{login}\n")  # no check may use it
+        header = f'[plugins."{plugin}".registry.headers]\nX-Meta-Source-Client = ["azure/aks"]'
+        config.write_text(f"{config.read_text()}\n{login}\n{header}\n")  # no check may use the login
         lab.start_containerds()
         yield lab
 
@@ -137,7 +145,9 @@ def test_checks(shared_lab: Lab) -> None:
         assert check.works(30)
         expected = {tag(name, port): result for name, result in EXPECTED.items() for port in (PLAIN, TLS)}
         expected |= {
-            tag("any", CLOSED): CheckResult.FAILS,
+            tag("any", CLOSED): CheckResult.UNREACHABLE,
+            tag("200", STRANGE): CheckResult.UNTRUSTED,
+            tag("503", UNVERIFIED): CheckResult.FAILS,
             parse_image_name(f"{HOST}:{PLAIN}/layer@{BLOB}"): CheckResult.WORKS,
             parse_image_name(f"{HOST}:{PLAIN}/404@{BLOB}"): CheckResult.LACKS,
             parse_image_name(f"{HOST}:{PLAIN}/503@{BLOB}"): CheckResult.FAILS,
@@ -148,6 +158,12 @@ def test_checks(shared_lab: Lab) -> None:
         assert scene.registry.credentials == {"", "Bearer guest"}
         scene.node.collect_garbage()
         assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
+
+        # As on k3s: the mirror can't read the files, so containerd brings it their hosts.
+        check.certs_dir = containerd.config
+        assert check.works(30)
+        assert [check(tag("503", port), 60) for port in (PLAIN, TLS)] == [CheckResult.FAILS] * 2
+        check.certs_dir = containerd.certs
 
         # From containerd 2.1 on, these pulls hold all download slots. That is just when the deadline needs a check.
         others = [gevent.spawn(scene.api.pull, f"{HOST}:{PLAIN}/stuck@sha256:{digit * 64}", 60) for digit in "123"]

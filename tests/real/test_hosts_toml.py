@@ -10,7 +10,6 @@ from gevent.pywsgi import WSGIServer
 
 from app.mirrors.files import HostsFiles
 from app.mirrors.plan import Mirrors, Registry, parse_mirror
-from app.oci.key import CHECK_REGISTRY
 from tests.real.containerd import LocalContainerd
 from tests.real.lab.containerd import Release
 from tests.real.lab.rykte import COMMAND
@@ -247,9 +246,7 @@ def test_a_directory_that_is_added_later_gets_the_mirror(
     command = [COMMAND, "mirror", "add", "--watch", "--certs-dir", tmp_path, "--registry", "_default"]
     file = tmp_path / hosts.host("registry") / "hosts.toml"
     # as the chart's init container does, so that `--watch` has nothing to write when it starts
-    HostsFiles(tmp_path).add(
-        [Registry.parse("_default"), Registry(CHECK_REGISTRY, None)], Mirrors((hosts.url("mirror"),))
-    )
+    HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),)), with_checks=True)
     with subprocess.Popen([*command, "--mirror", hosts.url("mirror")], stdout=subprocess.PIPE, text=True) as watching:
         try:
             assert watching.stdout is not None

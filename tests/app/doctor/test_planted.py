@@ -10,7 +10,8 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Topic, Unchecked
 from app.doctor.network import Identity
-from app.mirrors.plan import HEAD, INCLUDES, check_settings
+from app.mirrors.plan import HEAD, INCLUDES
+from app.mirrors.routes import check_settings
 from tests.app.doctor.scene import MIRROR, Scene
 
 Plant = Callable[[Scene], None]

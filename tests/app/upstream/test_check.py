@@ -16,6 +16,8 @@ ERRORS = {
     "200": "failed to copy: not found",
     "401": "status: 401 Unauthorized",
     "404": 'failed to resolve reference "x": x: not found',
+    "429": "status: 429 Too Many Requests",
+    "closed": REFUSED,
     "502": "status: 502 Bad Gateway",
 }
 
@@ -77,7 +79,7 @@ def test_a_credential_is_never_redirected(tmp_path: Path, field: str) -> None:
 @pytest.mark.parametrize(
     ("error", "control", "result"),
     [
-        (REFUSED, "", CheckResult.FAILS),
+        (REFUSED, "", CheckResult.UNREACHABLE),
         (LATE, "unsupported protocol scheme", CheckResult.SILENT),
         (LATE, LATE, CheckResult.UNKNOWN),
         ('Head "OWN?ns=x": read tcp 127.0.0.1:1->127.0.0.1:7950: reset', "", CheckResult.UNKNOWN),
@@ -114,6 +116,10 @@ def test_without_cri(tmp_path: Path) -> None:
         ("401", "502", CheckResult.DENIES),
         ("502", "401", CheckResult.DENIES),
         ("502", "404", CheckResult.LACKS),
+        ("404", "closed", CheckResult.LACKS),
+        ("429", "closed", CheckResult.LIMITS),
+        ("502", "closed", CheckResult.FAILS),
+        ("closed", "closed", CheckResult.UNREACHABLE),
     ],
 )
 def test_a_cache_before_the_registry(tmp_path: Path, cache: str, registry: str, result: CheckResult) -> None:
@@ -124,7 +130,7 @@ def test_a_cache_before_the_registry(tmp_path: Path, cache: str, registry: str, 
     assert containerd.check(TAG, 1.0) is result
 
 
-@pytest.mark.parametrize(("registry", "result"), [("502", CheckResult.FAILS), ("200", CheckResult.WORKS)])
+@pytest.mark.parametrize(("registry", "result"), [("closed", CheckResult.UNREACHABLE), ("200", CheckResult.WORKS)])
 def test_an_open_mirror_does_not_check_itself(tmp_path: Path, registry: str, result: CheckResult) -> None:
     """Without a token, the mirror looks like any host of hosts.toml. Still, no check is redirected to it."""
     (tmp_path / "a.test").mkdir()
@@ -132,3 +138,18 @@ def test_an_open_mirror_does_not_check_itself(tmp_path: Path, registry: str, res
     containerd = Containerd(tmp_path, lambda url: ERRORS[registry if url else "404"])
     assert containerd.check(TAG, 1.0) is result
     assert set(containerd.targets) == {None, "https://a.test/v2/team/app/manifests/v1"}
+
+
+@pytest.mark.parametrize(
+    ("field", "text", "result"),
+    [
+        ("X_META_SOURCE_CLIENT", "[host]", CheckResult.UNREACHABLE),
+        ("X_KEY", 'host.mirror.Header.X-Key = "secret"', CheckResult.UNKNOWN),
+        ("AUTHORIZATION", "[host]", CheckResult.UNKNOWN),
+    ],
+)
+def test_a_header_for_all_registries(tmp_path: Path, field: str, text: str, result: CheckResult) -> None:
+    """A header that is not from hosts.toml goes to every registry anyway, so it does not stop a check."""
+    (tmp_path / "_default").mkdir()
+    (tmp_path / "_default/hosts.toml").write_text(text)
+    assert Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "value"}).check(TAG, 1.0) is result

@@ -47,7 +47,7 @@ def test_a_healthy_registry_is_not_checked(upstream: FakeUpstream) -> None:
         (CheckResult.DENIES, "demands a credential"),
         (CheckResult.LIMITS, "limits the rate"),
         (CheckResult.LACKS, "lacks the image"),
-        (CheckResult.FAILS, "is down"),
+        (CheckResult.FAILS, "responds with a server error"),
         (CheckResult.WORKS, None),
         (CheckResult.UNKNOWN, None),
     ],
@@ -128,3 +128,30 @@ def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(upstream: Fake
     assert not registries.can_deliver(MANIFEST)
     upstream.clock.now += PAUSE_S
     assert not registries.can_deliver(MANIFEST)
+
+
+@pytest.mark.parametrize("name", ["r{}.test/app:v1", "a.test/app:invented-{}"])
+def test_invented_names_push_nothing_out(upstream: FakeUpstream, name: str) -> None:
+    """The failed pull of a tag that a node has is remembered, however many other names a tenant pulls."""
+    upstream.registries.referred(TAG, is_held=True)
+    for number in range(600):
+        upstream.registries.referred(parse_image_name(name.format(number)))
+    upstream.clock.now += ANSWER_S
+    assert upstream.registries.has_failed_pull(TAG)
+
+
+def test_invented_registries_are_not_checked_for_ever(upstream: FakeUpstream) -> None:
+    """Each failed pull gets its check. Only a few registries get further ones, and the real one is among them."""
+    upstream.result = CheckResult.SILENT  # each check moves the clock, so that the next one is due
+    upstream.registries.referred(TAG, is_held=True)
+    for number in range(25):
+        upstream.registries.referred(parse_image_name(f"r{number}.test/app:v1"))
+    upstream.clock.now += ANSWER_S
+    gevent.idle()
+    assert len(upstream.checked) == 26
+    upstream.result, upstream.checked = CheckResult.UNREACHABLE, []
+    upstream.clock.now += 20
+    gevent.sleep(PAUSE_S)
+    gevent.idle()
+    assert TAG in upstream.checked
+    assert len(upstream.checked) <= 16

@@ -10,18 +10,18 @@ _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.
 @pytest.mark.parametrize(
     ("error", "result"),
     [
-        ("net/http: TLS handshake timeout", CheckResult.FAILS),
-        ("net/http: timeout awaiting response headers", CheckResult.FAILS),
-        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.FAILS),
-        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.FAILS),
-        ("Service Unavailable", CheckResult.FAILS),
-        ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.FAILS),
+        ("net/http: TLS handshake timeout", CheckResult.UNREACHABLE),
+        ("net/http: timeout awaiting response headers", CheckResult.UNREACHABLE),
+        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.UNREACHABLE),
+        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.UNREACHABLE),
+        ("Service Unavailable", CheckResult.UNREACHABLE),
+        ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.UNREACHABLE),
         ("522 ", CheckResult.FAILS),
         ("403 Forbidden - Server message: upstream: 502 Bad Gateway", CheckResult.DENIES),
-        ("Forbidden", CheckResult.WORKS),
-        ("remote error: tls: certificate required", CheckResult.WORKS),
-        ("http: server gave HTTP response to HTTPS client", CheckResult.WORKS),
-        ("words of a later release", CheckResult.WORKS),
+        ("Forbidden", CheckResult.UNREACHABLE),
+        ("remote error: tls: certificate required", CheckResult.ERRS),
+        ("http: server gave HTTP response to HTTPS client", CheckResult.ERRS),
+        ("words of a later release", CheckResult.ERRS),
     ],
 )
 def test_errors(error: str, result: CheckResult) -> None:
@@ -32,10 +32,10 @@ def test_errors(error: str, result: CheckResult) -> None:
 @pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])
 def test_a_tag_is_no_error(tag: str) -> None:
     """A tenant can't choose the result by the name of an image."""
-    assert read_error(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.WORKS
+    assert read_error(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.ERRS
 
 
 def test_a_host_that_wants_a_certificate() -> None:
     """Such a host may drop a client without one, but a refused connection is still a failure."""
     assert read_error(f"{_HEAD}: EOF", wants_certificate=True) is CheckResult.DENIES
-    assert read_error(f"{_HEAD}: dial tcp 10.0.0.1:443: refused", wants_certificate=True) is CheckResult.FAILS
+    assert read_error(f"{_HEAD}: dial tcp 10.0.0.1:443: refused", wants_certificate=True) is CheckResult.UNREACHABLE

@@ -121,6 +121,7 @@ def test_a_build_never_looks_failed(make: Make) -> None:
 def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
     """If no node has what a fixed tag has led to, the registry is asked first for a while."""
     bench = make(".")
+    bench.upstream.result = CheckResult.LACKS
     assert bench.attempt() is Choice.FIRST
     bench.rule.not_found(bench.download(OLD))
     assert bench.attempt() is Choice.REGISTRY
@@ -246,3 +247,23 @@ def test_a_pull_into_another_namespace(make: Make) -> None:
         bench.rule.recorded_elsewhere(name)
     bench.wait()
     assert (bench.attempt(), bench.upstream.checked) == (Choice.REGISTRY, [])
+
+
+def test_no_fallback_after_a_single_error(make: Make) -> None:
+    """If the tag's own check gets a digest, the next attempt goes to the registry, whatever the last one has met."""
+    bench = make(fallback=".")
+    bench.upstream.result = CheckResult.FAILS
+    bench.attempt()
+    bench.wait()
+    bench.upstream.result = CheckResult.WORKS
+    assert bench.attempt() is Choice.REGISTRY
+
+
+def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
+    """A host in capitals has tags of its own, and the same help in an outage."""
+    bench, other = make(), replace(TAG, registry=TAG.registry.upper())
+    bench.upstream.go_down(other)
+    assert bench.rule.choose(other) is Choice.REGISTRY
+    bench.store.put_image(other.image_name, NEW)
+    assert bench.rule.choose(other) is Choice.LATEST
+    assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]

@@ -1,0 +1,118 @@
+"""Where containerd goes after the mirror, and the hosts.toml files that let a check go the same way. Pure.
+
+A check (`app/upstream/check.py`) is a pull of a name whose only host is the mirror. These names have a file:
+
+- `CHECK_REGISTRY` is for the hosts that the node's own CAs verify.
+- `HASH.CHECK_REGISTRY` has the `ca` and `skip_verify` of other hosts. So a check trusts just what a pull trusts, and a
+  tenant's registry can't lead it to a service that has a certificate of the company's CA.
+- `ROUTES_REGISTRY` has the routes of all directories in a header. On k3s, RKE2 and Talos, only root may read the files.
+  The mirror then pulls this name, and containerd brings it the routes.
+
+Source: containerd's docs/hosts.md.
+"""
+
+import base64
+import hashlib
+import json
+import posixpath
+import tomllib
+import zlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import astuple, dataclass, field
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+import tomli_w
+
+from app.mirrors.plan import mistakes, moved
+from app.oci.key import CHECK_REGISTRY, Key
+
+ROUTES_REGISTRY = f"routes.{CHECK_REGISTRY}"
+ROUTES_HEADER = "Rykte-Routes"
+
+
+@dataclass(frozen=True, slots=True)
+class UpstreamHost:
+    """A host of a hosts.toml, without its secrets."""
+
+    api: str = ""  # the URL up to `/v2`; empty for the registry itself
+    wants_certificate: bool = False
+    trust: Mapping[str, Any] = field(default_factory=dict)  # its options `ca` and `skip_verify`
+
+    @property
+    def check_registry(self) -> str:
+        """The name under which a check has this host's `trust`."""
+        label = hashlib.sha256(json.dumps(self.trust, sort_keys=True).encode()).hexdigest()[:16]
+        return f"{label}.{CHECK_REGISTRY}" if self.trust else CHECK_REGISTRY
+
+    def url(self, key: Key, kind: str) -> str:
+        """Return the URL that containerd requests for a key. `kind` is `manifests` or `blobs`."""
+        itself = "registry-1.docker.io" if key.registry == "docker.io" else key.registry
+        api = self.api or f"https://{itself}/v2"
+        query = "" if urlsplit(api).netloc == itself else f"?ns={quote(key.registry, safe='')}"
+        return f"{api}/{key.repository}/{kind}/{key.reference}{query}"
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """What one hosts.toml says. The default is for a file that is missing or invalid."""
+
+    hosts: tuple[UpstreamHost, ...] = (UpstreamHost(),)  # those that resolve tags, in containerd's order
+    has_no_header: bool = False  # the file is known to add no header to any request
+
+
+#: For a file that can't be read. It has no host: the registry's own address may be one that containerd never uses.
+UNREADABLE = Route(hosts=())
+
+
+def parse_route(directory: str, content: bytes, is_own_token: Callable[[str], bool]) -> Route:
+    """Return the route of the hosts.toml in this directory, without the mirrors that get our own token."""
+    with suppress(ValueError, RecursionError):
+        document = _lower(tomllib.loads(content.decode()))
+        if content and not any(mistakes(document)):
+            tables = [(url, _lower(table)) for url, table in document.get("host", {}).items()]
+            tables.append((document.get("server", ""), document))
+            if not any(mistakes({"host": dict(tables)})):
+                hosts = [_host(url, table, directory) for url, table in tables if _is_upstream(table, is_own_token)]
+                distinct = tuple(each for number, each in enumerate(hosts, 1) if each not in hosts[number:])
+                return Route(distinct, has_no_header=not any(table.get("header") for _, table in tables))
+    return Route()
+
+
+def check_settings(mirror: str, options: Mapping[str, Any] = {}) -> str:
+    """Return the hosts.toml of a check's name. It has no other host, whose error could hide that of the registry."""
+    return tomli_w.dumps({"server": mirror, **options, "host": {}})
+
+
+def encode_routes(routes: Mapping[str, Route]) -> str:
+    """Return the value of `ROUTES_HEADER`. It is compressed, so that hundreds of registries fit into its 8 KB."""
+    plain = json.dumps({directory: astuple(route) for directory, route in routes.items()}, sort_keys=True)
+    return base64.b64encode(zlib.compress(plain.encode())).decode()
+
+
+def decode_routes(text: str) -> dict[str, Route] | None:
+    """Return the routes by directory, or None if the text is not from `encode_routes`."""
+    try:
+        found = json.loads(zlib.decompress(base64.b64decode(text))).items()
+        return {name: Route(tuple(UpstreamHost(*each) for each in hosts), rest) for name, (hosts, rest) in found}
+    except (ValueError, TypeError, AttributeError, zlib.error):
+        return None
+
+
+def _lower(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Containerd ignores the case of an option's name."""
+    return {name.lower(): value for name, value in table.items()}
+
+
+def _is_upstream(table: Mapping[str, Any], is_own_token: Callable[[str], bool]) -> bool:
+    resolves = "resolve" in map(str.lower, table.get("capabilities") or ("resolve",))
+    return resolves and not is_own_token(str(table.get("header", {}).get("Authorization")))
+
+
+def _host(url: str, table: Mapping[str, Any], directory: str) -> UpstreamHost:
+    parts = urlsplit(url if "://" in url else f"https://{url}")
+    address, path = parts.netloc.rpartition("@")[2], posixpath.normpath(f"/{parts.path.lstrip('/')}").rstrip("/")
+    suffix = "" if path.endswith("/v2") or table.get("override_path") else "/v2"
+    trust = {name: moved(table[name], directory) for name in ("ca", "skip_verify") if table.get(name)}
+    return UpstreamHost(url and f"{parts.scheme}://{address}{path}{suffix}", "client" in table, trust)
