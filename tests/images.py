@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any
 
 from app.content.values import Descriptor
+from app.content.walk import ReadManifest, to_manifest
 from app.oci.key import Digest
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 
@@ -206,3 +207,8 @@ def _by_digest(*blobs: TestBlob) -> dict[Digest, TestBlob]:
 
 def _json(document: Mapping[str, Any]) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
+
+
+def parsing(contents: Mapping[Digest, bytes]) -> ReadManifest:
+    """Return a function that reads manifests from these blobs."""
+    return lambda digest: to_manifest(contents[digest]) if digest in contents else None

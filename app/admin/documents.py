@@ -87,7 +87,10 @@ class Checked(Document, frozen=True):
 
 
 class Store(Document, frozen=True):
-    """The node's content. `keys` counts its blobs. `problem` says why the list of them may be out of date."""
+    """The node's content. `keys` counts its blobs. `problem` says why the list of them may be out of date.
+
+    `over_budget` names the first images that are not shared because their manifests are too large.
+    """
 
     kind: str
     images: int
@@ -100,6 +103,7 @@ class Store(Document, frozen=True):
     dropped_layers: int
     incomplete_images: int
     checked: Checked
+    over_budget: tuple[str, ...] = ()
 
 
 class Gossip(Document, frozen=True):

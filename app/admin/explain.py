@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from app.admin.documents import MOST, ExplainedPart, Explanation, Holder, cut_digests
 from app.admin.status import NodeStatus, findings_of
 from app.content.values import Descriptor, StoreError
-from app.content.walk import MAX_MANIFEST_BYTES, manifests_for
+from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
 from app.doctor.diagnosis import Diagnosis
 from app.oci.key import ALGORITHMS, Digest, Key, Tag, parse_typed_name
 from app.oci.platform import own_platform
@@ -82,6 +82,8 @@ class Explainer:
             local, peers, registry = (sum(each.size for each in parts if each.source == at) for at in _SOURCES)
             told = replace(told, parts=parts, local=local, from_peers=peers, from_registry=registry)
             sentences = [_summary(parts), *self._doubts(answers, found)]
+        if reason := self._store.inventory.over_budget().get(key):
+            sentences = [f"This node has the image, but does not share it: {reason}.", *(sentences if found else ())]
         if obstacles := findings_of(self.obstacles(key.registry)):
             sentences.append("But a fault may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)
@@ -152,17 +154,17 @@ class Explainer:
         children = list(dict.fromkeys(found[1].children))[:_MOST_PARTS]
         return Pool(_AT_ONCE).map(lambda child: (child.digest, self._part(key, child, child is children[0])), children)
 
-    def _read_manifest(self, image: Key, digest: Digest) -> bytes | None:
+    def _read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
         with suppress(StoreError):
-            if (content := self._store.read_manifest(digest)) is not None:
-                return content
+            if (manifest := self._store.read_manifest(digest)) is not None:
+                return manifest
         key = Key(image.registry, image.repository, digest)
         request = request_of(Query(Kind.MANIFEST, key))
         for member in self._candidates(key, is_manifest=True)[:_MOST_ASKED]:
             with suppress(PeerError), closing(self.peers.get(member, *request, _TIMEOUT_S)) as stream:
                 content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _TIMEOUT_S)
                 if Digest.of(content, digest.algorithm) == digest:
-                    return content
+                    return to_manifest(content)
         return None
 
     def _part(self, image: Key, part: Descriptor, is_config: bool) -> ExplainedPart:

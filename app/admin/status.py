@@ -26,9 +26,13 @@ from app.directory.directory import MissCause
 from app.directory.service import DirectoryService
 from app.doctor.diagnosis import Diagnosis
 from app.net.address import host_port
+from app.oci.key import Digest
 from app.peers.tags import latest_starts, node_name, registry_port, zone
 from app.telemetry.metrics import Metrics, total
 from gossip.membership import Member, Membership
+
+#: Maximum number of names in `Store.over_budget`. The log has all of them.
+_MAX_OVER_BUDGET = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +79,7 @@ class NodeStatus:
                 dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
                 checked=Checked(*self.progress()),
+                over_budget=self._over_budget(),
             ),
             traffic=self.traffic(),
             from_peers_at=total(self.metrics.last_success) or None,
@@ -98,6 +103,13 @@ class NodeStatus:
     def outages(self) -> list[str]:
         """Return the registries that this node finds down."""
         return [name for name, state in self.registries().items() if state == "down"]
+
+    def _over_budget(self) -> tuple[str, ...]:
+        """Return some names, tags first. Excluded images are left out, since the doctor passes them on to peers."""
+        admits = self.config.admission().admits
+        keys = [key for key in self.store.inventory.over_budget() if admits(key.registry, key.repository)]
+        keys.sort(key=lambda key: isinstance(key.reference, Digest))
+        return tuple(cut_digests(key.image_name) for key in keys[:_MAX_OVER_BUDGET])
 
     def members(self) -> MemberList:
         rows = map(self._member, in_turns(self.membership.members()))

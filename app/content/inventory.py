@@ -4,22 +4,45 @@ The store records changes here, and `settle` reports them to the watcher. This m
 
 - an image name is visible only while its manifest is present and could be parsed;
 - changes that arrive during a full listing are neither lost nor undone by it;
-- an invalid image affects no other image.
+- an invalid image affects no other image;
+- the manifests in memory stay within the budgets of each image and of the node (see `walk`). If the node's budget is
+  full, the largest images give way;
+- a manifest in memory is not parsed again, however many names and images have it.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from weakref import WeakValueDictionary
 
 import structlog
 
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreError, StoreWatcher
-from app.content.walk import MalformedManifest, ReadManifest, walk
+from app.content.walk import MAX_IMAGE_WEIGHT, Manifest, to_manifest, walk
 from app.oci.key import Digest, InvalidName, Key, Tag, host_of, parse_image_name
 
 log = structlog.get_logger()
 
 _SHOWN_NAME = 300  # maximum characters of a name in the log
+#: The budget of a node: the weight of all images. 2,000 images, each with 20 layers and an index of 60 entries, fit.
+MAX_NODE_WEIGHT = 192 << 20
+#: After work of this weight, which takes about 2 ms, requests get their turn.
+MAX_TURN_WEIGHT = 128 << 10
+# The weight of the work to tell the watcher about one blob, for each of its repositories.
+_CHANGE_WEIGHT = 128
+
+#: Returns the bytes of a blob, or enough of them to exceed `MAX_MANIFEST_BYTES`. None if it is missing.
+ReadBytes = Callable[[Digest], bytes | None]
+
+
+class _TreeState(Enum):
+    UNREAD = auto()
+    VALID = auto()
+    INVALID = auto()  # each listing tries it again, since a damaged file may have been replaced
+    TOO_LARGE = auto()  # over the budget of an image
+    EVICTED = auto()  # has given way to smaller images, until a listing finds room for it
 
 
 @dataclass(slots=True)
@@ -28,16 +51,32 @@ class _Entry:
 
     image: Image
     key: Key
-    named: tuple[Descriptor, ...] = ()  # the known parts of the image
-    awaits: frozenset[Digest] = frozenset()  # missing manifests, which may add more parts
-    is_valid: bool = False
     told: Image | None = None  # the image that the watcher was last told about
 
 
-class Inventory:
-    """See the module's description. Switches greenlets only if the `read` function passed to `settle` does."""
+@dataclass(slots=True, eq=False)
+class _Tree:
+    """What all names with the same target have in common. Unless it is valid, the target is its only part."""
 
-    def __init__(self) -> None:
+    target: Descriptor
+    entries: dict[str, _Entry] = field(default_factory=dict)
+    repositories: Counter[tuple[str, str]] = field(default_factory=Counter)  # with the number of their names
+    state: _TreeState = _TreeState.UNREAD
+    problem: str = ""
+    parts: Mapping[Digest, Descriptor] = field(default_factory=dict)
+    manifests: tuple[Manifest, ...] = ()  # they count for the node's budget
+    awaits: frozenset[Digest] = frozenset()  # missing manifests, which may add more parts
+    weight: int = 0  # of the last walk
+    walked: int = 0  # the weight of all walks since the last listing
+
+
+class Inventory:
+    """See the module's description. Switches greenlets only if the functions passed to it do."""
+
+    def __init__(self, max_weight: int = MAX_NODE_WEIGHT) -> None:
+        self._max_weight = max_weight
+        #: The weight of the manifests in memory. One that several images have counts for each. Read-only for callers.
+        self.weight = 0
         #: All blobs that can be served. Read-only for callers.
         self.contents: dict[Digest, ContentInfo] = {}
         #: The names of images that are not served by name, with the reasons. Read-only for callers.
@@ -49,9 +88,11 @@ class Inventory:
         self._entries: dict[str, _Entry] = {}
         # Several names can mean the same key, such as `REG.test/x:1` and `reg.test/x:1`.
         self._by_key: dict[Key, dict[str, _Entry]] = {}
-        # Image names by digest, with the media type that each image gives for it.
-        self._naming: dict[Digest, dict[str, str]] = {}
-        self._unread: dict[str, None] = {}  # names of images whose manifests must be read, in order
+        self._trees: dict[Digest, _Tree] = {}  # by their targets
+        self._naming: dict[Digest, list[_Tree]] = {}  # by their parts
+        self._unread: dict[_Tree, None] = {}  # those whose manifests must be read; the last comes first
+        self._parsed: WeakValueDictionary[Digest, Manifest] = WeakValueDictionary()  # the trees keep them alive
+        self._weights: dict[Digest, int] = {}  # of the blobs that were parsed. An entry is removed with its blob
         # Digests and names that changed since the last listing began. For these the changes are newer than the listing.
         self._touched: set[Digest | str] = set()
         #: The object that is told about all changes, also about those before it was set.
@@ -73,7 +114,7 @@ class Inventory:
 
     def media_type(self, digest: Digest) -> str | None:
         """Return the media type that the first image gives for the digest, or None if no image refers to it."""
-        return next(iter(self._naming.get(digest, {}).values()), None)
+        return next((tree.parts[digest].media_type for tree in self._naming.get(digest, ())), None)
 
     def resolve(self, key: Key) -> Image:
         """Return the image of a tag. Raises `NotFound`."""
@@ -84,18 +125,16 @@ class Inventory:
 
     def named(self, digest: Digest) -> list[Image]:
         """Return the images whose target is this digest."""
-        images = (self._entries[name].image for name in self._naming.get(digest, ()))
-        return [image for image in images if image.target.digest == digest]
+        return [entry.image for entry in self._entries_of(digest)]
 
     def tags(self, digest: Digest) -> list[Key]:
         """Return the tags that point to the digest and can be resolved."""
-        entries = [self._entries[name] for name in self._naming.get(digest, ())]
-        pointing = [entry for entry in entries if entry.image.target.digest == digest and self._is_shown(entry)]
+        pointing = filter(self._is_shown, self._entries_of(digest))
         return [entry.key for entry in pointing if isinstance(entry.key.reference, Tag)]
 
     def targets(self, digest: Digest) -> set[Digest]:
         """Return the top manifest of each image that has this part, even if the part is missing."""
-        return {self._entries[name].image.target.digest for name in self._naming.get(digest, ())}
+        return {tree.target.digest for tree in self._naming.get(digest, ())}
 
     def repositories(self, digest: Digest) -> frozenset[tuple[str, str]]:
         """Return the `(registry, repository)` pairs that are known to have the blob, from image names and labels.
@@ -103,9 +142,8 @@ class Inventory:
         The label `containerd.io/distribution.source.<host>` lacks the registry's port. So it counts only if there is no
         image name with the same host and repository.
         """
-        keys = [self._entries[name].key for name in self._naming.get(digest, ())]
         content = self.contents.get(digest)
-        named = frozenset((key.registry, key.repository) for key in keys)
+        named = frozenset(each for tree in self._naming.get(digest, ()) for each in tree.repositories)
         hosts = {(host_of(registry), repository) for registry, repository in named}
         labelled = () if content is None else content.sources
         return named.union(each for each in labelled if (host_of(each[0]), each[1]) not in hosts)
@@ -113,7 +151,28 @@ class Inventory:
     def missing(self, name: str) -> list[Descriptor]:
         """Return the known parts of this image that are missing."""
         entry = self._entries.get(name)
-        return [] if entry is None else [each for each in entry.named if each.digest not in self.contents]
+        parts = () if entry is None else self._trees[entry.image.target.digest].parts.values()
+        return [each for each in parts if each.digest not in self.contents]
+
+    def over_budget(self) -> dict[Key, str]:
+        """Return the names of the images that are skipped because of a budget, with the reasons."""
+        trees = (each for each in self._trees.values() if each.state in (_TreeState.TOO_LARGE, _TreeState.EVICTED))
+        return {entry.key: tree.problem for tree in trees for entry in tree.entries.values()}
+
+    def manifest(self, digest: Digest, read: ReadBytes, room: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
+        """Return a manifest from memory, or else read it, unless it is known to weigh more than `room`."""
+        if (manifest := self._parsed.get(digest)) is not None:
+            return manifest
+        if digest in self.contents and (weight := self._weights.get(digest, self.size(digest))) > room:
+            return Manifest.unusable(weight, f"{digest} is too large")
+        if (content := read(digest)) is None:
+            return None
+        manifest = to_manifest(content, str(digest))
+        if Digest.of(content, digest.algorithm) == digest:  # a damaged file may be replaced
+            self._parsed[digest] = manifest
+            if digest in self.contents:
+                self._weights[digest], self.read_types[digest] = manifest.weight, manifest.media_type
+        return manifest
 
     # -- single changes -------------------------------------------------------
 
@@ -124,7 +183,7 @@ class Inventory:
         if known is not None:  # content from an event has no labels yet
             content = replace(
                 content,
-                sources=content.sources | known.sources,
+                sources=content.sources if content.sources >= known.sources else content.sources | known.sources,
                 committed_at=content.committed_at or known.committed_at,
             )
         self._store(digest, content)
@@ -136,21 +195,18 @@ class Inventory:
             return
         self.read_types.pop(digest, None)
         self.verified.pop(digest, None)
-        for name in self._naming.get(digest, ()):
-            entry = self._entries[name]
-            if entry.image.target.digest == digest:
-                entry.awaits |= {digest}
-                self._tell(entry)
+        self._weights.pop(digest, None)
+        for entry in self._entries_of(digest):
+            self._tell(entry)
         self._changes.append(lambda watcher: watcher.removed(digest))
 
     def put_image(self, image: Image) -> None:
         """Set the target of an image name. A name that is not a valid reference is skipped."""
         self._touched.add(image.name)
         name, entry = image.name, self._entries.get(image.name)
-        if entry is not None and entry.image.target == image.target:
+        if entry is not None and entry.image.target.digest == image.target.digest:
             entry.image = image
-            if entry.is_valid:  # the image may have been pulled again, which confirms the tag
-                self._tell(entry)
+            self._tell(entry)  # the image may have been pulled again, which confirms the tag
             return
         if entry is None:
             try:
@@ -159,14 +215,10 @@ class Inventory:
                 self._skip(name, str(error))
                 return
             entry = self._entries[name] = self._by_key.setdefault(key, {})[name] = _Entry(image, key)
-        entry.image, entry.is_valid = image, False
-        self._set_named(entry, (image.target,))
-        if image.target.digest in self.contents:
-            self._unread[name] = None
         else:
-            entry.awaits = frozenset((image.target.digest,))
-            self._unread.pop(name, None)
-            self._tell(entry)
+            self._detach(entry)
+        entry.image = image
+        self._attach(entry)
 
     def drop_image(self, name: str) -> None:
         """Remove an image name. Its blobs stay until they are removed themselves."""
@@ -203,102 +255,196 @@ class Inventory:
         for name, image in listed.items():
             if name not in touched:
                 self._put_listed(image)
+        self._retry()
 
     def _put_listed(self, image: Image) -> None:
         self.put_image(image)
         if image.target.digest not in self.contents:
             self._skip(image.name, f"its target {image.target.digest} is not in the store")
-        elif image.name in self.skipped and image.name in self._entries:
-            self._unread[image.name] = None  # its manifest was invalid, but the damaged file may have been replaced
+
+    def _retry(self) -> None:
+        """Queue the images for which another walk may have another result."""
+        room = self._max_weight - self.weight
+        for tree in sorted(self._trees.values(), key=lambda each: each.weight):
+            tree.walked = 0
+            if tree.state is _TreeState.EVICTED and tree.weight <= room:
+                room -= tree.weight
+                self._queue(tree)
+            elif tree.state is _TreeState.INVALID or not self.contents.keys().isdisjoint(tree.awaits):
+                self._queue(tree)
 
     # -- manifests and changes ------------------------------------------------
 
-    def settle(self, read: ReadManifest) -> None:
+    def settle(self, read: ReadBytes, pause: Callable[[int], None] = lambda _weight: None) -> None:
         """Read the manifests that arrived since the last call, and tell the watcher. Call this after every change.
 
-        If a manifest can't be read now (`StoreError`), the next call tries it again.
+        If a manifest can't be read now (`StoreError`), the next call tries it again. Long work is interrupted by calls
+        of `pause`, which gets the weight of the work since its last call.
         """
-        failed: set[str] = set()
-        while (name := next((name for name in self._unread if name not in failed), None)) is not None:
-            try:
-                self._read(self._entries[name], read)
-            except StoreError:
-                failed.add(name)
-        while self._changes and self.watcher is not None:
-            self._changes.popleft()(self.watcher)
-        if self._renamed and self.watcher is not None:
-            renamed, self._renamed = self._renamed, set()
-            self.watcher.renamed(renamed)
+        work = 0
+
+        def worked(weight: int) -> None:
+            nonlocal work
+            if (work := work + weight) >= MAX_TURN_WEIGHT:
+                pause(work)
+                work = 0
+
+        unfinished: list[_Tree] = []
+        try:
+            while self._unread:
+                unfinished.append(tree := self._unread.popitem()[0])
+                with suppress(StoreError):
+                    self._read(tree, read)
+                    unfinished.pop()
+                self._notify(worked)
+                worked(min(tree.weight, MAX_IMAGE_WEIGHT))
+        finally:
+            self._unread.update((tree, None) for tree in unfinished if tree.entries)
+        self._notify(worked)
+
+    def _notify(self, worked: Callable[[int], None]) -> None:
+        while self.watcher is not None and (self._changes or self._renamed):
+            if self._changes:
+                self._changes.popleft()(self.watcher)
+                worked(_CHANGE_WEIGHT)
+            elif (digest := self._renamed.pop()) in self.contents:
+                self.watcher.renamed((digest,))
+                worked(_CHANGE_WEIGHT * (1 + sum(len(tree.repositories) for tree in self._naming.get(digest, ()))))
+
+    def _entries_of(self, target: Digest) -> Iterable[_Entry]:
+        return self._trees[target].entries.values() if target in self._trees else ()
 
     def _is_shown(self, entry: _Entry) -> bool:
-        return entry.is_valid and entry.image.target.digest in self.contents
+        target = entry.image.target.digest
+        return self._trees[target].state is _TreeState.VALID and target in self.contents
 
     def _store(self, digest: Digest, content: ContentInfo) -> None:
-        if (known := self.contents.get(digest)) is None:
+        known, self.contents[digest] = self.contents.get(digest), content
+        if known is None:
             self._changes.append(lambda watcher: watcher.added(digest))
-            names = self._naming.get(digest, ())
-            self._unread.update((name, None) for name in names if digest in self._entries[name].awaits)
+            for tree in self._naming.get(digest, ()):
+                # The manifests of a large index can arrive one by one. Then the next listing reads the rest at once.
+                if digest == tree.target.digest or (digest in tree.awaits and tree.walked < MAX_IMAGE_WEIGHT):
+                    self._queue(tree)
         elif known.sources != content.sources:
             self._renamed.add(digest)
-        self.contents[digest] = content
+
+    def _queue(self, tree: _Tree) -> None:
+        if tree.target.digest in self.contents:
+            self._unread[tree] = None
 
     def _remove(self, name: str) -> None:
         if (entry := self._entries.get(name)) is None:
             return
-        entry.is_valid = False
-        self._tell(entry)
-        self._set_named(entry, ())
+        if entry.told is not None:
+            self._changes.append(lambda watcher: watcher.tagged(name, None))
+        self._detach(entry)
         del self._entries[name], self._by_key[entry.key][name]
         if not self._by_key[entry.key]:
             del self._by_key[entry.key]
-        self._unread.pop(name, None)
 
-    def _read(self, entry: _Entry, read: ReadManifest) -> None:
+    def _attach(self, entry: _Entry) -> None:
+        """Add a name to the tree of its target."""
+        target, repository = entry.image.target, (entry.key.registry, entry.key.repository)
+        if (tree := self._trees.get(target.digest)) is None:
+            tree = self._trees[target.digest] = _Tree(target)
+            self._set_parts(tree, {target.digest: target})
+            self._queue(tree)
+        self._renamed.update((target.digest,) if repository in tree.repositories else tree.parts)
+        tree.entries[entry.image.name] = entry
+        tree.repositories[repository] += 1
+        if tree not in self._unread:
+            self._publish(tree, entry)
+
+    def _detach(self, entry: _Entry) -> None:
+        """Remove a name from its tree, and the tree with its last name."""
+        tree, repository = self._trees[entry.image.target.digest], (entry.key.registry, entry.key.repository)
+        del tree.entries[entry.image.name]
+        tree.repositories[repository] -= 1
+        self._renamed.add(tree.target.digest)
+        if not tree.repositories[repository]:
+            del tree.repositories[repository]
+            self._renamed.update(tree.parts)
+        if not tree.entries:
+            self._set_parts(tree, {})
+            self._hold(tree, ())
+            self._unread.pop(tree, None)
+            del self._trees[tree.target.digest]
+
+    def _read(self, tree: _Tree, read: ReadBytes) -> None:
         """Read the manifests of an image, to find out what the image consists of."""
-        name, target, missing = entry.image.name, entry.image.target, set[Digest]()
+        room, unreadable = MAX_IMAGE_WEIGHT, set[Digest]()
 
-        def read_or_await(digest: Digest) -> bytes | None:
-            content = read(digest)
-            if content is None and digest not in self.contents:
-                missing.add(digest)
-            return content
+        def read_within_budget(digest: Digest) -> Manifest | None:
+            nonlocal room
+            if (manifest := self.manifest(digest, read, room)) is not None:
+                room -= manifest.weight
+            elif digest in self.contents:
+                unreadable.add(digest)
+            return manifest
 
-        named: tuple[Descriptor, ...] = (target,)
-        problem = ""
-        try:
-            named = walk(target, read_or_await)
-        except MalformedManifest as error:
-            problem = str(error)  # the image is not served by its name, but its target is served by digest
-        if self._entries.get(name) is not entry or entry.image.target != target:
-            return  # the image was changed while its manifests were read
-        self._unread.pop(name, None)
-        self._set_named(entry, named)
-        entry.awaits = frozenset(missing)
-        if any(digest in self.contents for digest in missing):  # missing content has arrived in the meantime
-            self._unread[name] = None
-        if problem:
-            self._skip(name, problem)
+        found = walk(tree.target, read_within_budget)
+        if not tree.entries:
+            return  # the image was removed while its manifests were read
+        tree.weight, tree.walked = found.weight, tree.walked + found.weight
+        # A skipped image holds its manifests too. Otherwise each further image that lists them would parse them again.
+        self._hold(tree, tuple(found.manifests.values()))
+        if found.weight > MAX_IMAGE_WEIGHT:
+            problem = f"its manifests are over the budget of an image ({MAX_IMAGE_WEIGHT >> 20} MiB of memory)"
+            self._set_state(tree, _TreeState.TOO_LARGE, problem)
+        elif (top := found.manifests.get(tree.target.digest)) is not None and top.problem:
+            self._set_state(tree, _TreeState.INVALID, top.problem)
         else:
-            self.skipped.pop(name, None)
-            entry.is_valid = True
-            self._tell(entry)
+            self._set_parts(tree, found.parts)
+            self._set_state(tree, _TreeState.VALID)
+            tree.awaits = frozenset(found.missing - unreadable)
+            if not self.contents.keys().isdisjoint(tree.awaits):  # missing content has arrived in the meantime
+                self._queue(tree)
+        self._evict()
 
-    def _set_named(self, entry: _Entry, named: tuple[Descriptor, ...]) -> None:
-        name = entry.image.name
-        self._renamed.update(each.digest for each in (*entry.named, *named))
-        for each in entry.named:
-            names = self._naming[each.digest]
-            del names[name]
-            if not names:
-                del self._naming[each.digest]
-        entry.named = named
-        for each in named:
-            self._naming.setdefault(each.digest, {})[name] = each.media_type
+    def _evict(self) -> None:
+        """Give up the largest images until the rest fit the node's budget. Among equals, the newest goes first."""
+        while self.weight > self._max_weight:
+            holding = (each for each in reversed(self._trees.values()) if each.manifests)
+            tree = max(holding, key=lambda each: each.weight)
+            self._hold(tree, ())
+            if tree.state is not _TreeState.TOO_LARGE:
+                budget = f"the node's budget for manifests ({self._max_weight >> 20} MiB of memory)"
+                self._set_state(tree, _TreeState.EVICTED, f"{budget} is full, and this image is among the largest")
+
+    def _hold(self, tree: _Tree, manifests: tuple[Manifest, ...]) -> None:
+        self.weight += sum(each.weight for each in manifests) - sum(each.weight for each in tree.manifests)
+        tree.manifests = manifests
+
+    def _set_state(self, tree: _Tree, state: _TreeState, problem: str = "") -> None:
+        tree.state, tree.problem, tree.awaits = state, problem, frozenset()
+        if problem:  # the image is not served by its name, but its blobs are served by digest
+            self._set_parts(tree, {tree.target.digest: tree.target})
+        self._renamed.add(tree.target.digest)
+        for entry in tree.entries.values():
+            self._publish(tree, entry)
+
+    def _set_parts(self, tree: _Tree, parts: Mapping[Digest, Descriptor]) -> None:
+        for digest in tree.parts.keys() ^ parts.keys():
+            if digest in self.contents:
+                self._renamed.add(digest)
+            if digest in parts:
+                self._naming.setdefault(digest, []).append(tree)
+            elif self._naming[digest] == [tree]:
+                del self._naming[digest]
+            else:
+                self._naming[digest].remove(tree)
+        tree.parts = parts
+
+    def _publish(self, tree: _Tree, entry: _Entry) -> None:
+        """Show or skip a name, as the state of its tree demands."""
+        if tree.problem:
+            self._skip(entry.image.name, tree.problem)
+        else:
+            self.skipped.pop(entry.image.name, None)
+        self._tell(entry)
 
     def _skip(self, name: str, reason: str) -> None:
-        if (entry := self._entries.get(name)) is not None:
-            entry.is_valid = False
-            self._tell(entry)
         if self.skipped.get(name) != reason:
             self.skipped[name] = reason
             log.warning("image skipped", image=name[:_SHOWN_NAME], reason=reason)

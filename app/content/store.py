@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
+import gevent
 import structlog
 from gevent.event import Event
 
 from app.content.blob import is_hollow
-from app.content.inventory import Inventory
+from app.content.inventory import MAX_TURN_WEIGHT, Inventory
 from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreError, StoreWatcher
-from app.content.walk import MAX_MANIFEST_BYTES, has_config, media_type_of
+from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest, has_config
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.telemetry.metrics import Metrics
@@ -23,6 +24,8 @@ log = structlog.get_logger()
 
 #: Duration of a quarantine if the store can't notice the end of the fault. Others last until the file changes.
 _QUARANTINE_S = 600.0
+#: Long work on manifests pauses for a second for each such weight, so that requests get a part of the time.
+_MAX_WEIGHT_PER_S = 64 << 20
 
 
 class ContentReader(Protocol):
@@ -120,9 +123,16 @@ class ContentStore:
             raise NotFound(f"{key} has no manifest and config for {platform} here")
         return image
 
-    def read_manifest(self, digest: Digest) -> bytes | None:
-        """Return the bytes of a manifest or index, or None if it is missing. Raises `StoreUnavailable`."""
-        return self.reader.read(digest, MAX_MANIFEST_BYTES + 1) if self._has(digest) else None
+    def read_manifest(self, digest: Digest) -> Manifest | None:
+        """Return a manifest or index, or None if it is missing. Raises `StoreUnavailable`. May switch greenlets."""
+        return self.load_manifest(digest) if self._has(digest) else None
+
+    def load_manifest(self, digest: Digest, room: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
+        """Like `read_manifest`, but also for a file that is not listed yet. `room`: see `Inventory.manifest`."""
+        manifest = self.inventory.manifest(digest, self._read_bytes, room)
+        if manifest is not None and manifest.weight >= MAX_TURN_WEIGHT:
+            _pause(min(manifest.weight, MAX_IMAGE_WEIGHT))
+        return manifest
 
     def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
         """Add an entry to the manifest's `ContentInfo.confirmations`, in the background. Most stores can't."""
@@ -193,9 +203,9 @@ class ContentStore:
     def announce(self) -> None:
         """Read new manifests and report all changes. Call this after every change of the inventory.
 
-        May switch greenlets if `reader.read` does.
+        May switch greenlets if `reader.read` does, or if there is much to do.
         """
-        self.inventory.settle(lambda digest: self.reader.read(digest, MAX_MANIFEST_BYTES + 1))
+        self.inventory.settle(self._read_bytes, _pause)
         self._metrics.store_skipped_images.set(len(self.inventory.skipped))
 
     def lose(self, digest: Digest, reason: str) -> None:
@@ -211,6 +221,9 @@ class ContentStore:
             return False
         state, until = self._quarantine[digest]
         return self._clock() < until and self.reader.state(digest) == state
+
+    def _read_bytes(self, digest: Digest) -> bytes | None:
+        return self.reader.read(digest, MAX_MANIFEST_BYTES + 1)
 
     def _has(self, digest: Digest) -> bool:
         return digest in self.contents and self.holds(digest, self.inventory.size(digest))
@@ -234,9 +247,14 @@ class ContentStore:
             try:
                 # The first bytes show whether it can be JSON, so layers are not read.
                 if (self.reader.read(digest, 64) or b"").lstrip().startswith(b"{"):
-                    media_type = media_type_of(self.reader.read(digest, MAX_MANIFEST_BYTES) or b"")
+                    manifest = self.load_manifest(digest, MAX_MANIFEST_BYTES)
+                    media_type = "" if manifest is None else manifest.media_type
             except StoreError:
                 return ""
         if digest in self.contents:
-            self.inventory.read_types[digest] = media_type
+            return self.inventory.read_types.setdefault(digest, media_type)
         return media_type
+
+
+def _pause(weight: int) -> None:
+    gevent.sleep(weight / _MAX_WEIGHT_PER_S)

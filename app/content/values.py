@@ -101,7 +101,7 @@ class StoreWatcher(Protocol):
         """The blob can't be served any more."""
 
     def renamed(self, digests: Collection[Digest]) -> None:
-        """The repositories or tags of these blobs may have changed. Some of the blobs may be missing."""
+        """The repositories or tags of these blobs may have changed."""
 
     def tagged(self, name: str, image: Image | None) -> None:
         """The image name is new or points to another digest, or its `updated_at` has changed. None: it was removed."""

@@ -3,12 +3,16 @@
 This module does no I/O: a function passed by the caller reads the manifests. It covers the OCI image spec
 (image-index.md, manifest.md) and Docker's schema 2, which have the same shape. The `subject` of a manifest is not
 followed, because it is another image.
+
+Anybody who may start a pod can bring any image to a node. So each manifest has a *weight*: its bytes, plus a fixed
+amount for each entry. The weight is a bound for the bytes read, the time to parse them, and the memory that is kept.
 """
 
 import json
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from app.content.values import Descriptor
@@ -19,22 +23,27 @@ from app.oci.platform import platform_of
 
 # The same limit as containerd's (`MaxManifestSize` in its resolver): 4.2 MiB. containerd's factors are 1048 too.
 MAX_MANIFEST_BYTES = 4 * 1048 * 1048
-# Maximum number of digests in one image. After that no more manifests are read, because an index of large manifests
-# could fill the memory. The remaining blobs are still served by digest.
-_MAX_NAMED = 10_000
+#: The budget of an image: the weight of all its manifests on this node. That is enough for 2,000 layers.
+MAX_IMAGE_WEIGHT = 4 << 20
+# The bytes of memory that the inventory needs for one entry of a manifest, without its texts.
+_ENTRY_WEIGHT = 512
+# The further bytes for a blob that is on the node. Configs and layers count as such in advance.
+_BLOB_WEIGHT = 1024
+# Further entries of a manifest are not parsed, since it is over the budget in any case.
+_MAX_ENTRIES = MAX_IMAGE_WEIGHT // _ENTRY_WEIGHT
+# Maximum characters of a media type (RFC 6838, 4.2).
+_MAX_TYPE_LENGTH = 255
 # The image spec's sizes are int64. A much larger one can't be converted to a float.
 _MAX_SIZE = 2**63 - 1
 
 _WALKED = IMAGE_TYPES | {""}
-
-ReadManifest = Callable[[Digest], bytes | None]
 
 
 class MalformedManifest(Exception):
     """The content is not a valid manifest or index, or exceeds a limit."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Manifest:
     """The parts of an index or manifest that this program needs."""
 
@@ -42,46 +51,79 @@ class Manifest:
     children: tuple[Descriptor, ...]
     platforms: tuple[str, ...]  # one for each child, see `platform_of`
     is_index: bool
+    weight: int
+    problem: str = ""  # see `unusable`
+
+    @classmethod
+    def unusable(cls, weight: int, problem: str) -> "Manifest":
+        """Stand in for content that is invalid or too large. It has no media type, and lists nothing."""
+        return cls("", (), (), True, weight, problem)
 
 
-def walk(target: Descriptor, read: ReadManifest) -> tuple[Descriptor, ...]:
-    """Return the descriptors of all parts of the image, present or missing. The target comes first.
+#: Returns a manifest, or None if it is missing.
+ReadManifest = Callable[[Digest], Manifest | None]
 
-    `read` returns a manifest's bytes, or None if it is missing. Missing manifests, such as those of other platforms,
-    are in the result, but their children are not. The same is true for invalid manifests below the target. Raises
-    `MalformedManifest` if the target itself is invalid, and whatever `read` raises.
+
+@dataclass(frozen=True, slots=True)
+class Walk:
+    """What `walk` has found. It is incomplete if `weight` is above `MAX_IMAGE_WEIGHT`."""
+
+    parts: dict[Digest, Descriptor]  # present or missing; the target comes first
+    manifests: dict[Digest, Manifest]  # together, they are within the budget
+    missing: set[Digest]  # missing manifests, which may add more parts
+    weight: int
+
+
+def walk(target: Descriptor, read: ReadManifest) -> Walk:
+    """Find all parts of the image. Stops at the first manifest that exceeds the budget. Raises whatever `read` raises.
+
+    Missing manifests, such as those of other platforms, are parts, but their children are not. The same is true for
+    invalid manifests.
     """
-    named: dict[Digest, Descriptor] = {target.digest: target}
+    parts, manifests, missing, weight = {target.digest: target}, {}, set(), 0
     waiting = deque([target])
-    while waiting and len(named) < _MAX_NAMED:
+    while waiting:
         descriptor = waiting.popleft()
-        if (content := read(descriptor.digest)) is None:
+        if (manifest := read(descriptor.digest)) is None:
+            missing.add(descriptor.digest)
             continue
-        try:
-            manifest = parse_manifest(content, str(descriptor.digest))
-        except MalformedManifest:
-            if descriptor is target:
-                raise
-            # It may be a layer of another image, which peers would refuse if it had a manifest's type.
-            named[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, "")
-            continue
-        # Use the media type that the content has, not the one that the parent gives.
-        named[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, manifest.media_type)
+        if (weight := weight + manifest.weight) > MAX_IMAGE_WEIGHT:
+            break
+        manifests[descriptor.digest] = manifest
+        # Use the media type that the content has, not the one that the parent gives. It may be a layer of another
+        # image, which peers would refuse if it had a manifest's type.
+        parts[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, manifest.media_type)
         for child in manifest.children:
-            if child.digest in named:
+            if child.digest in parts:
                 continue
-            named[child.digest] = child
+            parts[child.digest] = child
             if manifest.is_index and child.media_type in _WALKED:
                 waiting.append(child)
-    return tuple(named.values())
+    return Walk(parts, manifests, missing, weight)
+
+
+def to_manifest(content: bytes, what: str = "content") -> Manifest:
+    """Like `parse_manifest`, but return `Manifest.unusable` for invalid content."""
+    try:
+        return parse_manifest(content, what)
+    except MalformedManifest as error:
+        return Manifest.unusable(len(content) + _BLOB_WEIGHT, str(error))
 
 
 def media_type_of(content: bytes) -> str:
     """Return the media type of an index or manifest, or "" for other content. Never raises."""
-    try:
-        return parse_manifest(content, "content").media_type
-    except MalformedManifest:
-        return ""
+    return to_manifest(content).media_type
+
+
+def bounded_type(text: str) -> str:
+    """Return a media type or platform to keep in memory. One that can't be valid is replaced."""
+    return _shared(text) if len(text) <= _MAX_TYPE_LENGTH and text.isascii() else "application/octet-stream"
+
+
+@lru_cache(maxsize=256)
+def _shared(text: str) -> str:
+    """Return one object for equal texts. `sys.intern` would never free them in Python 3.12."""
+    return text
 
 
 def _json_object(content: bytes, what: str) -> dict[str, Any]:
@@ -115,8 +157,12 @@ def parse_manifest(content: bytes, what: str) -> Manifest:
     if not isinstance(media_type, str) or (media_type in _WALKED and is_index != (media_type in INDEX_TYPES)):
         raise MalformedManifest(f"{what} has the media type {media_type!r:.100}, which does not fit its shape")
     children = [document["config"], *(layers or ())] if manifests is None else manifests
+    del children[_MAX_ENTRIES:]
     descriptors = tuple(parse_descriptor(child, what) for child in children)
-    return Manifest(media_type, descriptors, tuple(map(platform_of, children)), is_index)
+    platforms = tuple(bounded_type(platform_of(child)) for child in children)
+    blobs = 1 + sum(not is_index or each.media_type not in _WALKED for each in descriptors)
+    weight = len(content) + _ENTRY_WEIGHT * len(descriptors) + _BLOB_WEIGHT * blobs
+    return Manifest(bounded_type(media_type), descriptors, platforms, is_index, weight)
 
 
 def _list(document: dict[str, Any], name: str) -> list[Any] | None:
@@ -138,7 +184,7 @@ def parse_descriptor(document: object, what: str) -> Descriptor:
     if not isinstance(size, int) or isinstance(size, bool) or not 0 <= size <= _MAX_SIZE:
         raise MalformedManifest(f"{what} has a child without a valid size")
     try:
-        return Descriptor(Digest.parse(digest), size, media_type)
+        return Descriptor(Digest.parse(digest), size, bounded_type(media_type))
     except InvalidName as error:
         raise MalformedManifest(f"{what} has a child whose digest {error}") from error
 
@@ -150,21 +196,20 @@ _MAX_READ = 64
 def manifests_for(target: Digest, platform: str, read: ReadManifest) -> Iterator[tuple[Digest, Manifest]]:
     """Yield the present manifests for `platform` at or below `target`, in the order of their index.
 
-    `read` is the same as for `walk`. Raises whatever `read` raises.
+    Like `walk`, it stops at the image's budget. Raises whatever `read` raises.
     """
-    waiting = [target]
+    waiting, weight = [target], 0
     for _ in range(_MAX_READ):
         if not waiting:
             return
-        if (content := read(digest := waiting.pop())) is None:
+        if (manifest := read(digest := waiting.pop())) is None:
             continue
-        try:
-            manifest = parse_manifest(content, str(digest))
-        except MalformedManifest:
-            continue
+        if (weight := weight + manifest.weight) > MAX_IMAGE_WEIGHT:
+            return
         if manifest.is_index:
             children = zip(manifest.children, manifest.platforms, strict=True)
-            waiting += reversed([child.digest for child, its_platform in children if its_platform in ("", platform)])
+            fitting = [child for child, its_platform in children if its_platform in ("", platform)]
+            waiting += [child.digest for child in reversed(fitting) if child.media_type in _WALKED]
         else:
             yield digest, manifest
 

@@ -113,6 +113,8 @@ class ExaminedNode:
             yield Finding("store-stopped", store["problem"])
         if store["files_problem"] is not None:
             yield Finding("content-unreadable", store["files_problem"])
+        if names := store.get("over_budget"):
+            yield Finding("images-over-budget", f"some images are not shared, such as {', '.join(names)}")
         if dropped := store["dropped_layers"]:
             yield Finding("layers-dropped", f"the mirror has dropped {dropped} of the layers of its latest images")
 

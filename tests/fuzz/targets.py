@@ -24,7 +24,7 @@ from app.admin.collector import Collected, ReportRequest
 from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
 from app.content.values import Descriptor
-from app.content.walk import MalformedManifest, walk
+from app.content.walk import MalformedManifest, to_manifest, walk
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import KINDS
 from app.directory.bloom import Bloom
@@ -291,8 +291,7 @@ _GATE = Gate(_ACCESS, _secret, Metrics(), float, str, is_open=False)
 
 def documents(data: bytes) -> None:
     """Decode manifests, indexes and key files."""
-    with suppress(MalformedManifest):
-        walk(Descriptor(Digest.of(b"target"), 1, ""), {Digest.of(b"target"): data}.get)
+    walk(Descriptor(Digest.of(b"target"), 1, ""), {Digest.of(b"target"): to_manifest(data)}.get)
     with suppress(MalformedManifest):
         parse_index(data)
     with suppress(ValueError):

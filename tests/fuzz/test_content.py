@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from app.content.layout import REF_NAME, parse_index
 from app.content.values import Descriptor
-from app.content.walk import MalformedManifest, media_type_of, walk
+from app.content.walk import MalformedManifest, media_type_of, to_manifest, walk
 from app.oci.key import Digest
 from tests.images import build_image
 
@@ -43,15 +43,9 @@ _content = st.binary(max_size=200) | _document.map(lambda document: json.dumps(d
 
 @given(_content, _content)
 def test_walk(content: bytes, child: bytes) -> None:
-    """`walk` lists each digest once, beginning with the manifest itself, or refuses the manifest."""
-    contents = {Digest.of(b"target"): content, Digest.of(b"other"): child}
-    try:
-        named = walk(TARGET, contents.get)
-    except MalformedManifest:
-        return
-    digests = [found.digest for found in named]
-    assert digests[0] == TARGET.digest
-    assert len(digests) == len(set(digests)) <= 10_000
+    """`walk` begins with the manifest itself, whatever its bytes are."""
+    manifests = {Digest.of(b"target"): to_manifest(content), Digest.of(b"other"): to_manifest(child)}
+    assert next(iter(walk(TARGET, manifests.get).parts)) == TARGET.digest
 
 
 @given(_content)

@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,6 +34,7 @@ from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreError, StoreUnavailable
+from app.content.walk import bounded_type
 from app.oci.key import Digest
 
 # While gRPC waits for a stream, it wakes up at this interval, only so that Python can handle signals. By default, that
@@ -172,12 +173,12 @@ class ContainerdApi:
             raise NotFound(f"containerd: the target of {name} has an invalid digest")
         return image
 
-    def contents(self) -> dict[Digest, ContentInfo]:
-        """Return all blobs of the namespace, except for those with an unknown digest algorithm."""
+    def contents(self, is_wanted: Callable[[Digest], bool] = lambda _digest: True) -> dict[Digest, ContentInfo]:
+        """Return the wanted blobs of the namespace, except for those with an unknown digest algorithm."""
         found = {}
         for reply in self._stream("content.v1.Content/List", Empty(), pb.ListContentResponse):
             for info in reply.info:
-                if (digest := Digest.parse_or_none(info.digest)) is not None:
+                if (digest := Digest.parse_or_none(info.digest)) is not None and is_wanted(digest):
                     found[digest] = to_content(info)
         return found
 
@@ -457,7 +458,7 @@ def to_image(image: pb.Image) -> Image | None:
     """Convert an image's record. Returns None if the target's digest is invalid."""
     if (digest := Digest.parse_or_none(image.target.digest)) is None:
         return None
-    target = Descriptor(digest, image.target.size, to_text(image.target.media_type))
+    target = Descriptor(digest, image.target.size, bounded_type(to_text(image.target.media_type)))
     return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at))
 
 
@@ -467,16 +468,22 @@ def _seconds(at: Timestamp) -> float:
 
 def to_content(info: pb.Info) -> ContentInfo:
     """Convert a blob's record. Its labels contain the repositories it was pulled from, without the registry's port."""
-    sources = set()
-    for label in info.labels:
-        name = to_text(label.key)
-        if name.startswith(_SOURCE_LABEL):
-            host = name.removeprefix(_SOURCE_LABEL)
-            host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
-            sources |= {(host, repository) for repository in to_text(label.value).split(",") if repository}
+    prefix = _SOURCE_LABEL.encode()
+    sources = _to_sources(frozenset((each.key, each.value) for each in info.labels if each.key.startswith(prefix)))
     labels = (_CONFIRMATION.fullmatch(to_text(label.key + b"=" + label.value)) for label in info.labels)
     confirmations = frozenset((int(each[1], 16), float(each[2])) for each in labels if each)
-    return ContentInfo(info.size, frozenset(sources), _seconds(info.created_at) or None, confirmations)
+    return ContentInfo(info.size, sources, _seconds(info.created_at) or None, confirmations)
+
+
+@lru_cache(maxsize=256)
+def _to_sources(labels: frozenset[tuple[bytes, bytes]]) -> frozenset[tuple[str, str]]:
+    """Convert the source labels. The blobs of an image share the result, since it may have many repositories."""
+    sources = set()
+    for name, repositories in labels:
+        host = to_text(name).removeprefix(_SOURCE_LABEL)
+        host = f"[{host}]" if ":" in host else host  # image names write IPv6 addresses in brackets, labels don't
+        sources |= {(host, repository) for repository in to_text(repositories).split(",") if repository}
+    return frozenset(sources)
 
 
 def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequence[pb.Plugin]) -> str | None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 
 import gevent
@@ -67,6 +67,9 @@ _LABEL_PAUSES_S, _MANIFEST_PAUSES_S = _LOOKUP_PAUSES_S[6:], _LOOKUP_PAUSES_S[3:]
 # event of its image tells its repository, and the next listing its labels.
 _LISTED_LATER_BYTES = 1024 * 1024
 _MAX_LOOKUPS = 2_000  # maximum number of unfinished lookups: the layers of 100 images. A listing finds further blobs
+#: Maximum number of blobs in a listing that are not part of a known image, such as those of images over their budget.
+#: Further ones are not served. After a start no image is known yet, so the second listing adds the rest.
+MAX_LOOSE_BLOBS = 20_000
 
 
 class ContainerdStore(ContentStore):
@@ -197,7 +200,7 @@ class ContainerdStore(ContentStore):
         self.inventory.put_image(image)
         self.announce()
         # If the content was already pulled under another name or into another namespace, no file event announces it.
-        for missing in self.inventory.missing(name):
+        for missing in in_turns(self.inventory.missing(name)):
             if self.holds(missing.digest, missing.size):
                 self._look_up(missing.digest)
             elif missing.digest == image.target.digest:  # containerd has this manifest, but its file is not here
@@ -293,7 +296,12 @@ class ContainerdStore(ContentStore):
         recent = time.monotonic() - _RECORDED_S
         # List images first, so that blobs of listed images are only missing if they were deleted.
         images = self._api.images()
-        contents = self._api.contents()
+        targets, loose = {image.target.digest for image in images}, count()
+        contents = self._api.contents(
+            lambda digest: (
+                digest in targets or self.inventory.media_type(digest) is not None or next(loose) < MAX_LOOSE_BLOBS
+            )
+        )
         present = self._present(contents)
         lacking = (digest for digest in contents.keys() - present.keys() if contents[digest].size)
         if self._files is not None and self._is_foreign(self._files, lacking):

@@ -193,3 +193,12 @@ def test_obstacles(bench: Bench) -> None:
     explained = bench.explain()
     assert [each.check for each in explained.obstacles] == ["hosts-missing"]
     assert explained.summary.endswith("But a fault may keep containerd from the mirror.")
+
+
+@pytest.mark.parametrize("options", [{}, {"registry_filter": "nginx"}], ids=["admitted", "excluded"])
+def test_an_image_over_its_budget(bench: Bench, options: dict[str, str]) -> None:
+    """The explanation gives the reason. The status names the image unless it is excluded, since peers get findings."""
+    bench.configure(**options)
+    bench.scene.store.put_image(NAME, build_image([b"%d" % number for number in range(3_000)]))
+    assert "does not share it: its manifests are over the budget" in bench.explain().summary
+    assert bench.scene.status.status().store.over_budget == (() if options else (NAME,))

@@ -45,6 +45,7 @@ def test_status() -> None:
             "keeps_layers": True,
             "kept_bytes": 0,
             "dropped_layers": 0,
+            "over_budget": (),
             "incomplete_images": 0,
             "checked": {"done": 3, "total": 7},
         },

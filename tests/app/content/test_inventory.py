@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from structlog.testing import capture_logs
 
-from app.content.inventory import Inventory
+from app.content.inventory import Inventory, ReadBytes
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreUnavailable
-from app.content.walk import MalformedManifest, ReadManifest, walk
+from app.content.walk import media_type_of, walk
 from app.oci.key import Digest, InvalidName, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from tests.contracts.content_store import BlobAdded, BlobRemoved, Change, RecordingWatcher, Tagged, Untagged
-from tests.images import TestBlob, TestImage, build_image, build_index
+from tests.images import TestBlob, TestImage, build_image, build_index, parsing
 
 NAME = "registry.test/team/app:1"
 KEY = parse_image_name(NAME)
@@ -46,7 +46,7 @@ class Owner:
     def listing(self) -> dict[Digest, ContentInfo]:
         return {digest: ContentInfo(len(content)) for digest, content in self.contents.items()}
 
-    def settled(self, read: ReadManifest | None = None) -> list[Change]:
+    def settled(self, read: ReadBytes | None = None) -> list[Change]:
         """Return the calls to the watcher."""
         self.inventory.watcher = watcher = RecordingWatcher()
         self.inventory.settle(read or self.contents.get)
@@ -529,22 +529,18 @@ class InventoryMachine(RuleBasedStateMachine):
         for image in names.values():
             try:
                 key = parse_image_name(image.name)
-                named = walk(image.target, contents.get)
             except InvalidName:
                 continue
-            except MalformedManifest:
-                named = (image.target,)
-            if digest in {found.digest for found in named}:
+            if digest in walk(image.target, parsing(contents)).parts:
                 pairs.add((key.registry, key.repository))
         return pairs
 
     def _can_be_shown(self, image: Image) -> bool:
         try:
             parse_image_name(image.name)
-            walk(image.target, self.owner.contents.get)
-        except (InvalidName, MalformedManifest):
+        except InvalidName:
             return False
-        return image.target.digest in self.owner.contents
+        return bool(media_type_of(self.owner.contents.get(image.target.digest, b"")))
 
 
 InventoryMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

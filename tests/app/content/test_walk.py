@@ -6,15 +6,24 @@ from dataclasses import replace
 import pytest
 
 from app.content.values import Descriptor
-from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, has_config, media_type_of, walk
+from app.content.walk import (
+    MAX_MANIFEST_BYTES,
+    MalformedManifest,
+    Manifest,
+    has_config,
+    media_type_of,
+    parse_manifest,
+    to_manifest,
+    walk,
+)
 from app.oci.key import ALGORITHMS, Digest
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
-from tests.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest
+from tests.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest, parsing
 
 
 def _walk(top: TestBlob, *blobs: TestBlob) -> dict[Digest, str]:
     contents = {blob.digest: blob.content for blob in (top, *blobs)}
-    return {found.digest: found.media_type for found in walk(top.descriptor, contents.get)}
+    return {found.digest: found.media_type for found in walk(top.descriptor, parsing(contents)).parts.values()}
 
 
 def _top(**document: object) -> TestBlob:
@@ -24,7 +33,7 @@ def _top(**document: object) -> TestBlob:
 def test_manifest() -> None:
     """A manifest refers to its config and layers. The result begins with the manifest itself."""
     image = build_image([b"one", b"two"])
-    found = walk(image.target, {image.digest: image.manifest.content}.get)
+    found = tuple(walk(image.target, parsing({image.digest: image.manifest.content})).parts.values())
     assert found == (image.target, image.config.descriptor, *(layer.descriptor for layer in image.layers))
 
 
@@ -74,7 +83,7 @@ def test_shared_layers() -> None:
     """Content that several manifests refer to is returned once."""
     one, two = build_image([b"base", b"one"]), build_image([b"base", b"two"], "linux/arm64")
     index = build_index({"linux/amd64": one, "linux/arm64": two})
-    named = walk(index.target, {digest: blob.content for digest, blob in index.blobs.items()}.get)
+    named = walk(index.target, parsing(holding(index))).parts.values()
     assert len(named) == len({found.digest for found in named}) == len(index.blobs)
 
 
@@ -170,27 +179,27 @@ def test_malformed(document: object, reason: str) -> None:
     """Each kind of invalid manifest raises `MalformedManifest` with a specific text."""
     top = TestBlob(json.dumps(document).encode(), OCI_INDEX)
     with pytest.raises(MalformedManifest, match=reason):
-        _walk(top)
+        parse_manifest(top.content, "it")
 
 
 def test_too_large() -> None:
     """A manifest that exceeds the size limit is not parsed."""
     top = TestBlob(b" " * (MAX_MANIFEST_BYTES + 1), OCI_INDEX)
     with pytest.raises(MalformedManifest, match="bytes"):
-        _walk(top)
+        parse_manifest(top.content, "it")
 
 
-@pytest.mark.parametrize("count", [127, 1_001, 20_000])
+@pytest.mark.parametrize("count", [127, 1_001, 2_000])
 @pytest.mark.parametrize("is_index", [False, True], ids=["layers", "manifests"])
 def test_many_children(count: int, is_index: bool) -> None:
-    """A manifest can have any number of layers within its size limit, since artifacts have one for each file."""
+    """A manifest can have thousands of layers, since artifacts have one for each file."""
     children = [{"digest": f"sha256:{number:064x}", "size": 1, "mediaType": OCI_LAYER} for number in range(count)]
     top = _top(manifests=children) if is_index else _top(config=_config(), layers=children)
     assert len(_walk(top)) == 1 + count + (not is_index)
 
 
 def test_too_many_contents() -> None:
-    """After ten thousand digests, no more manifests of an index are read."""
+    """When the budget is used up, no more manifests of an index are read."""
 
     def manifest(number: int) -> TestBlob:
         layers = [TestBlob(b"%d/%d" % (number, layer), OCI_LAYER) for layer in range(999)]
@@ -198,7 +207,7 @@ def test_too_many_contents() -> None:
 
     manifests = [manifest(number) for number in range(11)]
     named = _walk(_top(manifests=[blob.as_json() for blob in manifests]), *manifests)
-    assert len(named) == 1 + 11 + 10 * 1_000
+    assert len(named) == 1 + 11 + 2 * 1_000
 
 
 def test_invalid_child() -> None:
@@ -217,7 +226,7 @@ def test_an_index_cannot_make_a_layer_a_manifest() -> None:
 def test_reader_errors_pass() -> None:
     """An error of the function that reads content is passed to the caller."""
 
-    def read(digest: Digest) -> bytes | None:
+    def read(digest: Digest) -> Manifest | None:
         raise ConnectionError("the daemon is gone")
 
     with pytest.raises(ConnectionError):
@@ -234,7 +243,7 @@ def holding(*images: TestImage, without: bytes = b"") -> dict[Digest, bytes]:
 
 
 def is_usable(contents: dict[Digest, bytes], digest: Digest, platform: str) -> bool:
-    return has_config(digest, platform, contents.get, contents.__contains__)
+    return has_config(digest, platform, parsing(contents), contents.__contains__)
 
 
 def index(*children: TestBlob, **more: object) -> TestBlob:
@@ -291,9 +300,9 @@ def test_the_number_of_manifests_to_read_is_limited() -> None:
     document = {"manifests": [{"digest": str(digest), "size": 1} for digest in manifests]}
     read: list[Digest] = []
 
-    def read_manifest(digest: Digest) -> bytes | None:
+    def read_manifest(digest: Digest) -> Manifest | None:
         read.append(digest)
-        return json.dumps(document).encode()
+        return to_manifest(json.dumps(document).encode())
 
     assert not has_config(Digest.of(b"top"), "linux/amd64", read_manifest, lambda _digest: True)
     assert len(read) < 100

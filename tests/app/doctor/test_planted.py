@@ -360,6 +360,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
     "dropped": (_store(dropped_layers=3), "layers-dropped", "dropped 3", ()),
     "no zone": (_member(zone="b"), "zone-missing", "n1 has no zone, but its peers are in b", ()),
+    "over budget": (_store(over_budget=["a.test/big:1"]), "images-over-budget", "a.test/big:1", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
     "classic store": (_docker(Driver="overlay2", DriverStatus=None), "docker-store-classic", "overlay2", ()),
     "own containerd": (_docker(Containerd={"Address": "/run/own.sock"}), "docker-containerd-differs", "own.sock", ()),

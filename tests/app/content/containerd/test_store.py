@@ -16,7 +16,7 @@ import structlog
 from gevent.queue import Queue
 
 from app.content.containerd.api import ContainerdApi
-from app.content.containerd.store import ContainerdStore
+from app.content.containerd.store import MAX_LOOSE_BLOBS, ContainerdStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
@@ -95,8 +95,8 @@ class FakeApi:
         self.while_listing()
         return listed
 
-    def contents(self) -> dict[Digest, ContentInfo]:
-        listed = dict(self.known)
+    def contents(self, is_wanted: Callable[[Digest], bool]) -> dict[Digest, ContentInfo]:
+        listed = {digest: content for digest, content in self.known.items() if is_wanted(digest)}
         self.known |= self.late
         self.late.clear()
         return listed
@@ -192,6 +192,16 @@ def test_events_during_a_listing(following: Following) -> None:
     following.watcher.wait(
         lambda: following.watcher.tags() == {f"{NAME}:moved": moved.digest, f"{NAME}:fresh": fresh.digest}
     )
+
+
+def test_loose_blobs_are_limited(following: Following) -> None:
+    """Blobs that belong to no known image have a limit. They don't push out the blobs of images."""
+    api, image = following.api, build_image([b"layer"])
+    api.known = {Digest("sha256", f"{number:064x}"): ContentInfo(1) for number in range(MAX_LOOSE_BLOBS)}
+    api.put(b"one too many")
+    api.put_image(f"{NAME}:1", image)
+    following.start()
+    following.watcher.wait(lambda: following.watcher.digests() == image.blobs.keys())
 
 
 def test_stream_breaks(following: Following) -> None:
