@@ -300,7 +300,7 @@ class Node:
     def _build_search(self) -> None:
         """Build the parts that find content in the cluster, and the rule that decides who resolves a tag."""
         config = self._config
-        self._check = RegistryCheck(self._try_pull, self._certs_dir(), self._access.is_containerd)
+        self._check = RegistryCheck(self._try_pull, self._certs_dir, self._access.is_containerd)
         self._registries = Registries(self._check, self.pulls, time.monotonic, self._rng)
         self._resolver = Resolver(
             directory=self.directory,
@@ -340,10 +340,10 @@ class Node:
 
     def _certs_dir(self) -> Path:
         """Return the directory of containerd's hosts.toml files; see `--certs-dir`."""
-        found = None
+        found = self._config.certs_dir
         with suppress(Unreadable):
-            found = ContainerdSettings.from_file(self._config.containerd_config).certs_dir
-        return self._config.certs_dir or found or DEFAULT_CERTS_DIR
+            found = found or ContainerdSettings.from_file(self._config.containerd_config).certs_dir
+        return found or DEFAULT_CERTS_DIR
 
     def _may_serve(self, digest: Digest) -> bool:
         """Return whether this node has the content from an admitted repository. A request can name any repository.

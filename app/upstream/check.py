@@ -58,7 +58,7 @@ class RegistryCheck:
     """
 
     pull: Callable[[str, float], str]
-    certs_dir: Path
+    certs_dir: Callable[[], Path]  # containerd may get another `config_path` while the mirror runs
     is_own_token: Callable[[str], bool]  # whether an `Authorization` header is containerd's credential for a mirror
     _errands: dict[str, _Errand] = field(default_factory=dict, init=False)  # by the random digest
 
@@ -112,7 +112,7 @@ class RegistryCheck:
 
     def _routes(self, timeout_s: float = _CONTROL_S) -> Mapping[str, Route]:
         """Return the routes by directory. If a file is closed to the mirror, containerd brings them."""
-        routes = read_routes(self.certs_dir, self.is_own_token)
+        routes = read_routes(self.certs_dir(), self.is_own_token)
         if all(each is not UNREADABLE for each in routes.values()):
             return routes
         self._run(errand := _Errand(ROUTES_REGISTRY), "control", timeout_s)

@@ -89,7 +89,7 @@ class Scene:
     def __init__(self, lab: Lab, ending: ExitStack) -> None:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
-        self.check = RegistryCheck(api.try_pull, self.node.containerd.certs, lambda _token: False)
+        self.check = RegistryCheck(api.try_pull, lambda: self.node.containerd.certs, lambda _token: False)
         gate = Gate(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
         layer = RedirectLayer(self.check, gate)
         with self.node.namespace.entered():
@@ -160,10 +160,10 @@ def test_checks(shared_lab: Lab) -> None:
         assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
 
         # As on k3s: the mirror can't read the files, so containerd brings it their hosts.
-        check.certs_dir = containerd.config
+        check.certs_dir = lambda: containerd.config
         assert check.works(30)
         assert [check(tag("503", port), 60) for port in (PLAIN, TLS)] == [CheckResult.FAILS] * 2
-        check.certs_dir = containerd.certs
+        check.certs_dir = lambda: containerd.certs
 
         # From containerd 2.1 on, these pulls hold all download slots. That is just when the deadline needs a check.
         others = [gevent.spawn(scene.api.pull, f"{HOST}:{PLAIN}/stuck@sha256:{digit * 64}", 60) for digit in "123"]

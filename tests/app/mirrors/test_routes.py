@@ -27,7 +27,7 @@ def apis(registry: str, certs: Path) -> list[str]:
         urls.append(check.redirect({"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}) or "")
         return "status: 502 Bad Gateway"
 
-    check = RegistryCheck(pull, certs, TOKEN.__eq__)
+    check = RegistryCheck(pull, lambda: certs, TOKEN.__eq__)
     check(parse_image_name(f"{registry}/app:v1"), 1.0)
     return [url.partition("/app/")[0] for url in urls if "/app/" in url]
 

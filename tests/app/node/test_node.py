@@ -257,13 +257,14 @@ def test_node_that_was_not_started(tmp_path: Path) -> None:
 
 
 def test_directory_of_hosts_files(tmp_path: Path) -> None:
-    """Without `--certs-dir`, the mirror reads the hosts.toml files where containerd's configuration says."""
+    """Without `--certs-dir`, the mirror reads the hosts.toml files where containerd's configuration says now."""
     config = tmp_path / "config.toml"
-    config.write_text('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\nconfig_path = "/srv/hosts"\n')
     found = []
     for file, more in ((tmp_path / "none", {}), (config, {}), (config, {"certs_dir": "/given"})):
+        config.write_text("version = 2")
         node = make_node(tmp_path, 1, containerd_config=str(file), **more)
-        found.append(node._registries.check.certs_dir)  # type: ignore[attr-defined]  # it is an `HttpCheck`
+        config.write_text('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\nconfig_path = "/srv/hosts"\n')
+        found.append(node._registries.check.certs_dir())  # type: ignore[attr-defined]  # it is an `HttpCheck`
         node.stop()
     assert found == [Path("/etc/containerd/certs.d"), Path("/srv/hosts"), Path("/given")]
 

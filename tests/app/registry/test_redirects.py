@@ -32,7 +32,7 @@ def test_only_a_running_check_is_redirected(tmp_path: Path) -> None:
         return ""
 
     gate = Gate(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
-    layer = RedirectLayer(RegistryCheck(pull, tmp_path, lambda _token: False), gate)
+    layer = RedirectLayer(RegistryCheck(pull, lambda: tmp_path, lambda _token: False), gate)
     layer.check(parse_image_name("a.test/app:v1"), 1.0)
     assert seen[:2] == [(True, False, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]
     assert seen[2][1:] == (False, "401", None)

@@ -26,7 +26,7 @@ class Containerd:
     """Sends a HEAD request with `headers` to the mirror, and ends with the error that `respond` makes of the URL."""
 
     def __init__(self, certs: Path, respond: Callable[[str], str], headers: Mapping[str, str] = {}) -> None:
-        self.check = RegistryCheck(self._pull, certs, lambda _token: False)
+        self.check = RegistryCheck(self._pull, lambda: certs, lambda _token: False)
         self.targets: list[str | None] = []
         self.environ: dict[str, str] = {}
         self._respond, self._headers = respond, headers
@@ -102,7 +102,7 @@ def test_without_cri(tmp_path: Path) -> None:
     def refuse(_name: str, _timeout_s: float) -> str:
         raise StoreUnavailable("UNIMPLEMENTED")
 
-    check = RegistryCheck(refuse, tmp_path, lambda _token: False)
+    check = RegistryCheck(refuse, lambda: tmp_path, lambda _token: False)
     assert check(TAG, 1.0) is CheckResult.UNKNOWN
     assert not check.works()
 
