@@ -154,6 +154,7 @@ class Containerd:
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
         self.checks = 0
+        self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
         self.resolved_checks: set[str] = set()  # the digests of those that wait for a slot
         self.subscribers: list[Callable[[str], None]] = []
         for name in "ingest", "blobs/sha256":
@@ -299,6 +300,7 @@ class Containerd:
                 pass
             for pieces in _read(response.connection, stop - start, start):
                 writer.add(pieces)
+                self._wait_for_disk(sum(map(len, pieces)))
                 writer.early_ends = 0
                 result.registry_bytes += sum(map(len, pieces)) if address == registry.ADDRESS else 0
             if writer.received == blob.size:
@@ -308,6 +310,12 @@ class Containerd:
         if writer.early_ends > _MOST_EARLY_ENDS:
             raise PullFailed(f"{writer.early_ends} bodies of {blob.digest} have ended at byte {writer.received}")
         return writer.received == stop < blob.size
+
+    def _wait_for_disk(self, written_bytes: int) -> None:
+        """Block while the page cache is full."""
+        self._flushed_at = max(self._flushed_at, LOOP.time) + written_bytes / self.host.disk
+        if (wait_s := self._flushed_at - LOOP.time - self.host.cached / self.host.disk) > 0:
+            gevent.sleep(wait_s)
 
     def _request(self, address: tuple[str, int], method: str, path: str, fields: str = "") -> Response | None:
         """Send a request, and read the head of the response. Return None unless the host has the content."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from random import Random
 
 from tests.clusters.pulls.scenario import MB, NEW, Fault, Host, Image, Outcome, Pull, PullResult, Scenario
@@ -12,10 +13,10 @@ SPREAD_S, _TURN_S = 1.0, 0.2
 
 @dataclass(frozen=True)
 class FleetScenario(Scenario):
-    """Runs in a `FleetWorld`. When the first rollout begins, the registry's speed changes to `later_uplink`."""
+    """Runs in a `FleetWorld`."""
 
-    later_uplink: float = 0.0
-    rollout_at_s: float = 0.0
+    #: Limits the sockets' buffers to what this speed needs. Those for 10 Gbit/s would swallow whole layers.
+    buffered_for: float = inf
 
 
 @dataclass(frozen=True)

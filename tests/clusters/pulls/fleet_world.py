@@ -21,9 +21,9 @@ import app.content.watch
 import app.directory.antientropy
 from app.doctor.regular import NodeDoctor
 from gossip.membership import Member, MembershipListener
-from tests.clusters.pulls import network, registry
+from tests.clusters.pulls import network
 from tests.clusters.pulls.fleet import FleetScenario
-from tests.clusters.pulls.kernel import KERNEL, LOOP, IoWatcher
+from tests.clusters.pulls.kernel import LOOP, IoWatcher
 from tests.clusters.pulls.membership import ModelEngine
 from tests.clusters.pulls.world import World
 
@@ -39,13 +39,9 @@ class FleetWorld(World):
         _Inotify.schedule()
         app.directory.antientropy.MAX_REQUESTS = 0
         NodeDoctor.start = lambda _self: None
-        network.allow_speed(max(host.receives for host in scenario.hosts))
+        network.allow_speed(min(scenario.buffered_for, max(host.receives for host in scenario.hosts)))
         self.engine = _CalmEngine
         super().__init__(scenario, folder)
-        uplink = network.NETWORK.machines[registry.ADDRESS[0]]
-        KERNEL.call_later(
-            self._began - LOOP.time + scenario.rollout_at_s, setattr, uplink, "link", scenario.later_uplink
-        )
 
     def served(self, application: Any) -> Any:
         free_at = 0.0

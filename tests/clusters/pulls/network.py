@@ -12,6 +12,7 @@ from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
+from math import inf
 from types import SimpleNamespace
 
 import gevent.monkey
@@ -41,6 +42,10 @@ class Machine:
     receives: float | None = None
     zone: str = ""
     latency_s: float = 0.0002
+    #: The highest speed at which it sends on one connection.
+    stream: float = inf
+    #: The share of its speed that the link has at the moment.
+    quality: float = 1.0
     is_cut: bool = False
     #: The address of a machine to which there is no route.
     blocked: str = ""
@@ -54,7 +59,7 @@ class Machine:
         NETWORK.machines[self.address] = self
 
     def rate(self, direction: str) -> float:
-        return self.link if direction == "out" else self.receives or self.link
+        return self.quality * (self.link if direction == "out" else self.receives or self.link)
 
     def reaches(self, other: "Machine") -> bool:
         is_blocked = self.blocked == other.address or other.blocked == self.address
@@ -237,7 +242,8 @@ class Network:
             if each.machine.reaches(each.peer.machine)
         }
         left = {link: int(_STEP_S * link[0].rate(link[1])) for both in links.values() for link in both}
-        shares, wanted = dict.fromkeys(links, 0), {each: each.movable() for each in links}
+        shares = dict.fromkeys(links, 0)
+        wanted = {each: int(min(each.movable(), _STEP_S * each.machine.stream)) for each in links}
         for _ in range(_ROUNDS):
             active = [each for each, (out, into) in links.items() if wanted[each] and left[out] and left[into]]
             users = Counter(link for each in active for link in links[each])

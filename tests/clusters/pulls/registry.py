@@ -103,15 +103,18 @@ def read_head(connection: socket) -> str:
 
 
 class Registry:
-    """Serves the images over HTTP. `uplink` is the speed that all nodes share."""
+    """Serves the images over HTTP. `uplink` is the speed that all nodes share, `stream` that of a connection."""
 
-    def __init__(self, images: Sequence[Image], uplink: float) -> None:
+    def __init__(self, images: Sequence[Image], uplink: float, stream: float) -> None:
         #: The faults of the moment, each with the number of requests that have matched.
         self.faults: dict[RegistryFault, int] = {}
+        #: When this number rises, the running bodies end early.
+        self.breaks = 0
         self.images = {image.name: build(image) for image in images}
         self._paths = {f"/v2/{name}/{each.path}": each for name, top in self.images.items() for each in top.walk()}
         self._paths |= {f"/v2/{name}/manifests/{TAG}": top for name, top in self.images.items()}
-        Process("registry", Machine(ADDRESS[0], uplink, latency_s=0.005)).spawn(self._accept)
+        self.machine = Machine(ADDRESS[0], uplink, latency_s=0.005, stream=stream)
+        Process("registry", self.machine).spawn(self._accept)
 
     def _accept(self) -> None:
         listener = socket()
@@ -144,6 +147,9 @@ class Registry:
         start, status = (int(wanted[1]), "206 Partial Content") if wanted else (0, "200 OK")
         client.sendall(f"HTTP/1.1 {status}\r\nContent-Length: {blob.size - start}\r\n\r\n".encode())
         if method == "GET":
+            breaks = self.breaks
             while start < blob.zeros:
+                if self.breaks > breaks:
+                    raise ConnectionAbortedError("the body ends early")
                 start += client.send(ZEROS[: blob.zeros - start])
             client.sendall(blob.tail[start - blob.zeros :])

@@ -14,6 +14,8 @@ OLD, NEW = "1.6.20", "2.4.0"
 NO_DEADLINE = {"max_slowdown": "off"}
 #: The options for a single upload slot. The rate has no other effect: the model of the network does not pace sockets.
 ONE_SLOT = {"upload_rate": "1MB"}
+#: In place of a status: the registry ends the running bodies early, by FIN.
+BREAKS_BODIES = 0
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,11 @@ class Host:
     receives: float | None = None
     #: How long containerd unpacks an image after its last byte.
     unpacks_s: float = 0.0
+    #: The speed at which its disk writes, and the bytes that the page cache takes ahead of the disk.
+    disk: float = inf
+    cached: float = 0.0
+    #: Its link loses up to this share of its speed. The loss changes at random, about once a second.
+    wavers: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -114,6 +121,11 @@ class Scenario:
     #: Decides all random choices during the run.
     seed: int = 0
     registry_faults: Sequence[RegistryFault] = ()
+    #: The highest speed of one connection to the registry.
+    stream: float = inf
+    #: If this is set, it replaces `uplink` at `rollout_at_s`. The pulls before that time prepare the cluster.
+    later_uplink: float | None = None
+    rollout_at_s: float = 0.0
 
     @property
     def size(self) -> int:

@@ -35,7 +35,16 @@ from tests.clusters.pulls.kernel import KERNEL, LOOP, Process, seed_randomness
 from tests.clusters.pulls.membership import ModelEngine
 from tests.clusters.pulls.network import NETWORK, Machine
 from tests.clusters.pulls.registry import Blob, Registry
-from tests.clusters.pulls.scenario import Fault, Host, Mishap, Outcome, PullResult, RegistryFault, Scenario
+from tests.clusters.pulls.scenario import (
+    BREAKS_BODIES,
+    Fault,
+    Host,
+    Mishap,
+    Outcome,
+    PullResult,
+    RegistryFault,
+    Scenario,
+)
 
 _KEY = base64.b64encode(bytes(range(32)))
 _TOKEN = containerd_token(http_key(_KEY))
@@ -117,6 +126,12 @@ class Computer:
         self._may_pull.set()
         self.one_fault = Slots()
         self._start_mirror()
+        if host.wavers:
+            self._waver(host.wavers, Random(world.rng.random()))
+
+    def _waver(self, max_loss: float, rng: Random) -> None:
+        self.machine.quality = 1 - rng.uniform(0, max_loss)
+        KERNEL.call_later(rng.expovariate(1.0), self._waver, max_loss, rng)
 
     def _start_mirror(self) -> None:
         if self._world.scenario.has_mirrors:
@@ -227,7 +242,7 @@ class Computer:
 
     @contextmanager
     def _slow(self) -> Iterator[None]:
-        link, receives = self.machine.link, self.machine.rate("in")
+        link, receives = self.machine.link, self.machine.receives or self.machine.link
         self.machine.link, self.machine.receives = link / 10, receives / 10
         yield
         self.machine.link, self.machine.receives = link, receives
@@ -258,7 +273,7 @@ class World(logging.Handler):
         (folder / "certs.d" / registry.NAME).mkdir(parents=True)
         mirror = f'[host."http://127.0.0.1:7950"]\nheader.Authorization = "{_TOKEN}"\n'
         (folder / "certs.d" / registry.NAME / "hosts.toml").write_text(f'server = "http://{registry.NAME}"\n{mirror}')
-        self._registry = Registry(scenario.images, scenario.uplink)
+        self._registry = Registry(scenario.images, scenario.uplink, scenario.stream)
         self._computers = [Computer(self, number, host) for number, host in enumerate(scenario.hosts)]
         containerds = {each.machine: each.containerd for each in self._computers}
         grpc.insecure_channel = lambda *_, **__: Channel(containerds[LOOP.process.machine])
@@ -275,6 +290,8 @@ class World(logging.Handler):
         for result in self.outcome.pulls:
             computer, image = self._computers[result.pull.host], self._registry.images[result.pull.image]
             pulls.append(computer.containerd.process.spawn(computer.pull, result, image))
+        if scenario.later_uplink:
+            KERNEL.call_later(scenario.rollout_at_s, setattr, self._registry.machine, "link", scenario.later_uplink)
         for fault in scenario.faults:
             KERNEL.spawn(self._cause, fault)
         for registry_fault in scenario.registry_faults:
@@ -296,6 +313,9 @@ class World(logging.Handler):
 
     def _break_registry(self, fault: RegistryFault) -> None:
         gevent.sleep(fault.at_s)
+        if fault.status == BREAKS_BODIES:
+            self._registry.breaks += 1
+            return
         self._registry.faults[fault] = 0
         gevent.sleep(fault.for_s)
         del self._registry.faults[fault]
