@@ -24,7 +24,7 @@ from tests.real.lab.waiting import eventually
 from tests.real.programs import directory
 
 _MACHINE = Path(__file__).with_name("machine.py")
-_ALL_UNUSED = {"imageMaximumGCAge": "2ns"}
+_ALL_UNUSED = {"imageMinimumGCAge": "1ns", "imageMaximumGCAge": "2ns"}
 
 
 class Node:
@@ -104,7 +104,7 @@ class Node:
         file = self._folder / "etc/kubelet.json"
         usual = file.read_text()
         # The kubelet collects when it starts, and after that only every five minutes.
-        file.write_text(json.dumps(json.loads(usual) | {"imageMinimumGCAge": "1ns", **settings}))
+        file.write_text(json.dumps(json.loads(usual) | dict(settings)))
         try:
             self._crash("kubelet")
             eventually(until, 30, f"the kubelet of {self.name} has deleted unused images")
