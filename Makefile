@@ -27,6 +27,7 @@ SIMULATION := $(wildcard tests/clusters/test_*.py)
 PULLS := tests/real/test_pull.py tests/real/test_check.py
 LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
 E2E := $(wildcard tests/e2e/test_*.py)
+PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles/*.toml))
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
 LONGEST := tests/e2e/test_cluster.py tests/app $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
@@ -41,7 +42,7 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 
 .PHONY: help setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
 .PHONY: $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
-.PHONY: demo screenshots vendor
+.PHONY: profiles $(PROFILES) demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
 .DEFAULT_GOAL := help
 
@@ -104,10 +105,17 @@ e2e: setup ## test the chart on a Kubernetes cluster, and other versions of cont
 	@tests/setup/parts.sh catatonit containernetworking-plugins
 	$(SECTION) "programs" tests/setup/programs.sh \
 	  conformance containerd-1.7 containerd-2 coredns docker etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) serf-current)
+	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) $(PROFILES) serf-current)
 
 $(E2E):
 	$(SECTION) "$@" $(PYTEST) $@ $(ARGS)
+
+profiles: setup ## test the promises on nodes with the settings of EKS, AKS, GKE, k3s and others; part of e2e
+	@tests/setup/programs.sh containerd-1.7 helm
+	$(SIDE_BY_SIDE) $(PROFILES)
+
+$(PROFILES): newest-containerd
+	$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
 
 # The first build of containerd 2.4 takes minutes of CPU time, so it runs beside tests that do not need it.
 containerd-2.4 containerd-2.4-chunks tests/e2e/test_chunks.py tests/e2e/test_long_download.py: newest-containerd

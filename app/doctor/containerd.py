@@ -136,8 +136,10 @@ def _pulls_locally(table: Mapping[str, Any]) -> bool:
     """Return whether a plugin's table has a setting that the transfer service lacks.
 
     containerd 2.1 and later then use the CRI plugin's own code. Source: their `CheckLocalImagePullConfigs`.
+    They ignore the older format's table `containerd` if it has no runtimes (`migrateConfig`).
     """
-    settings = {**table.get("containerd", {}), **table}
+    older = table.get("containerd", {})
+    settings = {**(older if "runtimes" in older else {}), **table}
     return (
         any(map(settings.get, ("use_local_image_pull", "discard_unpacked_layers", "image_pull_with_sync_fs")))
         or any(map(settings.get("registry", {}).get, ("mirrors", "configs", "auths")))

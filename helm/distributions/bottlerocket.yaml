@@ -11,6 +11,12 @@
 # the mirror, it tries this name itself, which must fail at once, also while no name server responds. If you have set
 # `https-proxy`, add the name to `no-proxy`. A check can't reach a registry that has a CA of its own, unless the node trusts
 # this CA (`settings.pki`).
+#
+# `*` does not apply to a registry that has its own entry in `mirrors` or `credentials`. Give each of these an entry in
+# `mirrors`, with the address above as its first endpoint.
+podSecurityContext:
+  # SELinux hides /etc/containerd from ordinary pods. Without the hosts.toml files, the mirror notices no outage.
+  seLinuxOptions: {user: system_u, role: system_r, type: control_t, level: s0}
 containerd:
   hosts:
     write: false

@@ -1,4 +1,4 @@
-"""Generates pages of docs/reference from the code: `make reference`."""
+"""Generates pages of the docs from the code: `make reference`."""
 
 import inspect
 import json
@@ -13,8 +13,10 @@ from app.admin.openapi import document
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
 from app.telemetry.metrics import Metrics
+from tests.profiles.profile import PROFILES
 
 FOLDER = Path(__file__).parents[2] / "docs/reference"
+_DISTRIBUTIONS = FOLDER.parent / "how-to/distributions.md"
 
 
 def commands() -> Iterator[str]:
@@ -131,6 +133,24 @@ def findings() -> Iterator[str]:
         yield from (f"### `{name}`", f"*{fault.severity.capitalize()}.* {fault.meaning}", f"**Remedy.** {fault.remedy}")
 
 
+def distributions() -> Iterator[str]:
+    """Yield the paragraphs of the page about the distributions. Only its first table is generated."""
+    head = ("Distribution", "Works", "containerd", "Discards layers", "What to set", "Limit, and its finding")
+    before, _, rest = _DISTRIBUTIONS.read_text().partition(_table(head, []))
+    rows = [
+        (
+            f"[{each.title}]({each.sources[0]})",
+            "after setup" if each.needs_node_setup else "yes",
+            each.containerd,
+            "yes" if each.discards_layers else "no",
+            each.setup,
+            ". ".join(f"{text}: [`{name}`](../reference/findings.md#{name})" for name, text in each.limits.items()),
+        )
+        for each in sorted(PROFILES.values(), key=lambda each: each.title.lower())
+    ]
+    yield from (before.rstrip(), _table(head, rows), rest.partition("\n\n")[2].rstrip())
+
+
 def _names(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
@@ -142,7 +162,8 @@ def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
 
 def pages() -> dict[Path, str]:
     """Return the text of each generated page."""
-    return {FOLDER / f"{page.__name__}.md": "\n\n".join(page()) + "\n" for page in (commands, api, metrics, findings)}
+    paths = {FOLDER / f"{page.__name__}.md": page for page in (commands, api, metrics, findings)}
+    return {path: "\n\n".join(page()) + "\n" for path, page in (paths | {_DISTRIBUTIONS: distributions}).items()}
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ http:
 """
 #: The only credential that the registry accepts after `login_needed`.
 LOGIN = "puller:right"
-_PASSWORDS = "puller:$2b$05$abcdefghijklmnopqrstuu8xaCxxL82bnl.UY74PMksDxIJShppPC\n"
+PASSWORDS = "puller:$2b$05$abcdefghijklmnopqrstuu8xaCxxL82bnl.UY74PMksDxIJShppPC\n"
 # The access log has Apache's combined format: address, two dashes, time, request line, status, bytes.
 _ACCESS = re.compile(
     r'^(?P<client>\S+) \S+ \S+ \[[^]]*\] "(?P<method>\S+) (?P<path>\S+) [^"]*" (?P<status>\d+) (?P<bytes>\d+)'
@@ -87,7 +87,7 @@ class Upstream:
         """Refuse all requests without `LOGIN`, including those of the tests."""
         config, passwords = self._home / "config.yml", self._home / "passwords"
         before = config.read_text()
-        passwords.write_text(_PASSWORDS)
+        passwords.write_text(PASSWORDS)
         self.process.stop()
         config.write_text(f"{before}auth:\n  htpasswd:\n    realm: test\n    path: {passwords}\n")
         self.process.start()

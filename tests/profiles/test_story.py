@@ -1,0 +1,158 @@
+"""The promises hold on each kind of node, from the install to the uninstall."""
+
+import json
+import shutil
+import time
+from collections.abc import Collection, Iterator
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from app.content.containerd.api import ContainerdApi
+from app.doctor.diagnosis import FAULTS, Severity
+from app.oci.key import Digest
+from tests.profiles.installation import COMPANY, PUBLIC, Installation, environment
+from tests.profiles.profile import PROFILES
+from tests.real.lab.command import run
+from tests.real.lab.cri import Call
+from tests.real.lab.image import MEBIBYTE, Image
+from tests.real.lab.node import Node
+from tests.real.lab.upstream import LOGIN
+from tests.real.lab.waiting import eventually
+
+#: The kubelet's pause after the first failed attempt of a pull.
+_BACK_OFF_S = 10
+_DROPPED = "layers-dropped"
+
+
+@pytest.fixture(params=PROFILES)
+def cluster(request: pytest.FixtureRequest) -> Iterator[Installation]:
+    with Installation(request.param) as installation:
+        yield installation
+
+
+def test_story(cluster: Installation) -> None:
+    """All promises hold, except for the profile's limits, which `helm test` names."""
+    first, second = nodes = tuple(cluster.nodes.values())
+    limits = cluster.profile.limits.keys()
+    cluster.boot()
+    own = push(cluster, "rykte")
+    for node in nodes:
+        pull(node, f"{PUBLIC}/rykte:v1", own)
+    first.collect_garbage()
+    assert first.has_whole(own) != cluster.profile.discards_layers
+    files = list(map(cluster.files, nodes))
+    cluster.install()
+
+    share_a_download(cluster, first, second)
+    if _DROPPED not in limits:
+        for node in nodes:
+            fill_the_disk(cluster, node)
+    for registry in (PUBLIC, COMPANY):
+        follow_a_tag(cluster, first, second, registry)
+    survive_an_outage(cluster, first, second)
+    assert_helm_test(cluster, limits - {_DROPPED})
+    if _DROPPED in limits:
+        fill_the_disk(cluster, first)
+        eventually(lambda: first.rykte.api("status")["store"]["dropped_layers"], 20, "layers are dropped")
+        assert_helm_test(cluster, limits)
+
+    assert all(process.is_running() for process in cluster.containers.values())
+    cluster.uninstall()
+    assert list(map(cluster.files, nodes)) == files
+    for registry in (PUBLIC, COMPANY):
+        pull(second, f"{registry}/rykte:v1", own)
+
+
+def share_a_download(cluster: Installation, first: Node, second: Node) -> None:
+    """A node copies a layer that the other one is still downloading."""
+    image, uplink = push(cluster, "shared", size=12 * MEBIBYTE), cluster.upstream.namespace
+    uplink.slow_down(4)
+    calls = []
+    for node in (first, second):
+        calls.append(start_pull(node, f"{PUBLIC}/shared:v1"))
+        eventually(partial(is_downloading, node), 20, f"{node.name} has begun the layer")
+    uplink.full_speed()
+    assert [call.outcome().message for call in calls] == ["", ""]
+    assert first.has_whole(image)
+    assert second.has_whole(image)
+    assert first.rykte.sample("rykte_sent_bytes_total", source="growing")
+
+
+def follow_a_tag(cluster: Installation, holder: Node, node: Node, registry: str) -> None:
+    """A node gets layers that only its peer has. When the tag moves, it gets the new image, which no peer has."""
+    name, old = f"{registry}/app:v1", push(cluster, "app", f"{registry} old")
+    hold(holder, node, name, old)
+    cluster.upstream.forget("app", [Digest.parse(layer.digest) for layer in old.layers])
+    pull(node, name, old)
+    pull(node, name, push(cluster, "app", f"{registry} new"))
+
+
+def survive_an_outage(cluster: Installation, holder: Node, node: Node) -> None:
+    """A wrong password never works while the registry is up. In an outage, the kubelet's second attempt works."""
+    pushed = {}
+    for name in (f"{PUBLIC}/needed:v1", f"{COMPANY}/needed:v1"):
+        pushed[name] = push(cluster, "needed", name)
+        hold(holder, node, name, pushed[name])
+    for pause_s in (0, _BACK_OFF_S):
+        time.sleep(pause_s)
+        assert not start_pull(node, f"{COMPANY}/needed:v1", "puller:wrong").outcome().ok
+    for port in (443, 5443):
+        cluster.upstream.namespace.redirect(port, 1)
+    for name in pushed:
+        assert not start_pull(node, name).outcome().ok
+    time.sleep(_BACK_OFF_S)
+    for name, image in pushed.items():
+        pull(node, name, image)
+    cluster.upstream.namespace.mend()
+
+
+def fill_the_disk(cluster: Installation, node: Node) -> None:
+    """Fill the disk as old images do, to just below the point at which the kubelet removes them."""
+    profile, disk = cluster.profile, shutil.disk_usage(node.containerd.root)
+    reserve = int(environment(node, cluster.pod["containers"][0])["RYKTE_MIN_FREE_DISK"])
+    assert reserve >= profile.eviction_free_percent, "kept layers must not cause evictions"
+    size = disk.total * (profile.image_gc_used_percent - 2) // 100 - disk.used
+    run("fallocate", "--length", str(size), str(node.containerd.root / "old-images"))
+
+
+def assert_helm_test(cluster: Installation, expected: Collection[str]) -> None:
+    """`helm test` examines all nodes completely, and has only these findings."""
+    results = cluster.helm_test()
+    nodes = json.loads(results["doctor"].stdout)["nodes"]
+    assert {each["node"]: each["unchecked"] for each in nodes} == {name: [] for name in cluster.nodes}
+    assert {finding["check"] for each in nodes for finding in each["findings"]} == set(expected)
+    assert bool(results["doctor"].returncode) == any(FAULTS[name].severity != Severity.NOTICE for name in expected)
+    assert results["pull"].returncode == 0
+
+
+def push(cluster: Installation, repository: str, seed: str = "", size: int = 20_000) -> Image:
+    image = Image.of(f"{repository} {seed}", size)
+    cluster.upstream.push(image, repository, "v1")
+    return image
+
+
+def start_pull(node: Node, name: str, login: str = LOGIN) -> Call:
+    return Call(node.containerd.socket, "PullImage", name, 120, login if name.startswith(COMPANY) else "")
+
+
+def pull(node: Node, name: str, image: Image) -> None:
+    """Pull a name, which must lead to this image."""
+    outcome = start_pull(node, name).outcome()
+    assert outcome.ok, outcome.message
+    with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
+        assert [str(each.target.digest) for each in api.images() if each.name == name] == [image.digest]
+
+
+def hold(holder: Node, other: Node, name: str, image: Image) -> None:
+    """Pull an image, let containerd delete what it discards, and wait until the other node knows the holder."""
+    pull(holder, name, image)
+    holder.collect_garbage()
+    assert holder.has_whole(image)
+    references = (name, *image.digests)
+    eventually(lambda: all(holder.name in other.rykte.holders(each) for each in references), 10, f"{name} is known")
+
+
+def is_downloading(node: Node) -> bool:
+    return any(path.stat().st_size > 100_000 for path in node.containerd.content.glob("ingest/*/data"))
