@@ -3,6 +3,7 @@
 | File | What it does |
 | --- | --- |
 | `plan.py` | all decisions for one request: which peer is next, and when the registry is (pure) |
+| `order.py` | which layers containerd should get first (pure) |
 | `settings.py` | the limits of these decisions, and of the bodies |
 | `fetch.py` | does what the plan says, from the request to the last byte |
 | `source.py` | the face to `app/registry`: turns a request into a `Fetch`, and its end into a response |

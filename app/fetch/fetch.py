@@ -18,6 +18,7 @@ from app.content.store import ContentStore
 from app.content.values import Descriptor
 from app.fetch import settings
 from app.fetch.attempts import Attempt
+from app.fetch.order import Rank, rank_of
 from app.fetch.plan import (
     Action,
     Advised,
@@ -25,6 +26,7 @@ from app.fetch.plan import (
     Ask,
     Candidate,
     Copy,
+    Defer,
     Done,
     EmptyResponses,
     Failed,
@@ -86,6 +88,10 @@ class Means:
     metrics: Metrics
     rng: Random
     empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MOST_COUNTED))
+
+    def arrived(self, digest: Digest) -> None:
+        """Call this for each blob that the store gets. If it is ever pulled again, it may be requeued again."""
+        self.empties.pop((digest, 0), None)
 
 
 @dataclass(eq=False, slots=True)
@@ -153,10 +159,11 @@ class Fetch:
                 self._tell(event)
         return isinstance(action, Copy)
 
-    def _do(self, action: Search | Open | Ask | Pause | Replace) -> PlanEvent | None:
+    def _do(self, action: Defer | Search | Open | Ask | Pause | Replace) -> PlanEvent | None:
         share = self._share
         match action:
             case Search(known):
+                self.part.has_had_turn = True
                 searched, hit = self.means.resolver.search(self.query, known, self._last_holder())
                 if hit is not None and self.descriptor is None:
                     self._found(hit)
@@ -169,7 +176,7 @@ class Fetch:
             case Replace(lost) if share is not None:
                 share.replace_root(lost)
                 gevent.sleep(settings.FIRST_PAUSE_S)
-            case Pause(seconds):
+            case Defer(seconds) | Pause(seconds):
                 gevent.sleep(seconds)
         return Done()
 
@@ -186,14 +193,10 @@ class Fetch:
         self._record(self.plan.action)
 
     def _record(self, action: Action) -> None:
-        share = self._share
-        if isinstance(action, Leave):
-            self._resolved("miss")
-        if share is None or not isinstance(action, Leave | SendEmpty):
+        if not isinstance(action, Leave):
             return
-        if isinstance(action, SendEmpty):
-            if action.is_requeued:  # or the pause would count as waiting
-                share.cancelled()
+        self._resolved("miss")
+        if (share := self._share) is None:
             return
         share.end_wait(action.end)
         if action.end is WaitEnd.CANCELLED:
@@ -492,8 +495,10 @@ class Fetch:
         return self.query.client.shares_slots and self._share is not None and (is_starved or self._share.needs_slot)
 
     @property
-    def has_queue(self) -> bool:
-        return self.query.client.shares_slots and self._share is not None and self._share.may_step_back
+    def rank(self) -> Rank:
+        if not self.query.client.shares_slots or self._share is None or self._pull is None:
+            return Rank.DUE
+        return rank_of(self.part, self._pull, self._share.other_pulls, set(self.means.store.ingests()), self.now)
 
     @property
     def silent_s(self) -> float:

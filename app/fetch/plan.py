@@ -12,10 +12,11 @@ the coordinator, and then the next round begins. If the queue is empty, the end 
 
 | The last action is the state | Its events | What follows |
 | --- | --- | --- |
-| `Search` | `Searched` | the next turn; in a wait, perhaps `SendEmpty` |
+| `Search` | `Searched` | the next turn |
 | `Open` | `Opened`; `Failed` | `Copy`; the next turn, or `Leave` if a parent is hopeless |
 | `Copy` | `Slow`; `Failed`; `Again` | the next turn, which is `Copy` for the last source; the next turn; `Open` |
 | `Ask` | `Advised` | `Open`, `Pause`, `Replace`, or the end of the wait |
+| `Defer` | `Done` | `Defer`, `SendEmpty` or the first `Search`; see `order.py` |
 | `Pause` | `Done` | the next turn; in a wait, `SendEmpty`, `Search` or `Ask` |
 | `Replace`, `SendHead` | `Done` | the next turn |
 | `SendEmpty`, `Leave` | | the request has ended |
@@ -30,6 +31,7 @@ from random import Random
 from typing import Protocol, TypeAlias
 
 from app.fetch import settings
+from app.fetch.order import Rank
 from app.herd.messages import MOST_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
 from app.herd.settings import HOLD_S, LEASE_S, MOST_PAUSE_S, SILENT_S
 from app.peers.health import PROOF_BYTES, PeerHealth, PeerState
@@ -75,7 +77,7 @@ class Need:
 class EmptyResponses:
     """Counts the responses for one digest and offset that may have ended without a byte; see `settings.MOST_EMPTY`.
 
-    A response with an early head is counted too, since it may get no body. The count stays after a pull has ended,
+    A response with an early head is counted too, since it may get no body. The count stays until the blob is here,
     because a count that is too high fails no pull. A restart loses the count, so a layer gets empty responses only if
     this process has seen the request for its manifest.
     """
@@ -117,8 +119,8 @@ class Situation(Protocol):
         """Whether containerd needs the request's download slot for other content."""
 
     @property
-    def has_queue(self) -> bool:
-        """Whether other layers wait for the slot, and may be available sooner."""
+    def rank(self) -> Rank:
+        """Whether containerd should get other layers first."""
 
     @property
     def silent_s(self) -> float:
@@ -206,6 +208,13 @@ PlanEvent: TypeAlias = Searched | Opened | Slow | Failed | Again | Advised | Don
 
 
 @dataclass(frozen=True, slots=True)
+class Defer:
+    """Wait until containerd has queued more layers."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Search:
     """Look for holders, except for the `known` ones."""
 
@@ -263,10 +272,9 @@ class SendHead:
 
 @dataclass(frozen=True, slots=True)
 class SendEmpty:
-    """End the response without a further byte, to free its slot. `is_requeued`: containerd asks again only later."""
+    """End the response without a further byte, to free its slot."""
 
     size: int
-    is_requeued: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,7 +286,7 @@ class Leave:
     lost: str = ""
 
 
-Action: TypeAlias = Search | Open | Copy | Ask | Pause | Replace | SendHead | SendEmpty | Leave
+Action: TypeAlias = Defer | Search | Open | Copy | Ask | Pause | Replace | SendHead | SendEmpty | Leave
 
 
 @dataclass(slots=True)
@@ -305,7 +313,6 @@ class Plan:
 
     def __init__(self, need: Need, at: Situation, health: PeerHealth, rng: Random, excluded: Collection[str]) -> None:
         """`excluded` are the peers that have sent wrong bytes of this content."""
-        self.action: Action = Search(excluded)
         #: The source whose body is open.
         self.source: Candidate | None = None
         #: Whether the client has the head of the response. The caller sets it.
@@ -326,10 +333,11 @@ class Plan:
         #: refuse: if all nodes that have waited insisted, a holder on a slow link could feed none of them.
         self._is_in_line = False
         self._is_head_early = False  # the client has the head, and no body has begun
+        self.action: Action = self._begin()
 
     def step(self, event: PlanEvent) -> None:
         """Set the next `action` after an event that the table above allows."""
-        self.action = self._react(event) or self._next_turn()
+        self.action = self._begin() if isinstance(self.action, Defer) else self._react(event) or self._next_turn()
         self._acted_at = self._at.now
         if isinstance(self.action, Open | SendEmpty | Leave):
             self.source = None
@@ -341,12 +349,23 @@ class Plan:
         holders = sorted(self._queue, key=lambda each: each is not self.source)
         return [each.member for each in holders if each.member and self._health.state(each.name) is PeerState.WELL]
 
+    def _begin(self) -> Defer | SendEmpty | Search:
+        """Look for holders, unless containerd should request other layers first."""
+        at = self._at
+        rank = at.rank if self._need.is_layer and not at.offset else Rank.DUE
+        if rank is Rank.UNKNOWN:
+            return Defer(settings.QUEUE_INTERVAL_S)
+        if rank is not Rank.DUE and at.empty.take(1 if rank is Rank.EARLY else settings.MOST_EMPTY):
+            at.empty.most = settings.MOST_EMPTY + 1  # containerd allows one more at the first byte
+            return SendEmpty(self._need.size)
+        return Search(tuple(self._dropped))
+
     def _react(self, event: PlanEvent) -> Action | None:
         """Record the event. Return the action if the event alone decides it."""
         last = self.action
         match event:
             case Searched():
-                return self._searched(event)
+                self._searched(event)
             case Opened() if isinstance(last, Open):
                 self.source, self._wait, self._is_head_early = last.source, None, False
                 return Copy()
@@ -406,7 +425,7 @@ class Plan:
         self._has_searched = True
         return self._next_turn()
 
-    def _searched(self, event: Searched) -> Action | None:
+    def _searched(self, event: Searched) -> None:
         self._has_searched, need = True, self._need
         stays_near = need.may_share and need.zone and self._at.total > SMALL_BYTES and self._why is not Why.PEERS_FAILED
         for member in event.holders[: settings.MOST_HOLDERS]:
@@ -415,10 +434,8 @@ class Plan:
         for member, trouble in event.failed:
             self._queue.append(holder := Candidate(member.name, member, is_due=False))
             self._holder_failed(holder, Failed(trouble))
-        if self._wait is None or self._queue:
-            return None
-        self._wait.refused_until = inf  # no node can serve the request yet, and none refuses it
-        return self._requeue()
+        if self._wait is not None and not self._queue:
+            self._wait.refused_until = inf  # no node can serve the request yet, and none refuses it
 
     def _failed(self, source: Candidate, event: Failed) -> Action | None:
         if event.gained >= PROOF_BYTES:
@@ -533,8 +550,7 @@ class Plan:
         at = self._at
         if at.needs_slot and at.empty.count < at.empty.most:
             return settings.SHORT_HOLD_S
-        usual_s = settings.REQUEUE_S if self._may_requeue() else HOLD_S
-        return min(usual_s, max(settings.SHORT_HOLD_S, wait.slot_until - at.now))
+        return min(HOLD_S, max(settings.SHORT_HOLD_S, wait.slot_until - at.now))
 
     def _advised(self, wait: _Wait, advice: Advice | None) -> Action:
         at, holder = self._at, self._named_holder()
@@ -590,18 +606,6 @@ class Plan:
             return SendEmpty(size)
         wait.slot_until = min(wait.slot_until, self._at.now + settings.LAST_CHANCE_S)
         return None
-
-    def _requeue(self) -> SendEmpty | None:
-        """Let containerd request other layers first, once."""
-        if not self._may_requeue():
-            return None
-        empty = self._at.empty
-        empty.count, empty.most = 1, empty.most + 1  # it must still be able to free its slot twice
-        return SendEmpty(self._need.size, is_requeued=True)
-
-    def _may_requeue(self) -> bool:
-        at = self._at
-        return self._need.is_layer and not (self._why or self.has_head or at.offset or at.empty.count) and at.has_queue
 
     def _wait_is_over(self, wait: _Wait) -> Action | None:
         at = self._at

@@ -1,6 +1,7 @@
 """The limits of a request for content of the peers. Durations are in seconds. `plan.py` has the rules that use them."""
 
 from app.herd.settings import CALL_S, HOLD_S, LEASE_S, MOST_PAUSE_S
+from app.source import DOWNLOAD_SLOTS
 
 _KIB, _MIB = 1024, 1024 * 1024
 
@@ -46,20 +47,34 @@ MOST_EMPTY = 2
 #: after this time, and goes on waiting for the body.
 HEAD_S = 15.0
 #: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
-#: minutes (`image_pull_progress_timeout`). containerd 2.1 and later request layers in random order, so all download
-#: slots of a child often wait for layers that the root downloads much later.
+#: minutes (`image_pull_progress_timeout`). The limit is high, because all download slots of a child may wait for
+#: layers that the root downloads later.
 GIVE_UP_S = 180.0
 #: A request that should end, but can't get another empty response, waits this long: a parent may have its layer.
 LAST_CHANCE_S = 5.0
+
+# -- the order of the layers; see `order.py` --
+
+#: A pull with fewer layers keeps containerd's order: any two nodes have a layer in common in their download slots.
+MIN_ORDERED_LAYERS = 2 * DOWNLOAD_SLOTS
+#: So does a pull with fewer bytes. It would notice the further requests, and no node waits long for it.
+MIN_ORDERED_BYTES = 64 * _MIB
+#: A layer may be this many places ahead of one that still waits. containerd often mixes neighbours that far, and a
+#: lower limit would spend the few empty responses on them.
+MAX_LAYERS_AHEAD = 6
+#: Later pulls overtake a requeued layer. A pull is ordered only if they need at most this share of its bytes, or it
+#: could miss its deadline.
+MAX_OVERTAKING_SHARE = 0.25
+#: For how long after the first layer's request the others wait until containerd has queued all. A busy node needs 1 s.
+QUEUE_TIMEOUT_S = 2.0
+#: Time between two looks at that queue.
+QUEUE_INTERVAL_S = 0.02
 
 # -- waiting for a parent --
 
 #: While containerd needs one of its download slots for something from the registry, a waiting request gets an empty
 #: response after this time. That frees its slot.
 SHORT_HOLD_S = 0.1
-#: With layers in random order, all download slots of a child may wait for layers that the root downloads last. So a
-#: layer that has waited for this long gets one empty response, which moves it to the end of containerd's queue.
-REQUEUE_S = 0.6
 #: The pause before a parent that has refused a request is asked again. It is short, because a parent refuses new
 #: content until containerd has recorded its repository. It doubles, up to `HOLD_S`, if the parent refuses an insisting
 #: node.
@@ -97,4 +112,4 @@ MUCH_SLOWER = 4
 
 assert max(HEAD_S + MOST_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
 assert GIVE_UP_S + MOST_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
-assert SHORT_HOLD_S < REQUEUE_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"
+assert SHORT_HOLD_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"

@@ -13,7 +13,7 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
-from app.source import DOWNLOAD_SLOTS, SMALL_BYTES
+from app.source import SMALL_BYTES
 
 _MOST_IMAGES = 256
 
@@ -67,18 +67,12 @@ class Roots:
 
     def owes(self, node: str, besides: Pull | None) -> bool:
         """Return whether `node` is the root of an image that containerd is pulling, other than this one."""
-        others = (pull for pull in self._pulls.running if pull is not besides and self.root(pull) == node)
-        return any(self._is_active(pull) and (pull.children is None or any(pull.open_parts())) for pull in others)
+        return any(self.root(pull) == node for pull in self.unfinished(besides))
 
-    def may_step_back(self, pull: Pull) -> bool:
-        """Return whether a layer of this pull may move to the end of containerd's queue, so that others get its slot.
-
-        The oldest of several pulls stays in front. Otherwise it would wait for all layers of the later ones, which
-        their roots usually download later too, and would miss its deadline.
-        """
-        waiting = [each for each in self._pulls.running if self._is_active(each) for _ in each.open_parts()]
-        others = [each.began_at for each in waiting if each is not pull]
-        return len(waiting) > DOWNLOAD_SLOTS and min(others, default=pull.began_at) <= pull.began_at
+    def unfinished(self, besides: Pull | None) -> list[Pull]:
+        """Return the pulls of which containerd still has to download something, other than this one."""
+        others = (pull for pull in self._pulls.running if pull is not besides and self._is_active(pull))
+        return [pull for pull in others if pull.children is None or any(pull.open_parts())]
 
     # -- a root that is too slow --
 

@@ -51,9 +51,9 @@ class Share:
         return is_pending or self._roots.owes(self._own, besides=self.pull)
 
     @property
-    def may_step_back(self) -> bool:
-        """See `Roots.may_step_back`."""
-        return self.pull is not None and self._roots.may_step_back(self.pull)
+    def other_pulls(self) -> list[Pull]:
+        """The other pulls that need download slots."""
+        return self._roots.unfinished(besides=self.pull)
 
     def member(self, name: str) -> Member | None:
         """Return the live member with this name, or None."""

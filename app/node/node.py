@@ -265,6 +265,7 @@ class Node:
 
     def _arrived(self, digest: Digest) -> None:
         self._history.arrived(digest)
+        self._means.arrived(digest)
         self.pulls.arrived(digest)
         if self._keeper is not None:
             self._keeper.arrived(digest)
@@ -357,7 +358,7 @@ class Node:
 
     def _make_peer_source(self) -> PeerSource:
         config = self._config
-        means = Means(
+        self._means = Means(
             resolver=self._resolver,
             peers=self.peers,
             store=self.store,
@@ -368,7 +369,7 @@ class Node:
         )
         most_parallel = 1 if config.upload_rate else MOST_PARALLEL
         bodies = Bodies(self._history, most_parallel)
-        return PeerSource(means, self._attempts, self._herd, bodies, self._admission)
+        return PeerSource(self._means, self._attempts, self._herd, bodies, self._admission)
 
     def _requested(self, query: Query) -> None:
         if query.key.registry == PROBE_REGISTRY:

@@ -75,6 +75,7 @@ class Part:
     is_layer: bool = False
     is_complete: bool = False
     is_skipped: bool = False  # containerd has it unpacked, and so does not request it
+    has_had_turn: bool = False  # the mirror has looked for a source, and not only requeued it
     from_peers: int = 0
     from_registry: int = 0
     why: Why | None = None  # None unless the origin is the registry

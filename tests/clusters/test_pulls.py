@@ -12,6 +12,7 @@ from tests.clusters.pulls.scenario import (
     NEW,
     NO_DEADLINE,
     OLD,
+    ORDERS,
     Fault,
     Host,
     Image,
@@ -182,3 +183,15 @@ def test_several_images_from_a_root_without_registry(run: Run, release: str) -> 
     images = [Image("earlier", [12 * MB]), *scenario.images]
     scenario = replace(scenario, images=images, pulls=pulls, faults=[Fault(Mishap.BLOCK, 4.5, 15, host=0)])
     assert max(each.seconds for each in run(scenario).pulls[4:]) < 2 * 6 + 2  # without mirrors, each host needs 6 s
+
+
+def test_the_root_requests_the_first_layers_last(run: Run) -> None:
+    """The child keeps up with the root instead of beginning at its end, also when the image is pulled again."""
+    image, link, rollouts = Image("app", [4 * MB] * 18), 25 * MB, 3
+    hosts = [Host(NEW, link=link, order=ORDERS[11]), Host(OLD, link=link)]
+    turns = [(host, 20 * number) for number in range(rollouts) for host in range(len(hosts))]
+    pulls = [Pull(host, image.name, at_s + 0.05 * bool(host)) for host, at_s in turns]
+    removals = [Fault(Mishap.REMOVE, at_s - 10, 0, host) for host, at_s in turns if at_s]
+    outcome = run(Scenario(hosts, [image], pulls, removals, uplink=link))
+    assert outcome.copies < 1.01 * rollouts
+    assert outcome.seconds[-1] < 1.5 * outcome.scenario.fastest_s

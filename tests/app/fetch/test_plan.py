@@ -10,12 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.fetch import settings
+from app.fetch.order import Rank
 from app.fetch.plan import (
     Action,
     Advised,
     Ask,
     Candidate,
     Copy,
+    Defer,
     Done,
     EmptyResponses,
     Failed,
@@ -48,6 +50,7 @@ GIVEN_UP, FAILED = Leave(Why.PEERS_FAILED, WaitEnd.GIVEN_UP), Leave(Why.PEERS_FA
 #: What a peer does, besides a `Trouble` before its first bytes.
 SENDS, CRAWLS, STALLS, BREAKS = "sends", "crawls", "stalls", "breaks"
 Peer = Trouble | str
+_RANKS = st.sampled_from([Rank.DUE, Rank.EARLY, Rank.VERY_EARLY])
 
 
 @dataclass
@@ -63,7 +66,7 @@ class World:
     is_slot_needed: Callable[[float], bool] = lambda _now: False
     registry_works: bool = True
     registry_has_failed: bool = False
-    has_queue: bool = False
+    rank: Rank = Rank.DUE
     has_left: bool = False
     last_byte_at: float = 0.0
     offset: int = 0
@@ -377,11 +380,21 @@ def test_size_from_the_coordinator(need: Need, action: Action) -> None:
     assert world.now < 10
 
 
-def test_other_layers_come_first() -> None:
-    """If other layers wait for the slot, a layer soon gets one empty response. It can still free its slot twice."""
-    world = World(has_queue=True)
-    assert world.request() == SendEmpty(SIZE, is_requeued=True)
-    assert world.now < 1
+@pytest.mark.parametrize(("rank", "times"), [(Rank.DUE, 0), (Rank.EARLY, 1), (Rank.VERY_EARLY, 2)])
+def test_other_layers_come_first(rank: Rank, times: int) -> None:
+    """An early layer is requeued although a holder has it."""
+    world = World({"n1": SENDS}, rank=rank)
+    assert [world.request() for _ in range(times + 1)] == [*[SendEmpty(SIZE)] * times, "n1"]
+
+
+def test_requeued_layer_frees_its_slot() -> None:
+    """A layer is requeued as soon as its rank is known. It can still free its slot twice."""
+    world = World(rank=Rank.UNKNOWN)
+    plan = Plan(LAYER, world, world.health, Random(1), ())
+    assert isinstance(plan.action, Defer)
+    world.rank = Rank.EARLY
+    plan.step(Done())
+    assert plan.action == SendEmpty(SIZE)
     world.is_slot_needed = always
     assert [world.request() for _ in range(3)] == [SendEmpty(SIZE), SendEmpty(SIZE), GIVEN_UP]
 
@@ -389,7 +402,7 @@ def test_other_layers_come_first() -> None:
 @pytest.mark.parametrize(("need", "offset"), [(LAYER, 5), (replace(UNKNOWN, size=SIZE), 0)], ids=["rest", "config"])
 def test_request_keeps_its_slot(need: Need, offset: int) -> None:
     """A request gets no empty response if that would not let containerd request another layer."""
-    assert World(has_queue=True, offset=offset).request(need) == GIVEN_UP
+    assert World(rank=Rank.EARLY, offset=offset).request(need) == GIVEN_UP
 
 
 @pytest.mark.parametrize(
@@ -437,10 +450,10 @@ def test_parent_refuses_a_layer() -> None:
 
 
 @pytest.mark.parametrize(("offset", "most"), [(0, 3), (5, 2)])
-@given(needs_slot=st.lists(st.booleans(), max_size=40), has_queue=st.booleans())
-def test_few_empty_responses(offset: int, most: int, needs_slot: list[bool], has_queue: bool) -> None:
+@given(needs_slot=st.lists(st.booleans(), max_size=40), rank=_RANKS)
+def test_few_empty_responses(offset: int, most: int, needs_slot: list[bool], rank: Rank) -> None:
     """However often containerd needs its slot, a layer never gets so many empty responses that the pull fails."""
-    world = World(is_slot_needed=lambda now: any(needs_slot[int(now) // 4 :][:1]), has_queue=has_queue)
+    world = World(is_slot_needed=lambda now: any(needs_slot[int(now) // 4 :][:1]), rank=rank)
     world.offset, world.last_byte_at = offset, 300
     assert 0 < world.count_empty(LAYER) <= most
 
@@ -458,18 +471,18 @@ _ADVICE = (
     _PEERS,
     st.lists(_ADVICE, min_size=1, max_size=5),
     st.sampled_from([LAYER, MANIFEST, UNKNOWN, ALONE]),
-    st.tuples(st.booleans(), st.booleans(), st.booleans()),
+    st.tuples(_RANKS, st.booleans(), st.booleans()),
 )
 def test_each_request_ends(
-    holders: list[Peer], parent: Peer, advice: list[Advice], need: Need, flags: tuple[bool, bool, bool]
+    holders: list[Peer], parent: Peer, advice: list[Advice], need: Need, flags: tuple[Rank, bool, bool]
 ) -> None:
     """Whatever peers and coordinators do, content that nobody delivers goes to the registry before containerd gives up.
 
     That happens after five minutes without a byte, or after four responses without one.
     """
-    has_queue, needs_slot, works = flags
+    rank, needs_slot, works = flags
     world = World({f"n{number}": peer for number, peer in enumerate(holders)}, parent=parent, advice=cycle(advice))
-    world.has_queue, world.is_slot_needed = has_queue, lambda _now: needs_slot
+    world.rank, world.is_slot_needed = rank, lambda _now: needs_slot
     world.registry_works, world.registry_has_failed = works, not works
     assert world.count_empty(need) < 4
     assert world.now < 290

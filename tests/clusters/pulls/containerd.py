@@ -7,7 +7,8 @@ What it does was measured with the real releases:
   reset connection and wrong bytes.
 - It creates the file of a download before it sends the request, and writes it in pieces of 1 MiB.
 - Up to 2.0, each pull has three download slots, and a layer keeps its slot until it is complete.
-- From 2.1 on, all pulls share three slots, and each request waits for one. Layers are requested in random order.
+- From 2.1 on, all pulls share three slots, and each request waits for one. A few layers are requested in random
+  order, and many in one of the `ORDERS`.
 - With chunks, all further chunks come from the host that has responded with 206, and an error fails the pull. The model
   requests them one after another.
 - With SOCI 0.16 in its parallel mode, it requests only manifests and config. No layer appears in the content store.
@@ -43,13 +44,14 @@ from tests.clusters.pulls import registry
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import Machine
 from tests.clusters.pulls.registry import Blob, read_head
-from tests.clusters.pulls.scenario import PLATFORMS, Host, PullResult
+from tests.clusters.pulls.scenario import ORDERS, PLATFORMS, Host, PullResult
 
 MIRROR = "127.0.0.1", 7950
 NAMESPACE = "k8s.io"
 _PIECE_BYTES = 1 << 20
 _CHUNK_BYTES = 8 << 20
 _SLOTS = 3
+_MAX_SHUFFLED_LAYERS = 8
 _MOST_EARLY_ENDS = 3
 #: containerd 2 asks the next host if the head of a response takes this long.
 _HEAD_S = 30.0
@@ -181,7 +183,7 @@ class Containerd:
         for blob in top, manifest, config:
             self._fetch(result, blob, nullcontext())
         if self._is_new:
-            self._rng.shuffle(layers)
+            self._mix(layers)
         if self.host.snapshotter == "soci":
             self._bypass(result, layers)
         else:
@@ -228,6 +230,16 @@ class Containerd:
         for directory in (self.root / "ingest").iterdir():
             if self._locks[f"sha256:{directory.name}"].is_free:
                 shutil.rmtree(directory)
+
+    def _mix(self, layers: list[Blob]) -> None:
+        """Put the layers in the order of their requests. A measured order is cut or stretched to their number."""
+        if len(layers) <= _MAX_SHUFFLED_LAYERS:
+            self._rng.shuffle(layers)
+            return
+        order = self.host.order or self._rng.choice(ORDERS)
+        numbers = {each.digest: at * len(order) // max(len(order), len(layers)) for at, each in enumerate(layers)}
+        numbers[layers[-1].digest] = max(order)
+        layers.sort(key=lambda each: order.index(numbers[each.digest]))
 
     def _bypass(self, result: PullResult, layers: list[Blob]) -> None:
         """Download the layers as a remote snapshotter does."""

@@ -4,12 +4,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from math import inf
+from pathlib import Path
 from random import Random
 from typing import Any
 
 MB = 1_000_000
 PLATFORMS = "amd64", "arm64"
 OLD, NEW = "1.6.20", "2.4.0"
+#: The orders in which containerd 2.4 got 40 layers in 14 pulls, on two cores. In two, the first layers come last.
+ORDERS = [tuple(map(int, line.split())) for line in Path(__file__).with_name("orders.txt").read_text().splitlines()]
 #: The options of a mirror that never hands a pull back to the registry.
 NO_DEADLINE = {"max_slowdown": "off"}
 #: The options for a single upload slot. The rate has no other effect: the model of the network does not pace sockets.
@@ -39,6 +42,8 @@ class Host:
     cached: float = 0.0
     #: Its link loses up to this share of its speed. The loss changes at random, about once a second.
     wavers: float = 0.0
+    #: The order in which containerd 2 requests many layers. Without it, each pull draws one of the `ORDERS`.
+    order: Sequence[int] = ()
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,66 @@
+"""The order in which containerd gets the layers of a pull."""
+
+from collections import deque
+from collections.abc import Sequence
+
+import pytest
+
+from app.fetch import settings
+from app.fetch.order import Rank, rank_of
+from app.oci.key import Digest, Key
+from app.pulls.record import Part, Pull
+from tests.clusters.pulls.scenario import MB, ORDERS
+
+DIGESTS = [Digest.parse(f"sha256:{number:064x}") for number in range(40)]
+
+
+def pull_of(layers: int = 40, size: int = 10 * MB, began_at: float = 0.0) -> Pull:
+    parts = {digest: Part(size, is_layer=True) for digest in DIGESTS[:layers]}
+    return Pull(Key("r.test", "app", DIGESTS[0]), "app", None, began_at, parts=parts, layers_at=began_at)
+
+
+def rank(
+    pull: Pull, layer: int, others: Sequence[Pull] = (), queued: Sequence[Digest] = DIGESTS, now: float = 0.0
+) -> Rank:
+    return rank_of(pull.parts[DIGESTS[layer]], pull, others, queued, now)
+
+
+def test_measured_orders() -> None:
+    """Whichever order containerd draws, no layer comes much later than in the manifest."""
+    requeues = {Rank.DUE: 0, Rank.EARLY: 1, Rank.VERY_EARLY: 2}
+    for order in ORDERS:
+        pull, queue, turns = pull_of(), deque((layer, 0) for layer in order), []
+        while queue:
+            layer, count = queue.popleft()
+            if count < requeues[rank(pull, layer)]:
+                queue.append((layer, count + 1))
+            else:
+                pull.parts[DIGESTS[layer]].has_had_turn = True
+                turns.append(layer)
+        assert max(at - layer for at, layer in enumerate(turns)) <= settings.MAX_LAYERS_AHEAD + 1
+
+
+@pytest.mark.parametrize(("layers", "size"), [(40, MB), (5, 1000 * MB)])
+def test_small_pull(layers: int, size: int) -> None:
+    """A pull with few bytes or few layers neither waits nor is requeued."""
+    assert rank(pull_of(layers, size), layers - 1, queued=DIGESTS[:1]) is Rank.DUE
+
+
+def test_incomplete_queue() -> None:
+    """Only the first layers go on while containerd fills its queue. The others wait for a limited time."""
+    assert [rank(pull_of(), layer, queued=DIGESTS[::2]) for layer in (2, 39)] == [Rank.DUE, Rank.UNKNOWN]
+    assert rank(pull_of(), 39, queued=DIGESTS[::2], now=settings.QUEUE_TIMEOUT_S) is Rank.VERY_EARLY
+
+
+def test_skipped_base() -> None:
+    """No layer waits for those that containerd has unpacked, and they don't make a pull large."""
+    assert [rank(pull_of(), layer, queued=DIGESTS[20:]) for layer in (20, 39)] == [Rank.DUE, Rank.VERY_EARLY]
+    assert rank(pull_of(), 39, queued=DIGESTS[34:]) is Rank.DUE
+
+
+@pytest.mark.parametrize(
+    ("layers", "began_at", "expected"), [(40, 1, Rank.DUE), (2, 1, Rank.EARLY), (40, -1, Rank.EARLY)]
+)
+def test_other_pulls(layers: int, began_at: float, expected: Rank) -> None:
+    """Beside another pull, a layer is requeued only once, and never behind a large pull that began later."""
+    assert rank(pull_of(), 39, [pull_of(layers, began_at=began_at)]) is expected
