@@ -32,7 +32,10 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     registry_s = _covered_s(_stretches(pull, "registry"))
     steps: list[tuple[float, Callable[[], str]]] = [
         (pull.resolving_s, lambda: "the tag, which the registry resolves"),
-        (pull.unpacking_s or 0.0, lambda: "unpacking, after the last byte had arrived"),
+        (
+            pull.unpacking_s or 0.0,
+            lambda: "unpacking, after the last byte had arrived (see docs/how-to/large-images.md)",
+        ),
         (pull.seconds - moving_s, lambda: _waiting(pull, others)),
         (registry_s, lambda: _from_registry(pull)),
         (moving_s - registry_s, lambda: _from_peers(pull, others)),

@@ -18,6 +18,11 @@ CASES = {
     "held": ("Three zones, one node has the image", Fleet(0, zones=3, is_held=True)),
     "slow": ("Links of 40 Mbit/s, 28 MB", Fleet(0, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)),
     "slower": ("The registry has become three times slower", Fleet(0, registry_share=1 / 3, rollouts=2)),
+    # The image of Gantry's benchmark, with a hundredth of its bytes. The links have a tenth of the usual speed.
+    "40-layers": (
+        "40 GiB in 40 layers, scaled down",
+        Fleet(0, [10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
+    ),
 }
 BEGIN, END = "<!-- begin: make bench-fleet -->\n", "<!-- end: make bench-fleet -->\n"
 

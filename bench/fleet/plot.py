@@ -8,8 +8,8 @@ from matplotlib.figure import Figure
 from bench.fleet.cases import CASES, Results
 from bench.peers.plots import STYLE
 
-_COLOURS = "#2f81f7", "#d9730d", "#2da44e", "#a371f7", "#db61a2", "#1b9aaa", "#9aa4af"
-_MARKERS = "osD^vPX"
+_COLOURS = "#2f81f7", "#d9730d", "#2da44e", "#a371f7", "#db61a2", "#1b9aaa", "#9aa4af", "#bf8700"
+_MARKERS = "osD^vPX*"
 
 
 def draw(results: Results, path: Path) -> None:

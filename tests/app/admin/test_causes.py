@@ -29,7 +29,9 @@ def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> Stretch
 
 
 _SENTENCES = {
-    "13.0s of 17.0s went to unpacking, after the last byte had arrived.": _pull([_sent("n2", 0, 4, 8)], unpacking_s=13),
+    "13.0s of 17.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md).": _pull(
+        [_sent("n2", 0, 4, 8)], unpacking_s=13
+    ),
     "9.0s of 13.0s went to the tag, which the registry resolves.": _pull([_sent("n2", 0, 4, 8)], resolving_s=9),
     "7.0s of 8.0s went to waiting, longest for a layer from n2.": _pull([_sent("n2", 7, 8, 8)]),
     "20.0s of 20.0s went to the download: n2, n3 sent 60.0 MB at 3.0 MB/s; n3 took longest,"
@@ -44,8 +46,8 @@ _SENTENCES = {
     ),
     "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s. n3 failed after 0ms; n2 sent the layer's 8.0 MB"
     " in 10.0s.": _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
-    "40.0s of 44.0s went to unpacking, after the last byte had arrived. n3 stalled after 1.0s; n2 sent the"
-    " layer's other 3.0 MB in 3.0s.": _pull(
+    "40.0s of 44.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md)."
+    " n3 stalled after 1.0s; n2 sent the layer's other 3.0 MB in 3.0s.": _pull(
         [_sent("n3", 0, 1, 20), _sent("n2", 1, 4, 3)], unpacking_s=40, failovers=[Failover("n3", 1, "stalled")]
     ),
 }
