@@ -35,6 +35,8 @@ _STALLED_S = 300.0
 _SNAPSHOTTER_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
 _BEGIN_S = 1.0
+#: With many layers, a busy node needs up to this long for each file. Those of the first layers may come last.
+_BEGIN_LAYER_S = 0.1
 #: A pull gets the name of a tag that containerd has requested at most this long before.
 _TAG_S = 60.0
 #: The kubelet repeats a failed pull after five minutes at most.
@@ -359,7 +361,8 @@ class Pulls:
 
     def _find_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
         """Mark the layers before the first one that containerd downloads: it has them unpacked, but not their blobs."""
-        if self._clock() >= pull.layers_at + _BEGIN_S:
+        files = sum(digest in ingests for digest in pull.parts)
+        if self._clock() >= pull.layers_at + max(_BEGIN_S, files * _BEGIN_LAYER_S):
             has_begun = False
             for digest, part in pull.parts.items():
                 has_begun = has_begun or (part.is_layer and (part.origin is not None or digest in ingests))

@@ -193,6 +193,17 @@ def test_unpacked_layers_are_not_missing(scene: PullScene) -> None:
     assert pull.ending is Ending.DONE
 
 
+def test_first_layer_may_come_last(scene: PullScene) -> None:
+    """With many layers, containerd gets more time before the first one counts as skipped."""
+    pull = scene.begin(image := wide_image(0, layers=40))
+    for layer in image.layers[1:]:
+        scene.request(layer)
+    scene.wait(2)
+    assert not pull.parts[image.layers[0].digest].is_skipped
+    scene.wait(3)
+    assert pull.parts[image.layers[0].digest].is_skipped
+
+
 def test_blobs_without_their_manifest(scene: PullScene) -> None:
     """After a restart of the mirror, the blobs of one repository make one pull."""
     for layer in IMAGE.layers:
