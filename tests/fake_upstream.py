@@ -43,8 +43,9 @@ class FakeUpstream:
     def is_pulling(self, tag: Key) -> bool:
         return tag in self.pulling
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
         self.problems.append((tag, problem))
+        return lambda has_failed: None if has_failed else self.problems.remove((tag, problem))
 
     def _check(self, key: Key, timeout_s: float) -> CheckResult:
         self.checked.append(key)

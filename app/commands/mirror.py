@@ -22,8 +22,7 @@ from app.mirrors.plan import (
     later_directories,
     parse_mirror,
 )
-from app.oci.key import canonical
-from app.registry.probes import PROBE_REGISTRY
+from app.oci.key import PROBE_REGISTRY, canonical
 
 # The characters that the name of a header field may have (RFC 9110, section 5.6.2).
 _FIELD_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")

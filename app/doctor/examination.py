@@ -21,8 +21,8 @@ from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network, attempt
 from app.doctor.node import ExaminedNode
 from app.mirrors.plan import later_directories
-from app.oci.key import CHECK_REGISTRY
-from app.registry.probes import PROBE_REGISTRY, PROBE_REPOSITORY
+from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
+from app.registry.probes import PROBE_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
 _PULLS_AFTER_START = 4

@@ -55,7 +55,7 @@ from app.local.verification import Verifier
 from app.net.address import host_port
 from app.node.engines import ENGINES, log_notice
 from app.node.tracker import Tracker
-from app.oci.key import Digest
+from app.oci.key import PROBE_REGISTRY, Digest
 from app.peers.client import Peers, address_of
 from app.peers.messages import MAX_BYTES, BadMessage, MessageHandler
 from app.peers.tags import zone
@@ -64,7 +64,7 @@ from app.pulls.keeper import Keeper
 from app.pulls.room import spareness
 from app.pulls.table import Pulls
 from app.registry.content import ContentHandler
-from app.registry.probes import PROBE_REGISTRY, Probes
+from app.registry.probes import Probes
 from app.registry.record import Later, Recorder
 from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app

@@ -166,7 +166,7 @@ class Pull:
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
     ending: Ending | None = None
-    #: Why containerd got no digest for the tag. Such a pull has no parts, and its `key` is the tag.
+    #: Why containerd got no digest, or no manifest. Without a digest, the pull has no parts, and `key` is its name.
     problem: str | None = None
     #: The time of the last byte or request. It is known only when the pull has ended, some seconds later.
     ended_at: float | None = None
@@ -216,6 +216,12 @@ class Pull:
     def is_refused(self) -> bool:
         """Whether the registry has sent nothing of a part that the mirror could have got from a peer."""
         return any(part.may_have_holder and not part.from_registry for _, part in self.open_parts())
+
+    @property
+    def awaits_manifest(self) -> bool:
+        """Whether the manifest is left to the registry, which has sent nothing of it."""
+        part = self.parts[self.manifest] if self.manifest else Part()
+        return part.origin is Origin.REGISTRY and not (part.offset or part.is_complete)
 
     def open_parts(self) -> Iterator[tuple[Digest, Part]]:
         """Yield the parts that containerd still has to complete."""

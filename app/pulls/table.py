@@ -31,6 +31,8 @@ log = structlog.get_logger()
 PAUSE_S = 2.0
 #: A pull whose downloads exist, but get no bytes, counts as running for this long. Then containerd cancels it.
 _STALLED_S = 300.0
+#: containerd 2 waits this long for the registry's response. It keeps the empty download of a refused manifest.
+_MANIFEST_TIMEOUT_S = 30.0
 #: A pull whose layers are left to a remote snapshotter shows no progress. It counts as running for this long.
 _SNAPSHOTTER_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
@@ -100,14 +102,25 @@ class Pulls:
         is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
         return is_unpacking or any(pull.name == tag.image_name for pull in self.running)
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
-        """Record an attempt that has got no digest. It replaces the one before, since the kubelet never gives up."""
-        for earlier in [pull for pull in self.finished if pull.key == tag]:
-            self.finished.remove(earlier)
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
+        """List an attempt that has got no digest. It replaces the one before, since the kubelet never gives up.
+
+        Call the result when it is known whether the attempt has failed. Only then is it counted, or else withdrawn.
+        """
         self._tags.pop(tag, None)
         pull = Pull(tag, tag.image_name, None, began_at, id=self._new_id(), problem=problem)
         pull.ending, pull.ended_at = Ending.FAILED, began_at
-        self._report(pull)
+        self._keep(pull)
+        log.info("pull has got no digest", image=pull.name, problem=problem)
+        return lambda has_failed: self._count(pull) if has_failed else self._withdraw(pull)
+
+    def _withdraw(self, attempt: Pull) -> None:
+        """Remove an attempt whose registry was only slow. Its pull gets the name, and the time of the wait."""
+        self.finished[:] = [pull for pull in self.finished if pull is not attempt]
+        later = (pull for pull in chain(self.finished, self.running) if pull.began_at > attempt.began_at)
+        pull = next((each for each in later if each.manifest and _place(each.key) == _place(attempt.key)), None)
+        if pull is not None and not pull.resolve_s and isinstance(attempt.key.reference, Tag):
+            pull.name, pull.resolve_s = attempt.name, pull.began_at - attempt.began_at
 
     def requested(self, query: Query) -> None:
         """Record any request. A download counts as one from the registry until its `Part.origin` is changed."""
@@ -207,7 +220,8 @@ class Pulls:
             for part in self._from_registry(pull, ingests):
                 self._run(pull.registry, part).seen_at = now
                 unseen.setdefault(pull.registry, []).append(min(part.missing, PIECE_BYTES))
-            longest_s = PAUSE_S if ingests.isdisjoint(pull.parts) else _STALLED_S
+            stalled_s = _MANIFEST_TIMEOUT_S if pull.awaits_manifest else _STALLED_S
+            longest_s = PAUSE_S if ingests.isdisjoint(pull.parts) else stalled_s
             if self._follow_snapshotter(pull):
                 longest_s = _SNAPSHOTTER_S
             if not pull.held and now - pull.active_at >= longest_s:
@@ -236,9 +250,10 @@ class Pulls:
             if pull.registry != key.registry:
                 continue
             if digest in (pull.manifest, pull.index):
-                if not pull.parts[digest].is_complete:
+                is_refused = pull.awaits_manifest and not pull.held and self._clock() - pull.active_at > PAUSE_S
+                if not (pull.parts[digest].is_complete or is_refused):
                     return pull
-                self._end(pull)  # containerd has deleted the manifest, so this is another attempt
+                self._end(pull)  # containerd has deleted the manifest, or never got it, so this is another attempt
             elif digest in self._children(pull) and digest not in pull.parts:
                 pull.index, pull.manifest, pull.key, pull.children = pull.manifest, digest, key, None
                 pull.parts[digest] = Part()
@@ -411,7 +426,9 @@ class Pulls:
             for _, part in list(pull.open_parts()) if is_done else ():
                 self._assume_done(part)
         pull.ending = Ending.DONE if is_done else Ending.FAILED
-        if pull.received or pull.was_late:
+        if pull.awaits_manifest:
+            pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
+        if pull.received or pull.was_late or pull.problem:
             self._report(pull)
 
     def _assume_done(self, part: Part) -> None:
@@ -424,9 +441,17 @@ class Pulls:
 
     def _report(self, pull: Pull) -> None:
         """Keep, count and log a pull that has ended."""
+        self._keep(pull)
+        self._count(pull)
+
+    def _keep(self, pull: Pull) -> None:
+        if pull.problem:
+            self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
         self.finished.append(pull)
         while surplus := _surplus(self.finished, _MOST_FINISHED):
             self.finished.remove(surplus)
+
+    def _count(self, pull: Pull) -> None:
         self._metrics.pulls.labels(pull.ending, "yes" if pull.was_late else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.

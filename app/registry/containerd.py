@@ -27,6 +27,12 @@ _SHARES_SLOTS = (2, 1, 0)
 _ACCEPTS_WHOLE = (2, 1, 5)
 
 
+def major_version(user_agent: str) -> int | None:
+    """Return the major version of containerd, or None for any other client."""
+    match = _VERSION.match(user_agent)
+    return int(match[1]) if match else None
+
+
 class ContainerdClient:
     """Learns from the requests of this node's containerd whether it downloads in chunks."""
 

@@ -2,7 +2,7 @@
 
 This is the pull part of the OCI distribution spec. It reads WSGI's environment and uses no framework, since Flask's
 view and `FastLayer` call the same `ContentHandler`. Nothing is compressed, since a digest covers the bytes as they are,
-and nothing is redirected.
+and no content is redirected.
 """
 
 import re
@@ -20,7 +20,7 @@ from app.access.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, TAG_
 from app.oci.key import Key, Tag
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
-from app.registry.containerd import BUILDKIT, ContainerdClient
+from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, requested_span, unknown
 from app.registry.record import Record, RecordedBody, Recorder
 from app.source import CLIENT_LEFT, Client, Content, Kind, Query, Source, SourceGone, Span
@@ -71,10 +71,15 @@ class ContentHandler:
         try:
             return self._find(query, environ, record)
         except OciError as error:
+            hint = None
             if error.fault.status == 404 and query.forwarded_by is None:
+                if containerd := major_version(environ.get("HTTP_USER_AGENT", "")):
+                    hint = self.tag_rule.hint(query, containerd)
                 self.tag_rule.not_found(query)
             record.first_byte()
             record.close(problem=None if error.fault.status == 404 else str(error))
+            if hint:
+                return OciResponse("307 TEMPORARY REDIRECT", [("Location", hint), ("Content-Length", "0")])
             # containerd does not read the body of a 404. If there is one, it needs a new connection for each request.
             return error.response(with_body=not (error.fault.status == 404 and query.client.is_containerd))
         except BaseException as error:  # also if this greenlet is killed: each request is recorded

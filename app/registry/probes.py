@@ -7,9 +7,8 @@ that name (RFC 6761 §6.4), so the request goes nowhere else.
 from collections import deque
 from collections.abc import Callable
 
-from app.oci.key import Key
+from app.oci.key import PROBE_REGISTRY, Key
 
-PROBE_REGISTRY = "rykte.invalid"
 PROBE_REPOSITORY = "doctor/probe"
 #: A request for this path makes a node examine itself, and respond with what it found.
 EXAMINATION = "/_rykte/v1/doctor"

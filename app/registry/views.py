@@ -10,6 +10,7 @@ import gevent
 import structlog
 from flask import Flask, Response, request
 from prometheus_flask_exporter import PrometheusMetrics
+from werkzeug.datastructures import Headers
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from app import __version__
@@ -114,9 +115,16 @@ def create_app(
     return app
 
 
+class _VerbatimResponse(Response):
+    """Does not percent-encode `Location`, which has a sentence; see `app/upstream/hints.py`."""
+
+    def get_wsgi_headers(self, environ: dict[str, Any]) -> Headers:
+        return self.headers if self.location else super().get_wsgi_headers(environ)
+
+
 def _flask(response: OciResponse) -> Response:
     body: Any = response.body  # Flask hands it to the server without touching it
-    return Response(body, status=response.status, headers=response.headers, direct_passthrough=True)
+    return _VerbatimResponse(body, status=response.status, headers=response.headers, direct_passthrough=True)
 
 
 def _version(node_name: str) -> Response:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key
+from app.oci.key import Digest, Key, Tag
 from app.upstream.result import CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
@@ -32,7 +32,7 @@ _MOST = 256
 
 @dataclass(slots=True)
 class Referral:
-    """The mirror has left a tag to the registry.
+    """The mirror has left a name to the registry: a tag, or a digest that no node has.
 
     containerd does not say whether it has got a digest. But then it requests the manifest, or stores the image.
     """
@@ -75,6 +75,8 @@ class RegistryHealth:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST, lambda each: each.is_held or each.is_answered)
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MOST)
+        #: The names that have got no digest since a failed attempt, with the result of its check.
+        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MOST)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
@@ -110,8 +112,11 @@ class RegistryHealth:
 
     def came_back(self, manifest: Key, digest: Digest, now: float) -> None:
         """Record that containerd downloads a manifest."""
+        if manifest in self.referrals:  # a pull by digest needs no confirmation, so its referral ends here
+            self.pulled(manifest, now)
+            del self.referrals[manifest]
         for tag, each in self.referrals.items():
-            may_be_own = not each.is_overtaken or now - each.at < ANSWER_S
+            may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_S)
             if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MOST:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
@@ -121,6 +126,7 @@ class RegistryHealth:
         """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""
         self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
         self.is_proven = True
+        self.causes.pop(tag, None)
         self._responded(tag, now)
 
     def has_named(self, manifest: Key, now: float, within_s: float) -> bool:

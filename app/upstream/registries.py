@@ -30,6 +30,8 @@ log = structlog.get_logger()
 
 #: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
 _HOLD_S = 27.0
+#: A registry that a check can't judge may only be slow for this long. containerd 2 waits 30 s for a response.
+_RESOLVE_TIMEOUT_S = 35.0
 #: Maximum number of registries, and of digests that the deadline asks about.
 _MOST = 256
 #: Maximum number of failing registries that are checked again and again; each takes 0.1 % of a core. The others are
@@ -43,8 +45,8 @@ class PullRecords(Protocol):
     def is_pulling(self, tag: Key) -> bool:
         """Return whether containerd is downloading or unpacking the image of this tag."""
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> None:
-        """Record an attempt that has got no digest, and why."""
+    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
+        """List an attempt that has got no digest, and why. Call the result when it is known whether it has failed."""
 
 
 @dataclass(eq=False)
@@ -108,6 +110,7 @@ class Registries:
         referrals = self._of(tag).referrals
         if (known := referrals.get(tag)) and not known.is_answered and not (known.result and known.result.is_refusal):
             del referrals[tag]
+            self._of(tag).causes.pop(tag, None)
 
     # -- decisions --
 
@@ -115,10 +118,10 @@ class Registries:
         """Return whether the last attempt to pull this tag has got no digest from the registry."""
         return self._of(tag).failed_pull(tag, self.clock()) is not None
 
-    def last_check(self, tag: Key) -> CheckResult | None:
-        """Return the result of the check that followed the last attempt to pull this tag, if that has failed."""
-        failed = self._of(tag).failed_pull(tag, self.clock())
-        return failed.result if failed else None
+    def last_check(self, key: Key) -> CheckResult | None:
+        """Return the result of the check after the last failed attempt, unless the name has got a digest since."""
+        health, now = self._of(key), self.clock()
+        return health.causes.get(key) if now - health.unanswered_at(now) < MEMORY_S else None
 
     def gives_no_digest(self, tag: Key) -> bool:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
@@ -244,9 +247,20 @@ class Registries:
             referral.is_answered = True
             return CheckResult.UNKNOWN
         referral.result = self._check(health, tag)
-        if not referral.is_answered and (problem := _problem(referral)):
-            self.pulls.unresolved(tag, referral.at, problem)
+        if not referral.is_answered:
+            health.causes[tag] = referral.result
+            if problem := _problem(referral):
+                settle = self.pulls.unresolved(tag, referral.at, problem)
+                self._greenlets.spawn(lambda: settle(self._stays_unanswered(health, tag, referral)))
         return referral.result
+
+    def _stays_unanswered(self, health: RegistryHealth, tag: Key, referral: Referral) -> bool:
+        """Wait until it is known whether an attempt has failed. A check sees no slow response behind a login."""
+        if referral.result not in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.SILENT):
+            return True
+        while tag in health.causes and self.clock() < referral.at + _RESOLVE_TIMEOUT_S:
+            gevent.sleep(PAUSE_S)
+        return tag in health.causes
 
 
 def _next_referral(health: RegistryHealth) -> tuple[Key | None, float]:

@@ -20,10 +20,12 @@ import structlog
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, InvalidName, Key, Tag, parse_image_name
+from app.oci.key import PROBE_REGISTRY, Digest, InvalidName, Key, Tag, parse_image_name
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
+from app.upstream.health import ANSWER_S, MEMORY_S
+from app.upstream.hints import download_hint, resolve_hint
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
 
@@ -66,6 +68,8 @@ class TagRule:
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MOST)
         # Tag -> when it led to content that no node has.
         self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MOST)
+        # Content -> when its download was last left to the registry.
+        self._left_at: LimitedDict[Key, float] = LimitedDict(_MOST)
 
     def choose(self, tag: Key) -> Choice:
         """Decide who resolves this tag. After a failed pull, this may wait for checks of the registry."""
@@ -117,15 +121,29 @@ class TagRule:
             details = {"digest": str(digest), "confirmed_s_ago": None if age_s is None else round(age_s)}
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(tag), **details)
 
+    def hint(self, query: Query, containerd: int) -> str | None:
+        """Return where to redirect this major version of containerd instead of a 404; see `hints.py`."""
+        key = query.key
+        if query.begins_pull and containerd >= 2 and (result := self.registries.last_check(key)):
+            return resolve_hint(key.registry, result)
+        if query.start == 0 and ANSWER_S <= self.clock() - self._left_at.get(key, -inf) < MEMORY_S:
+            return download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
+        return None
+
     def not_found(self, query: Query) -> None:
         """Record that the client gets a 404, and so goes to the registry."""
         key = query.key
-        if isinstance(key.reference, Tag):
-            if query.begins_pull and ((is_held := self._is_held(key)) or not self.is_open):
+        # containerd does not request a manifest that it has, so nothing would show that a pull by digest has worked.
+        is_traceable = query.kind is Kind.MANIFEST and key.reference not in self.store.contents
+        if query.begins_pull and is_traceable and key.registry != PROBE_REGISTRY:
+            is_held = isinstance(key.reference, Tag) and self._is_held(key)
+            if is_held or not self.is_open:
                 self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
+        if isinstance(key.reference, Tag) or not query.is_download:
             return
+        self._left_at[key] = self.clock()
         tag, at = self._resolved.get((key.registry, key.repository), (key, -inf))
-        if query.is_download and abs(self.clock() - at) < _LEADS_TO_S:
+        if abs(self.clock() - at) < _LEADS_TO_S:
             self._dead_ends[tag] = self.clock()
 
     def recorded(self, tag: Key, image: Image) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from app.registry.probes import PROBE_REGISTRY
+from app.oci.key import PROBE_REGISTRY
 from tests.images import TestImage, write_archive, write_layout
 from tests.kubernetes.api import CORE, Api
 from tests.kubernetes.configuration import PODS, SANDBOX_IMAGE

@@ -1,6 +1,7 @@
 """The tag rule with real containerds: the registry resolves tags, and pulls work while it is down."""
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -8,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from app.upstream.result import CheckResult
 from tests.images import TestImage, build_image, build_index, tar_layer, write_layout
 from tests.real import front_door
 from tests.real.lab.command import CommandFailed
@@ -198,11 +200,19 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     with shared_lab.upstream.login_needed():
         nodes[0].pull("team/private:main", login=LOGIN)
         wait_until_served(nodes[1], nodes[0], "team/private:main", *image.digests)
+        unknown = f"team/private@sha256:{'1' * 64}"
+        assert not nodes[1].try_pull(unknown).ok
         for logins in ("", "puller:wrong"), ("puller:wrong", ""):
             for node, login in zip(nodes, logins, strict=False):
                 assert not node.try_pull("team/private:main", login=login).ok
             for node in nodes[:2]:
-                wait_for_problem(node, "team/private:main", "demands a credential")
+                wait_for_problem(node, "team/private:main", CheckResult.DENIES.value)
+        for name in "team/private:main", unknown:
+            wait_for_problem(nodes[1], name, CheckResult.DENIES.value)
+            assert re.search(
+                "needs a login|no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message
+            )
+        assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
         asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
         assert for_tag(asked, "team/private")
         assert not [request for request in asked if image.layers[1].digest in request.path]
@@ -316,7 +326,7 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
         assert not hostile.try_pull(reference).ok
         assert not victim.try_pull(reference, login="puller:wrong").ok
         wait_for_problem(hostile, reference, "is down")
-        wait_for_problem(victim, reference, "demands a credential")
+        wait_for_problem(victim, reference, CheckResult.DENIES.value)
         assert not victim.try_pull(reference, login="puller:wrong").ok
         victim.pull(reference, login=LOGIN)
     assert victim.points_to(reference) == real.digest

@@ -9,6 +9,7 @@ from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Ending, Origin, Part, Why
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind
+from app.telemetry.metrics import total
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query, wide_image
 from tests.images import TestImage, build_image, build_index
 
@@ -164,7 +165,7 @@ def test_only_downloads_of_this_node_count(scene: PullScene) -> None:
     scene.requested(replace(query(Kind.BLOB, FIRST.digest, None), forwarded_by="n2"))
     scene.requested(query(Kind.MANIFEST, IMAGE.digest, None))
     assert not scene.pulls.running
-    scene.requested(query(Kind.MANIFEST, IMAGE.digest))
+    scene.requested(query(Kind.BLOB, FIRST.digest))
     scene.wait(3)
     assert not scene.pulls.running
     assert not scene.pulls.finished
@@ -332,3 +333,26 @@ def test_large_manifests_wait_for_their_turn(scene: PullScene) -> None:
     assert scene.begin().config == IMAGE.config.digest
     scene.wait(1)
     assert scene.pulls.find(images[-1].layers[0].digest, REGISTRY).manifest == images[-1].digest
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_an_attempt_without_a_digest(has_failed: bool) -> None:
+    """It counts only once it is known to have failed. Otherwise its pull gets the tag and the time of the wait."""
+    scene, tag = PullScene(), query(Kind.MANIFEST, Tag("v1")).key
+    settle = scene.pulls.unresolved(tag, scene.clock.now - 7, "a problem")
+    pull = scene.begin()
+    assert total(scene.metrics.pulls) == 0
+    settle(has_failed)
+    assert total(scene.metrics.pulls) == len(scene.pulls.finished) == has_failed
+    assert has_failed or (pull.name, pull.resolve_s) == (tag.image_name, 7)
+
+
+def test_a_manifest_that_the_registry_does_not_send() -> None:
+    """The latest of these attempts is listed with its cause, although it has no byte."""
+    scene = PullScene()
+    for pause_s in 10, 40:
+        scene.request(IMAGE.top, kind=Kind.MANIFEST)
+        scene.wait(pause_s)
+    assert total(scene.metrics.pulls) == 2
+    (pull,) = scene.pulls.finished
+    assert "has not sent the manifest" in (pull.problem or "")

@@ -1,7 +1,7 @@
 """Recording the doctor's test requests."""
 
-from app.oci.key import Key
-from app.registry.probes import PROBE_REGISTRY, PROBE_REPOSITORY, Probes
+from app.oci.key import PROBE_REGISTRY, Key
+from app.registry.probes import PROBE_REPOSITORY, Probes
 
 
 def _probe(number: int) -> Key:

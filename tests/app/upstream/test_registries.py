@@ -44,7 +44,7 @@ def test_a_healthy_registry_is_not_checked(upstream: FakeUpstream) -> None:
 @pytest.mark.parametrize(
     ("result", "words"),
     [
-        (CheckResult.DENIES, "demands a credential"),
+        (CheckResult.DENIES, CheckResult.DENIES.value),
         (CheckResult.LIMITS, "limits the rate"),
         (CheckResult.LACKS, "lacks the image"),
         (CheckResult.FAILS, "responds with a server error"),
@@ -155,3 +155,14 @@ def test_invented_registries_are_not_checked_for_ever(upstream: FakeUpstream) ->
     gevent.idle()
     assert TAG in upstream.checked
     assert len(upstream.checked) <= 16
+
+
+def test_a_slow_response_behind_a_login(upstream: FakeUpstream) -> None:
+    """An attempt that looked failed is withdrawn if it gets its digest after all."""
+    upstream.result = CheckResult.DENIES
+    pull(upstream, gets_digest=False)
+    assert upstream.problems
+    upstream.registries.came_back(MANIFEST, DIGEST)
+    gevent.sleep(PAUSE_S)
+    gevent.idle()
+    assert not upstream.problems

@@ -267,3 +267,28 @@ def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     bench.store.put_image(other.image_name, NEW)
     assert bench.rule.choose(other) is Choice.LATEST
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
+
+
+@pytest.mark.parametrize("key", [TAG, replace(TAG, reference=NEW.digest)])
+def test_the_hint_for_a_name(make: Make, key: Key) -> None:
+    """containerd 2 gets the cause in each attempt after a failed one, until the name gets a digest."""
+    bench, query, hints = make(), Query(Kind.MANIFEST, key, begins_pull=True), []
+    bench.upstream.result = CheckResult.DENIES
+    for pause_s in 10, 20, 1, 0:
+        bench.rule.requested(query)
+        hints.append("needs a login" in (bench.rule.hint(query, containerd=2) or ""))
+        bench.rule.not_found(query)
+        bench.wait(pause_s)
+    assert hints == [False, True, True, True]
+    assert bench.rule.hint(query, containerd=1) is None
+    bench.download(NEW)
+    assert bench.rule.hint(query, containerd=2) is None
+
+
+def test_the_hint_for_a_download(make: Make) -> None:
+    """If a manifest is requested again after the registry has had its turn, each containerd gets a hint."""
+    bench = make()
+    bench.rule.not_found(query := bench.download(NEW))
+    assert bench.rule.hint(query, containerd=1) is None
+    bench.wait()
+    assert "does not send this manifest" in (bench.rule.hint(query, containerd=1) or "")

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Self
 
 from app.commands.keygen import new_key
-from app.registry.probes import PROBE_REGISTRY
+from app.oci.key import PROBE_REGISTRY
 from tests.real.lab import leftovers
 from tests.real.lab.agent import Agent
 from tests.real.lab.containerd import Containerd, Release
