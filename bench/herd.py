@@ -160,7 +160,7 @@ CASES = {
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
-    "seeded-overrated": Case(7, [_IMAGE], held=[0], links=400, was_unlimited=True, most_uplink=inf),
+    "seeded-overrated": Case(7, [_IMAGE], held=[0], links=400, was_unlimited=True, most_uplink=1.5),
     "seeded-small-layers": Case(7, [[3] * 20], held=[0], links=200),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
     "base-unpacked": Case(4, [_IMAGE], start_s=_in_turn, unpacked=6),

@@ -1,6 +1,5 @@
 """Applies the deadline of `app/pulls/deadline.py`: measures the waits of each pull, and cancels a late one."""
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from app.oci.key import Digest
 from app.pulls.deadline import Lag
 from app.pulls.exchange import SpeedExchange
 from app.pulls.record import Origin, Part, Pull
+from app.pulls.speeds import MIN_SCOUT_SHARE
 from app.pulls.table import Pulls
 from app.source import DOWNLOAD_SLOTS, Query
 from app.upstream.registries import Registries
@@ -24,8 +24,6 @@ log = structlog.get_logger()
 
 #: Seconds between two looks at the running pulls, and at none.
 _TICK_S, _IDLE_S = 0.2, 3600.0
-#: When a pull has used this share of its allowed time, the registry is checked, so that the result is there in time.
-_CHECK_AT = 0.9
 
 
 class Late(BaseException):
@@ -39,6 +37,7 @@ class _Held:
     part: Part
     greenlet: Any
     position: Callable[[], int]  # how many bytes of the part containerd has got
+    unread: Callable[[], int]  # how many more the mirror has for it
 
 
 @dataclass(slots=True)
@@ -58,6 +57,11 @@ class Attempt:
     may_end: bool = True  # only containerd continues at the registry
     nodes: int = 1  # the highest number of nodes that have pulled at the same time
 
+    @property
+    def waits_for_containerd(self) -> bool:
+        """Whether containerd does not read what has arrived, as with a slow disk. The registry would be no faster."""
+        return any(each.unread() for each in self.held)
+
 
 @dataclass(eq=False)
 class Attempts:
@@ -72,7 +76,6 @@ class Attempts:
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
         self._ticked_at = 0.0
-        self._delays_s = deque([0.0] * 3, maxlen=3)  # how late the last ticks were
         self._task = BackgroundTask("watching pulls", self.tick, retry_s=_TICK_S)
 
     def start(self) -> None:
@@ -109,9 +112,11 @@ class Attempts:
         return attempt.pull.is_late
 
     @contextmanager
-    def hold(self, attempt: Attempt, part: Part, position: Callable[[], int]) -> Iterator[None]:
+    def hold(
+        self, attempt: Attempt, part: Part, position: Callable[[], int], unread: Callable[[], int]
+    ) -> Iterator[None]:
         """Count the time in the `with` block as waiting for peers. Raises `Late` in it."""
-        held, pull = _Held(part, gevent.getcurrent(), position), attempt.pull
+        held, pull = _Held(part, gevent.getcurrent(), position, unread), attempt.pull
         part.origin, attempt.held_at = Origin.PEERS, min(attempt.held_at, self.clock())
         attempt.held.append(held)
         pull.held += 1
@@ -131,7 +136,6 @@ class Attempts:
         if now - self._ticked_at < _TICK_S / 2:
             return _TICK_S  # woken by the first request: nothing has happened yet
         passed_s, self._ticked_at = now - self._ticked_at, now
-        self._delays_s.append(max(0.0, passed_s - _TICK_S))
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
                 self.pulls.advance(pull, held.part, held.position())
@@ -158,8 +162,9 @@ class Attempts:
     def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
         """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
         if attempt.lag.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS and not attempt.held:
-            attempt.lag.waited(passed_s, received)  # containerd can't send its requests
-        elif attempt.held_at < inf:
+            if not any(each.waits_for_containerd for each in self._attempts.values()):
+                attempt.lag.waited(passed_s, received)  # containerd can't send its requests
+        elif attempt.held_at < inf and not attempt.waits_for_containerd:
             attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
         if self.exchange.speed(pull.registry).alone and not attempt.held and _is_downloading(pull):
@@ -167,12 +172,7 @@ class Attempts:
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
         """Decide whether the pull is late. If so, end its requests."""
-        may_be_late = attempt.may_end and not pull.needs_peers and pull.missing + len(attempt.held) > 0
-        delay_s = sorted(self._delays_s)[1]  # the median, since a single stall says nothing about the next request
-        pulls = len(self._attempts)
-        used = attempt.lag.used(self._pace, self.max_slowdown, delay_s, attempt.nodes, pulls) if may_be_late else 0.0
-        is_due = used > _CHECK_AT and (pull.is_late or self.registries.can_deliver(pull.key)) and used > 1
-        pull.is_late = is_due and (pull.is_late or self.exchange.may_leave(pull.registry, attempt.nodes))
+        pull.is_late = self._must_leave(pull, attempt)
         if not pull.is_late:
             return
         if not pull.was_late:
@@ -181,6 +181,18 @@ class Attempts:
             log.info("pull handed back to the registry, which would be faster", image=pull.name, **figures)
         for held in attempt.held:
             gevent.get_hub().loop.run_callback(_end, attempt, held)
+
+    def _must_leave(self, pull: Pull, attempt: Attempt) -> bool:
+        if not attempt.may_end or pull.needs_peers or not (pull.missing or attempt.held):
+            return False
+        late_above = attempt.lag.late_above(self._pace, self.max_slowdown, attempt.nodes, len(self._attempts))
+        if self._pace(pull) <= late_above:
+            return False
+        if pull.is_late:
+            return True
+        # The pace may be much too high, but `late_above` falls until even a slow registry is worth it.
+        follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_SCOUT_SHARE * late_above)
+        return self.registries.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
 
     def _pace(self, pull: Pull) -> float:
         return self.exchange.pace(pull.registry)

@@ -331,6 +331,7 @@ class SplicedBody:
             for result in results:
                 if isinstance(result, Interrupted):
                     raise result
+                fetch.offset += len(result)
                 self._copy(client, result)
         finally:
             # First, because the deadline may end this greenlet while it waits for the others.

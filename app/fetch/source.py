@@ -181,10 +181,13 @@ class Relay:
     def _held(self) -> AbstractContextManager[None]:
         if self.attempt is None:
             return nullcontext()
-        return self.source.attempts.hold(self.attempt, self.fetch.part, self._position)
+        return self.source.attempts.hold(self.attempt, self.fetch.part, self._position, self._unread)
 
     def _position(self) -> int:
         return self._span.start + self.sent if self.sent else 0
+
+    def _unread(self) -> int:
+        return 0 if self._body is None else max(0, self.fetch.offset - self._span.start - self.sent)
 
     @property
     def _why(self) -> Why:
@@ -199,7 +202,7 @@ class Relay:
         """
         self.close()
         part = self.fetch.part
-        part.origin, part.left_at, part.why = Origin.REGISTRY, self.fetch.now, why
+        part.origin, part.left_at, part.why = Origin.REGISTRY, self.source.attempts.clock(), why
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
             share.take_over()

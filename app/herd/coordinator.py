@@ -284,7 +284,9 @@ class Coordinator:
         """Decide by the rules 2 to 5."""
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < MEMORY_S:
             return self._grant(herd, ask, now)
-        if any(herd.rows[name].is_fresh(now) for name in herd.downloaders - {ask.node}):
+        others = [herd.rows[name] for name in herd.downloaders - {ask.node}]
+        # Downloaders that have all lost their connections to the registry must not wait for each other.
+        if any(row.is_fresh(now) and (row.waits_since is None or ask.node not in herd.downloaders) for row in others):
             return Wait()
         if herd.has_more(herd.rows[ask.node], now):
             return Wait()

@@ -62,7 +62,7 @@ class CoordinatorServer:
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._held = 0
-        self._refused_at: LimitedDict[str, float] = LimitedDict(MOST_HELD)  # roots whose mirror may be restarting
+        self._silent_since: LimitedDict[str, float] = LimitedDict(MOST_HELD)  # roots that may restart or pause
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
@@ -148,8 +148,8 @@ class CoordinatorServer:
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
         """Ask the root once whether it will download the digest, for all nodes that wait.
 
-        The root's containerd goes on while its mirror restarts. So a mirror that refuses connections gets `LEASE_S` to
-        come back, and then responds under a new member name.
+        The root's containerd goes on while its mirror restarts or pauses. So a mirror that does not respond gets
+        `LEASE_S` to come back. After a restart, it responds under a new member name.
         """
         sharers, wants = self._sharers, Wants(ask.digest, registry=ask.registry)
         old = sharers.member(root)  # a new process may not know it; its name is the node's name with a suffix
@@ -160,9 +160,10 @@ class CoordinatorServer:
         try:
             is_own = member.name == sharers.own
             reply = self._wants(wants) if is_own else post(self._peers, member, wants, Wanted, CONFIRM_S)
+            self._silent_since.pop(root, None)
         except PeerError as error:
-            is_new = self._clock() - self._refused_at.setdefault(root, self._clock()) < LEASE_S
-            reply = Wanted(is_new and error.reason in ("refused", "closed"))
+            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < LEASE_S
+            reply = Wanted(is_new and error.reason in ("refused", "closed", "timeout"))
         finally:
             self._confirming.discard(ask.herd)
         if reply.size is not None:  # don't wait for the root's own report

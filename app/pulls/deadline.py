@@ -1,12 +1,11 @@
 """The deadline of a pull: the mirror keeps its requests only while the registry could still finish in time. Pure.
 
-    behind  = seconds that the pull has waited for peers - work done in that time + time to hand it back
-    allowed = (--max-slowdown - 1) * (work + round trips) + `SLACK_S`, and more in a fleet; see `stretch`
+    behind  = seconds that the pull has waited for peers - work done in that time
+    allowed = (--max-slowdown - 1) * work * `stretch` + `SLACK_S`
 
 The *work* is the time that the node would download from the registry until the pull is complete: bytes / pace. It
-includes the bytes that the node's other pulls would get meanwhile; see `Lag.used`. The *pace* is the speed that this
-node would get from the registry if all pulling nodes went there. Speeds are in bytes per second. The *time to hand
-it back* matters if the mirror lacks CPU time: containerd still requests each further part from the mirror first.
+includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. The *pace* is the speed that
+this node would get from the registry if all pulling nodes went there. Speeds are in bytes per second.
 
 While `behind > allowed`, the pull is *late*. If it is then handed back, it takes `--max-slowdown` times as long as
 without the mirror, plus `SLACK_S`. The cause does not matter, so no other part of the mirror has to ask whether a peer
@@ -19,17 +18,13 @@ from itertools import islice
 from math import inf, log2
 
 from app.limited_dict import LimitedDict
-from app.pulls.record import Origin, Pull
-from app.pulls.speeds import FEW_NODES
+from app.pulls.record import Pull
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
-#: The promise allows 2 s. The rest is for noticing that a pull is late, and for containerd's way to the registry.
-SLACK_S = 1.0
-#: A pull's round trips to a registry take about twice as long as those for its tag: index, manifest, config and layers
-#: come one after another, the last two often from another host. A tag that seems to take longer was for another pull.
-_ROUND_TRIPS, _LONGEST_RESOLVE_S = 2.0, 3.0
-#: To respond 404 and to follow the download, the mirror needs about this many turns of its event loop for each part.
-_TURNS = 2
+#: The promise allows 10 s. The rest is for the check of the registry, the scouts, and containerd's way there.
+SLACK_S = 6.0
+#: More pulling nodes than this are a *fleet*.
+_FEW_NODES = 8
 #: A node is *slow* if it gets less than this share of its pace, and so has lost more than `_SLOW_S` plus
 #: `_PAUSED_SHARE` of the work: a long download meets longer pauses, such as those of a busy disk (case `huge-layer`).
 _SLOW_SHARE, _SLOW_S, _PAUSED_SHARE = 0.25, 2.0, 0.05
@@ -47,7 +42,7 @@ def stretch(nodes: int) -> float:
 
     Each doubling of a fleet adds a level to its tree, and makes it less likely that the registry can feed all nodes.
     """
-    return 1 + log2(max(1, nodes / FEW_NODES))
+    return 1 + log2(max(1, nodes / _FEW_NODES))
 
 
 @dataclass(slots=True)
@@ -70,7 +65,6 @@ class Lag:
     #: How far a download from the registry is behind `_SLOW_SHARE` of the pace. It is a time, not a number of bytes, so
     #: that a moment with much too high a pace counts only as a moment.
     _lost_s: float = 0.0
-    _hand_back_s: float = 0.0
 
     def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
         """Record a time in which the mirror held requests of the pull, or all download slots that the pull may use.
@@ -84,23 +78,24 @@ class Lag:
                 self._rivals.setdefault(other, _Rival(self.spent_s)).received += more
         self.spent_s += seconds
 
-    def used(
-        self,
-        pace_of: Callable[[Pull], float],
-        max_slowdown: float,
-        delay_s: float = 0.0,
-        nodes: int = 1,
-        pulls: int = 1,
-    ) -> float:
-        """Return which part of the allowed time the pull has lost. Above 1, it is late.
+    @property
+    def speed(self) -> float:
+        """What the peers have sent while the pull waited for them."""
+        return self.received / (self.spent_s or inf)
 
-        `delay_s` is how long the mirror's greenlets wait for their turn. `nodes` pull from the same registry.
-        `pulls` are running on this node.
+    def late_above(
+        self, pace_of: Callable[[Pull], float], max_slowdown: float, nodes: int = 1, pulls: int = 1
+    ) -> float:
+        """Return the pace above which the pull is late. It is infinite at first, and falls while the pull waits.
+
+        `nodes` pull from the same registry. `pulls` are running on this node.
 
         Without the mirror, a rival would get about as many bytes as this pull while both run. If they share their
         download slots, a rival that is ahead in containerd's queue would get all its bytes first. These bytes count
         like the pull's own, so it does not matter in which order the peers send the images.
         """
+        if self.spent_s <= SLACK_S:
+            return inf
         pull, pace = self.pull, pace_of(self.pull)
         work_s = own_s = (pull.received + pull.missing) / pace
         done_s = self.received / pace
@@ -112,12 +107,7 @@ class Lag:
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / pace_of(other), most_s)
             done_s += min(rival.received / pace_of(other), most_s)
-        round_trips_s = _ROUND_TRIPS * pull.resolve_s if pull.resolve_s <= _LONGEST_RESOLVE_S else 0.0
-        parts = sum(part.origin is not Origin.REGISTRY for _, part in pull.open_parts())
-        # A late pull is spending this time. If the estimate fell with each part, the peers would be used again.
-        self._hand_back_s = max(_TURNS * delay_s * parts / DOWNLOAD_SLOTS, self._hand_back_s if pull.is_late else 0.0)
-        behind_s = self.spent_s - done_s + self._hand_back_s
-        return behind_s / stretch(nodes) / ((max_slowdown - 1) * (work_s + round_trips_s) + SLACK_S)
+        return pace * (done_s + (max_slowdown - 1) * work_s * stretch(nodes)) / (self.spent_s - SLACK_S)
 
     def downloaded(self, seconds: float, received: Mapping[Pull, int], pace: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.

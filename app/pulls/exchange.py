@@ -2,7 +2,7 @@
 
 The timekeeper is the live member that has started first. So it changes only when it leaves, and then it passes on what
 it knows. If it crashes, the nodes that pull tell the next one what they have learned. A pull waits for it only if it is
-late in a fleet; see `may_leave`.
+late; see `may_leave`.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from app.peers.errors import PeerError
 from app.peers.messages import MAX_BYTES, MOST_PAUSE_S, BadMessage, parse_message
 from app.peers.tags import started_at_ms
 from app.pulls.record import Run
-from app.pulls.speeds import FEW_NODES, REPORT_S, Intake, Speed, SpeedReport, Speeds
+from app.pulls.speeds import REPORT_S, Intake, Speed, SpeedReport, Speeds
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
@@ -48,8 +48,9 @@ class _Learned:
     counted_until: float = 0.0
     #: The number of the latest run whose end was reported.
     told: int = -1
-    #: Whether a pull was late since the last report, and whether that report has got no reply.
-    is_late: bool = False
+    #: `SpeedReport.follows_at` for the next report.
+    follows_at: int = 0
+    #: Whether the last report has got no reply.
     is_alone: bool = False
 
 
@@ -72,13 +73,16 @@ class SpeedExchange:
 
     def pace(self, registry: str) -> float:
         """Return this node's own pace."""
-        return min(self.speed(registry).fleet_pace, self._intake.limit(registry, self._clock()))
+        return min(self.speed(registry).pace, self._intake.limit(registry, self._clock()))
 
-    def may_leave(self, registry: str, nodes: int) -> bool:
-        """Return whether a late pull may go to the registry while `nodes` pull. If not, the next report asks for it."""
+    def may_leave(self, registry: str, follows_at: float) -> bool:
+        """Return whether a late pull may go to the registry. If not, the next report asks for it.
+
+        `follows_at` is the speed that scouts must get there, so that following them is worth a copy.
+        """
         learned = self._learned.setdefault(registry, _Learned(Speed()))
-        learned.is_late = True
-        return nodes <= FEW_NODES or self.speed(registry).is_scout or learned.is_alone
+        learned.follows_at = max(1, int(min(follows_at, learned.follows_at or inf)))
+        return self.speed(registry).is_scout or learned.is_alone
 
     def tell(self, registry: str, run: Run | None, received: int, *, is_pulling: bool) -> None:
         """Send a report in the background, if one is due and has news.
@@ -98,8 +102,8 @@ class SpeedExchange:
             learned.told = run.number if run.is_over else learned.told
             run_ms = max(1, int(1000 * (run.seen_at - run.began_at)))
             figures = run.number + 1, run.received + run.unseen, run_ms
-            report = SpeedReport(report.node, registry, *figures, not run.is_over, report.is_over)
-        report, learned.is_late, learned.due_at = replace(report, is_late=learned.is_late), False, inf
+            report = SpeedReport(report.node, registry, *figures, not run.is_over, report.is_over, unseen=run.unseen)
+        report, learned.follows_at, learned.due_at = replace(report, follows_at=learned.follows_at), 0, inf
         self._greenlets.spawn(self._report, report, learned)
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:

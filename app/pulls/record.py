@@ -120,6 +120,11 @@ class Part:
             stretch.peers.update(self.peers[-1:])
 
     @property
+    def has_grown(self) -> bool:
+        """Whether bytes have arrived since `left_at`."""
+        return bool(self.stretches) and self.stretches[-1].ended_at > self.left_at
+
+    @property
     def may_have_holder(self) -> bool:
         """Whether the mirror has left the part to the registry although a peer may have it."""
         return self.why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY)
@@ -215,7 +220,7 @@ class Pull:
     @property
     def is_refused(self) -> bool:
         """Whether the registry has sent nothing of a part that the mirror could have got from a peer."""
-        return any(part.may_have_holder and not part.from_registry for _, part in self.open_parts())
+        return any(part.may_have_holder and not part.has_grown for _, part in self.open_parts())
 
     @property
     def awaits_manifest(self) -> bool:

@@ -5,13 +5,14 @@
 - While several nodes download from the registry, the pace is what the fastest of them gets.
 - Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a pace only costs traffic,
   but too low a pace breaks the promise of the deadline.
-- In a fleet, a wrong guess costs many copies. So there, the latest download of this rollout outranks earlier ones. And
-  only a few late nodes go to the registry, the *scouts*. Others follow only as the scouts get the pace there.
+- A wrong guess would cost a copy for each node. So one late node tries the registry first, the *scout*. Another one
+  follows only if the scouts get clearly more there than it gets from its peers.
 - A node's own pace is at most its `Intake`.
 
 All speeds are in bytes per second.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
@@ -31,16 +32,13 @@ REPORT_S = 0.4
 _SOLID_BYTES, STEADY_S = 4 * PIECE_BYTES, 2.0
 #: It takes this many slow runs to lower the pace, since one or two nodes may just have slow links.
 _WITNESSES = 3
-#: More pulling nodes than this are a *fleet*. Up to this number, all late nodes go to the registry at once.
-FEW_NODES = 8
-#: A fleet has `_FIRST_SCOUTS` scouts, and `_FOLLOWERS` more for each one that gets the share `_AT_PACE` of the pace.
-#: Each scout costs up to a copy. A single one could be a slow node, and would not show whether the uplink is shared.
-_FIRST_SCOUTS, _FOLLOWERS, _AT_PACE = 2, 3, 0.7
-#: A scout keeps its place for this long, so that its run is steady by then. After that, it keeps it only while it gets
-#: this share of the pace. So scouts that can't reach the registry don't hold up the others.
-_SCOUT_S, _USEFUL_SHARE = STEADY_S + 1.0, 0.25
-#: The latest download lowers a fleet's pace to this share at most. A root that is even slower gets replaced.
-_LEAST_SHARE = 0.25
+#: This many late nodes may follow each scout that is fast enough, and are then scouts too. Each costs up to a copy.
+_FOLLOWERS = 3
+#: A scout keeps its place for this long, so that its run is steady by then.
+_SCOUT_S = STEADY_S + 1.0
+#: A scout with less than this share of the pace may have a bad link, or share a full uplink. So nobody follows it, and
+#: it makes room for another node after `_SCOUT_S`.
+MIN_SCOUT_SHARE = 0.25
 #: The intake is measured over this long. It limits the pace for `_INTAKE_KEPT_S`, since a link may be repaired.
 _INTAKE_S, _INTAKE_KEPT_S = 1.0, 3600.0
 #: No report counts for more, so that the sums fit into a message.
@@ -52,31 +50,27 @@ class Speed(PeerMessage, frozen=True):
     """What is known of a registry. 0 means unknown. `nodes` are pulling now, and may report again after `pause_ms`.
 
     `alone`: what one node has lately got. `shared`: what the fastest node gets now, if several are downloading.
-    `latest`: in a fleet, what the latest download has got. `is_scout`: the sender may hand late pulls back.
+    `is_scout`: the sender may hand late pulls back.
     """
 
     alone: Count = 0
     shared: Count = 0
     nodes: Count = 0
     pause_ms: Count = 0
-    latest: Count = 0
     is_scout: bool = False
 
     @property
     def pace(self) -> float:
-        """The speed with which a root is compared."""
+        """The speed with which a pull is compared."""
         return self.shared or self.alone or _UNKNOWN_PACE
-
-    @property
-    def fleet_pace(self) -> float:
-        """The speed with which a pull from peers is compared."""
-        return min(self.pace, max(self.latest or inf, _LEAST_SHARE * self.alone))
 
 
 class SpeedReport(PeerMessage, frozen=True):
     """`node` pulls from `registry`, unless `is_over`. Its latest `run` has got `received` bytes in `run_ms`, or less.
 
-    `known`: what the node has learned from an earlier timekeeper, or as one. `is_late`: it wants to be a scout.
+    `known`: what the node has learned from an earlier timekeeper, or as one.
+    `unseen`: so many of the `received` bytes may not have arrived yet.
+    `follows_at`: the node is late, and wants to follow scouts that get this speed. 0 if it is not late.
     """
 
     node: Name
@@ -87,7 +81,8 @@ class SpeedReport(PeerMessage, frozen=True):
     is_downloading: bool = False
     is_over: bool = False
     known: Speed | None = None
-    is_late: bool = False
+    unseen: Count = 0
+    follows_at: Count = 0
 
     @property
     def speed(self) -> float:
@@ -111,7 +106,7 @@ class _Puller:
 @dataclass(slots=True)
 class _Scout:
     until: float
-    is_at_pace: bool = False
+    speed: float = 0.0  # of the bytes that have surely arrived
 
 
 @dataclass(slots=True)
@@ -120,14 +115,10 @@ class _Registry:
     runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
     scouts: LimitedDict[str, _Scout] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
-    #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and how many scouts may be.
+    #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and the scouts' speeds.
     together: float = 0.0
     shared: float = 0.0
-    places: int = _FIRST_SCOUTS
-    #: `Speed.latest`, and the highest speed of a solid run: since the last `count`, and since the fleet began to pull.
-    latest: float = 0.0
-    reported: float = 0.0
-    peak: float = 0.0
+    scout_speeds: list[float] = field(default_factory=list)  # sorted
     counted_at: float = -inf
 
     @property
@@ -149,8 +140,6 @@ class _Registry:
         if report.is_over:
             del self.nodes[report.node]
         key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.is_steady
-        self.reported = max(self.reported, report.speed * is_solid)
-        self.peak = max(self.peak, self.reported)
         if not report.is_downloading and report.received < PIECE_BYTES:
             self.runs.pop(key, None)  # the registry has refused it, or there was little to get
         elif key in self.runs or self._counts(report, is_solid=is_solid):
@@ -159,18 +148,18 @@ class _Registry:
     def _counts(self, report: SpeedReport, *, is_solid: bool) -> bool:
         return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
 
-    def admit(self, report: SpeedReport, now: float, until: float) -> bool:
+    def admit(self, report: SpeedReport, until: float) -> bool:
         """Return whether the node is a scout. A late node becomes one if a place is free.
 
-        A scout is compared with the fastest download of this rollout. The present pace would not show a full uplink,
-        since it falls with the speed of the scouts.
+        The number of places depends on the node: a scout that gains nothing must not hold up one whose peers are worse.
         """
-        if report.is_late and len(self.scouts) < self.places:
+        fast_scouts = len(self.scout_speeds) - bisect_left(self.scout_speeds, report.follows_at)
+        if report.follows_at and len(self.scouts) <= _FOLLOWERS * fast_scouts:
             self.scouts.setdefault(report.node, _Scout(until + _SCOUT_S))
         if (scout := self.scouts.get(report.node)) is not None and report.run:
-            share = report.speed / Speed(int(self.alone), latest=int(self.peak)).fleet_pace
-            scout.is_at_pace = share >= _AT_PACE
-            scout.until = max(scout.until, until if share >= _USEFUL_SHARE else now)
+            scout.speed = 1000 * (report.received - report.unseen) / (report.run_ms or inf)
+            if report.speed >= MIN_SCOUT_SHARE * self.alone:
+                scout.until = max(scout.until, until)
         return scout is not None
 
     def count(self, now: float) -> None:
@@ -181,10 +170,7 @@ class _Registry:
                 del table[node]
         speeds = [each.speed for each in self.nodes.values() if each.speed]
         self.together, self.shared = sum(speeds), max(speeds) if len(speeds) >= _WITNESSES else 0.0
-        is_fleet = len(self.nodes) > (0 if self.latest else FEW_NODES)  # it stays one until its last node is done
-        self.latest, self.reported = (self.reported or self.latest) * is_fleet, 0.0
-        self.peak *= is_fleet
-        self.places = _FIRST_SCOUTS + _FOLLOWERS * sum(each.is_at_pace for each in self.scouts.values())
+        self.scout_speeds = sorted(each.speed for each in self.scouts.values())
 
 
 class Speeds:
@@ -206,9 +192,9 @@ class Speeds:
             known.count(now)
         self._make_room()
         known.record(report, now + 2 * pause_s)
-        is_scout = known.admit(report, now, now + 2 * pause_s)
+        is_scout = known.admit(report, now + 2 * pause_s)
         nodes, pause_ms = len(known.nodes), int(1000 * pause_s)
-        return Speed(int(known.alone), int(known.shared), nodes, pause_ms, int(known.latest), is_scout)
+        return Speed(int(known.alone), int(known.shared), nodes, pause_ms, is_scout)
 
     def _make_room(self) -> None:
         """Keep `_MOST_NODES` for all registries together. Those without new reports never forget their nodes."""

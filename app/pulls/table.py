@@ -142,7 +142,9 @@ class Pulls:
         start = min(start, part.size or start)  # a client can ask for any range
         if part.origin is not None:
             self.advance(pull, part, start)
-        pull.needs_peers = pull.needs_peers or part.why is Why.DEADLINE
+        if part.why is Why.DEADLINE:
+            # If the registry has sent bytes, perhaps only one connection broke. The deadline then decides anew.
+            pull.is_late, pull.needs_peers = False, pull.needs_peers or not part.has_grown
         pull.active_at, part.requested_at = now, part.requested_at or now
         pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False

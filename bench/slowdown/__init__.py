@@ -5,7 +5,7 @@ Method: real containerds run in network namespaces, with slow links and small im
 
   verdict   ok, or the bars that were missed: FAILED (a pull), SLOW, TRAFFIC, MEMORY. `exempt` is slow, but allowed
   seconds   without > with mirrors, for the pull that is nearest to its bar; `+` means that it was ended unfinished
-  allowed   the bar of that pull: twice its time without mirrors + 2 s, or 6 s more if its own mirror is frozen
+  allowed   the bar of that pull: twice its time without mirrors + 10 s
   copies    the bytes of layers that the registry has sent, divided by the size of the image; then the bar
   idle      the share of the machine's CPU time that nothing used, without > with mirrors
 

@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 
 from bench import slowdown
-from bench.slowdown.cases import CASES, Case, huge_layer, mixture
+from bench.slowdown.cases import CASES, Case, allowed_s, huge_layer, mixture
 from bench.slowdown.stage import Run, Stage
 from tests.real.lab.containerd import Release, known_releases
 from tests.real.lab.lab import Lab
@@ -83,7 +83,7 @@ def _compare(name: str, case: Case, release: Release, options: argparse.Namespac
         try:
             baseline = None if case.time_bar == "none" else _baseline(lab, case, limits_s, options.cache)
             if baseline and case.time_bar == "holds":
-                limits_s |= {node: case.allowed_s(node, s) + _OVERTIME_S for node, s in baseline.seconds.items()}
+                limits_s |= {node: allowed_s(s) + _OVERTIME_S for node, s in baseline.seconds.items()}
             stage = Stage(lab, case, "with")
             stage.start_mirrors(options.options)
             run = stage.play(limits_s)
@@ -96,7 +96,7 @@ def _compare(name: str, case: Case, release: Release, options: argparse.Namespac
             if options.keep:
                 _keep_logs(lab, options.keep / f"{name}-{release.label}", case)
     missed = _missed_bars(case, baseline, run)
-    verdict = " ".join(missed) or ("exempt" if _is_slow(case, baseline, run) else "ok")
+    verdict = " ".join(missed) or ("exempt" if _is_slow(baseline, run) else "ok")
     print(f"{title}{_figures(case, baseline, run)}{verdict}{_remarks(case, run)}", flush=True)
     return not missed
 
@@ -122,17 +122,17 @@ def _keep_logs(lab: Lab, directory: Path, case: Case) -> None:
         shutil.copy(log, directory / f"{log.parent.name}-{log.name}")
 
 
-def _overtimes_s(case: Case, baseline: Baseline, run: Run) -> dict[int, float]:
+def _overtimes_s(baseline: Baseline, run: Run) -> dict[int, float]:
     """Return by how much each judged pull has exceeded its bar; negative if it was in time."""
-    return {node: run.outcomes[node].seconds - case.allowed_s(node, s) for node, s in baseline.seconds.items()}
+    return {node: run.outcomes[node].seconds - allowed_s(s) for node, s in baseline.seconds.items()}
 
 
-def _is_slow(case: Case, baseline: Baseline | None, run: Run) -> bool:
-    return baseline is not None and max(_overtimes_s(case, baseline, run).values()) > 0
+def _is_slow(baseline: Baseline | None, run: Run) -> bool:
+    return baseline is not None and max(_overtimes_s(baseline, run).values()) > 0
 
 
 def _missed_bars(case: Case, baseline: Baseline | None, run: Run) -> list[str]:
-    is_slow = case.time_bar == "holds" and _is_slow(case, baseline, run)
+    is_slow = case.time_bar == "holds" and _is_slow(baseline, run)
     bars = {
         "FAILED": any(not each.ok and not (is_slow and each.status == _TIMED_OUT) for each in run.outcomes.values()),
         "SLOW": is_slow,
@@ -145,10 +145,10 @@ def _missed_bars(case: Case, baseline: Baseline | None, run: Run) -> list[str]:
 def _figures(case: Case, baseline: Baseline | None, run: Run) -> str:
     """Return the columns from `seconds` to `idle`."""
     if baseline:
-        overtimes_s = _overtimes_s(case, baseline, run)
+        overtimes_s = _overtimes_s(baseline, run)
         node = max(overtimes_s, key=overtimes_s.__getitem__)
         without_s = baseline.seconds[node]
-        without, allowed, idle = f"{without_s:.1f}", f"{case.allowed_s(node, without_s):.1f}", f"{baseline.idle:.0%}"
+        without, allowed, idle = f"{without_s:.1f}", f"{allowed_s(without_s):.1f}", f"{baseline.idle:.0%}"
     else:
         node = max(run.outcomes, key=lambda each: run.outcomes[each].seconds)
         without = allowed = idle = "-"

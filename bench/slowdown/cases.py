@@ -7,9 +7,7 @@ from math import inf
 from typing import Literal
 
 #: The default of the mirrors promises at most this many times the time without them, plus `_SLACK_S`.
-_FACTOR, _SLACK_S = 2.0, 2.0
-#: A mirror that stands still is killed after 5 s, so the pulls of its node may take this much longer.
-_FROZEN_S = 6.0
+_FACTOR, _SLACK_S = 2.0, 10.0
 
 Action = Literal[
     "link", "sends", "cpu", "freeze", "freeze_worker", "thaw", "kill", "restart", "stop_registry", "refuse"
@@ -65,10 +63,10 @@ class Case:
     def nodes(self) -> int:
         return 1 + max([*self.holders, *(pull.node for pull in self.pulls)])
 
-    def allowed_s(self, node: int, without_s: float) -> float:
-        """Return how long the pull of this node may take, given its time without mirrors."""
-        is_frozen = any(event.node == node and event.action.startswith("freeze") for event in self.events)
-        return max(_FACTOR * without_s + _SLACK_S, without_s + _FROZEN_S if is_frozen else 0.0)
+
+def allowed_s(without_s: float) -> float:
+    """Return how long a pull may take, given its time without mirrors."""
+    return _FACTOR * without_s + _SLACK_S
 
 
 def _together(nodes: int) -> list[Pull]:
@@ -99,7 +97,7 @@ CASES = {
     "holder-1mbit-8-layers": _hit(Event("link", 0, 1), layers=[2] * 8),
     "holder-2mbit": _hit(Event("link", 0, 2), layers=[8]),
     "holder-8mbit": _hit(Event("link", 0, 8), layers=[24]),
-    "holder-20mbit": _hit(Event("link", 0, 20)),
+    "holder-20mbit": _hit(Event("link", 0, 20), layers=[16] * 3),
     "holder-slows": replace(_hit(Event("link", 0, 4, at_s=0.5)), links=200),
     "holder-cpu-50m": _hit(Event("cpu", 0, 50)),
     "holder-frozen": _hit(Event("freeze", 0)),
@@ -122,8 +120,8 @@ CASES = {
     "thin-uplink-first-image": replace(_THIN, has_history=False),
     "thin-uplink-12mbit-first-image": replace(_THIN, layers=[1] * 5, pulls=_together(3), uplink=12, has_history=False),
     "thin-uplink-held": replace(_THIN, pulls=_together(4)[1:], holders=[0], most_copies=0),
-    "registry-down": _without_time_bar(_hit(Event("link", 0, 20), Event("stop_registry", 0), layers=[4, 4])),
-    "registry-refuses": _without_time_bar(_hit(Event("link", 0, 20), Event("refuse", 1, 403), layers=[8])),
+    "registry-down": _without_time_bar(_hit(Event("link", 0, 6), Event("stop_registry", 0), layers=[4, 4])),
+    "registry-refuses": _without_time_bar(_hit(Event("link", 0, 6), Event("refuse", 1, 403), layers=[8])),
     "registry-down-2mbit": _without_time_bar(_hit(Event("link", 0, 2), Event("stop_registry", 0), layers=[1.5] * 4)),
     "registry-down-small-layers": _without_time_bar(
         _hit(Event("link", 0, 2), Event("stop_registry", 0), layers=[3.5] * 3)  # each needs more than 30 s

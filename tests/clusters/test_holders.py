@@ -7,6 +7,7 @@ import pytest
 
 from tests.clusters.pulls import Run
 from tests.clusters.pulls.scenario import (
+    BREAKS_BODIES,
     MB,
     NEW,
     NO_DEADLINE,
@@ -17,7 +18,9 @@ from tests.clusters.pulls.scenario import (
     Image,
     Mishap,
     Pull,
+    RegistryFault,
     Scenario,
+    promised_s,
 )
 
 #: The holders have pulled the image by this time, and the other hosts begin.
@@ -45,16 +48,33 @@ def test_no_deadline_without_a_registry(run: Run, release: str) -> None:
 def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> None:
     """The check before the hand-back does not wait for one of them."""
     outcome = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.SLOW, AT_S - 1, 60, host=0)))
-    assert outcome.pulls[1].seconds < 2 * 6 + 2
+    assert outcome.pulls[1].seconds < promised_s(6)
 
 
 def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
     """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
-    faults = Fault(Mishap.SLOW, AT_S - 1, 11, host=0), Fault(Mishap.CRASH, AT_S + 10, 30, host=0)
-    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 11)]
+    faults = Fault(Mishap.SLOW, AT_S - 1, 17, host=0), Fault(Mishap.CRASH, AT_S + 16, 30, host=0)
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 17)]
     outcome = run(Scenario([Host(link=10 * MB), Host(), Host()], [Image("app", [60 * MB])], pulls, faults, 10 * MB))
     assert outcome.pulls[1].registry_bytes > 40 * MB
     assert outcome.pulls[2].registry_bytes < NO_LAYER
+
+
+@pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.REBOOT, 2)])
+def test_the_registry_breaks_a_body_after_the_hand_back(run: Run, mishap: Mishap, hosts: int) -> None:
+    """The hosts continue at the registry. They neither stay with the slow holder, nor wait for each other."""
+    fault, image = Fault(mishap, AT_S + 0.3, 90, host=0), Image("app", [60 * MB])
+    scenario = held([Host(link=10 * MB)], [Host(NEW)] * hosts, fault, image=image)
+    outcome = run(replace(scenario, registry_faults=[RegistryFault(BREAKS_BODIES, AT_S + 16, 0)]))
+    assert 16 < outcome.seconds[-1] < promised_s(6 * hosts)
+
+
+@pytest.mark.parametrize("holders", [1, 2], ids=["spliced", "in stripes"])
+def test_a_slow_disk(run: Run, holders: int) -> None:
+    """The time in which containerd does not read makes no pull late, since the registry would be no faster."""
+    slow = Host(NEW, disk=3 * MB, cached=30 * MB)
+    scenario = held([Host(link=25 * MB)] * holders, [slow], image=Image("app", [100 * MB]))
+    assert run(replace(scenario, uplink=125 * MB)).pulls[-1].registry_bytes < NO_LAYER
 
 
 def test_the_timekeeper_passes_on_the_speeds(run: Run) -> None:
@@ -62,7 +82,7 @@ def test_the_timekeeper_passes_on_the_speeds(run: Run) -> None:
     images, faults = [Image("earlier", [20 * MB]), Image("app", [5 * MB] * 8)], [Fault(Mishap.RESTART, 6, 1, host=0)]
     pulls = [Pull(0, "earlier"), Pull(1, "app", 10), Pull(2, "app", 10.1), Pull(3, "app", 10.1)]
     outcome = run(Scenario([Host(), Host(link=MB), Host(), Host()], images, pulls, faults, 10 * MB))
-    assert max(each.seconds for each in outcome.pulls[2:]) < 2 * 8 + 2  # without mirrors, these two need 8 s
+    assert max(each.seconds for each in outcome.pulls[2:]) < promised_s(8)
 
 
 def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
@@ -130,7 +150,7 @@ def test_the_only_holder_is_killed(run: Run, release: str) -> None:
     assert pull.seconds < 6 + 1
 
 
-@pytest.mark.parametrize(("options", "most_s"), [({}, 2 * 6 + 2), (NO_DEADLINE, 20 + 6 + 6)])
+@pytest.mark.parametrize(("options", "most_s"), [({}, promised_s(6)), (NO_DEADLINE, 20 + 6 + 6)])
 def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], most_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
     outcome = run(held([Host()], [Host(options=options)], Fault(Mishap.FREEZE, AT_S + 0.1, 60, host=0)))

@@ -148,7 +148,7 @@ def test_no_pull_is_handed_back_to_nothing(simulator: Simulator, status: int) ->
     """A slow holder keeps a late pull if the registry can't deliver this image."""
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S)]
     slow, refusal = Fault(Mishap.SLOW, 10, 60, host=0), RegistryFault(status, 10, FOREVER_S)
-    scenario = Scenario([Host(NEW)] * 2, [Image("app", [20 * MB] * 4)], pulls, [slow], 125 * MB)
+    scenario = Scenario([Host(NEW)] * 2, [Image("app", [40 * MB] * 4)], pulls, [slow], 125 * MB)
     assert simulator.run(scenario).pulls[1].registry_bytes > 0
     outcome = simulator.run(replace(scenario, registry_faults=[refusal]))
     assert (outcome.errors, outcome.pulls[1].failures) == ([], [])

@@ -19,6 +19,7 @@ from tests.clusters.pulls.scenario import (
     Mishap,
     Pull,
     Scenario,
+    promised_s,
     scenario_of,
 )
 
@@ -120,6 +121,20 @@ def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
     assert run(replace(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 1)), seed=seed)).copies < 1.1
 
 
+def test_the_mirror_of_the_root_pauses(run: Run) -> None:
+    """The root's containerd goes on meanwhile, so a pause of some seconds costs no second copy."""
+    scenario = herd([Host(NEW)] * 6, Fault(Mishap.FREEZE, 0.5, 4, host=0), images=[Image("app", [10 * MB] * 6)])
+    assert run(scenario).copies < 1.01
+
+
+def test_one_large_layer_on_a_slow_connection(run: Run) -> None:
+    """The known speed is that of three connections, so all hosts look late. Only one tries the registry."""
+    images = [Image("earlier", [10 * MB] * 3), Image("app", [120 * MB])]
+    pulls = [Pull(0, "earlier"), *(Pull(host, "app", 6 + host / 10) for host in range(4))]
+    outcome = run(Scenario([Host(NEW)] * 4, images, pulls, stream=3 * MB))
+    assert sum(each.registry_bytes > MB for each in outcome.pulls[2:]) == 1
+
+
 def test_the_root_loses_the_registry(run: Run) -> None:
     """The other hosts give up all downloads of a root at once if it has long got no byte."""
     outcome = run(herd([_NEW] * 2, Fault(Mishap.BLOCK, 1, 40)))
@@ -154,7 +169,7 @@ def test_a_slow_root(run: Run) -> None:
     images = [Image("earlier", [20 * MB]), _IMAGE]
     pulls = [Pull(1, "earlier"), Pull(0, "app", 5), Pull(1, "app", 5.1), Pull(2, "app", 5.1)]
     outcome = run(Scenario([Host(link=MB), Host(), Host()], images, pulls, uplink=10 * MB))
-    assert max(each.seconds for each in outcome.pulls[2:]) < 2 * 8 + 2  # without mirrors, these two need 8 s
+    assert max(each.seconds for each in outcome.pulls[2:]) < promised_s(8)
 
 
 def _at_once(hosts: Sequence[Host], *sizes: int, uplink: float) -> Scenario:
@@ -181,8 +196,8 @@ def test_several_images_from_a_root_without_registry(run: Run, release: str) -> 
     scenario = _at_once([Host(release, link=12 * MB)] * 3, 24, 24, 24, uplink=125 * MB)
     pulls = [Pull(2, "earlier"), *(replace(each, at_s=each.at_s + 4) for each in scenario.pulls)]
     images = [Image("earlier", [12 * MB]), *scenario.images]
-    scenario = replace(scenario, images=images, pulls=pulls, faults=[Fault(Mishap.BLOCK, 4.5, 15, host=0)])
-    assert max(each.seconds for each in run(scenario).pulls[4:]) < 2 * 6 + 2  # without mirrors, each host needs 6 s
+    scenario = replace(scenario, images=images, pulls=pulls, faults=[Fault(Mishap.BLOCK, 4.5, 25, host=0)])
+    assert max(each.seconds for each in run(scenario).pulls[4:]) < promised_s(6)
 
 
 def test_the_root_requests_the_first_layers_last(run: Run) -> None:

@@ -127,7 +127,7 @@ _CAUSES = {
         r"n0 broke off after [23].\ds; the registry sent the layer's other 1[3-6].\d MB in ",
     ),
     "hand-back": (
-        replace(_LATER, hosts=[Host(link=20 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
+        replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
         r"n0 had sent only .* So the mirror left the rest to the registry, which sent",
     ),
     "slow unpacking": (

@@ -333,7 +333,7 @@ def peer_message(data: bytes) -> None:
         case SpeedReport():
             parse_message(Speeds(float).report(message).to_json(), Speed)
         case Speed():
-            assert message.fleet_pace > 0
+            assert message.pace > 0
 
 
 _PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=990.0)

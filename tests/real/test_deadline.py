@@ -46,7 +46,7 @@ def test_the_registry_takes_over(lab: Lab) -> None:
     assert counted > 10 * MEBIBYTE
 
 
-@pytest.mark.parametrize(("mebibytes", "megabit_per_s"), [([7], 8), ([1] * 4, 2)], ids=["late", "stalled"])
+@pytest.mark.parametrize(("mebibytes", "megabit_per_s"), [([11], 8), ([1] * 4, 2)], ids=["late", "stalled"])
 def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit_per_s: int) -> None:
     """If the registry responds, but refuses the layers, the second attempt gets them from the slow holder."""
     name, node = f"refused-{megabit_per_s}", lab.nodes["n2"]
@@ -59,7 +59,7 @@ def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit
 
 def test_the_registry_is_down(lab: Lab) -> None:
     """Without the registry, the first attempt gets the image from the slow holder."""
-    image, node = held_by_a_slow_node(lab, "outage", 5), lab.nodes["n2"]
+    image, node = held_by_a_slow_node(lab, "outage", 10), lab.nodes["n2"]
     lab.upstream.process.kill()
     node.rykte.stop()  # it would trust its last check for some seconds
     lab.start_mirrors("n2")

@@ -20,7 +20,7 @@ from tests.gossip.loopback import wait
 from tests.images import TestBlob
 
 FIRST, SECOND, THIRD = IMAGE.layers
-#: The registry needs 3 s for the image, so the pull may fall behind by 4 s.
+#: The registry needs 3 s for the image, so the pull may fall behind by 9 s.
 PACE = 10 * MB
 
 
@@ -48,7 +48,7 @@ class Scene(RelayBench):
     def pace(self, _registry: str) -> float:
         return PACE
 
-    def may_leave(self, _registry: str, _nodes: int) -> bool:
+    def may_leave(self, _registry: str, _follows_at: float) -> bool:
         return True
 
     def tell(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
@@ -94,7 +94,7 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     """Wherever a request hangs, it ends at the deadline, and the pull's next requests get a 404 at once."""
     scene.sent = sent
     client = scene.get(scene.request(FIRST))
-    scene.wait(3.8)
+    scene.wait(8.8)
     assert not client.ready()
     scene.wait(0.6)
     assert client.get() == end
@@ -107,30 +107,11 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     assert scene.count("rykte_pulls_total", ending="failed", handed_back="yes") == 1
 
 
-@pytest.mark.parametrize(("ticks_s", "is_late"), [([0.2] * 16, False), ([0.8] * 4, True), ([0.2, 2.8, 0.2], False)])
-def test_a_throttled_mirror_hands_back_earlier(scene: Scene, ticks_s: list[float], is_late: bool) -> None:
-    """If the mirror's timers are late again and again, its 404s will be late too. A single stall does not count."""
-    client = scene.get(scene.request(FIRST))
-    for seconds in ticks_s:
-        scene.clock.now += seconds
-        scene.look()
-    assert client.ready() is is_late
-
-
-def test_a_throttled_mirror_does_not_take_a_pull_again(scene: Scene) -> None:
-    """After the hand-back, the mirror has less to do, and its timers are on time again. The pull stays late."""
-    scene.get(scene.request(FIRST))
-    for seconds in [0.8] * 4 + [0.2] * 3:
-        scene.clock.now += seconds
-        scene.look()
-    assert scene.pull.is_late
-
-
 def test_bytes_buy_time(scene: Scene) -> None:
     """Each byte from a peer moves the deadline by the time that the registry would need for it."""
     scene.sent = 9 * MB
     client = scene.get(scene.request(FIRST))
-    scene.wait(4.8)
+    scene.wait(9.8)
     assert not client.ready()
     scene.wait(0.4)
     part = scene.pull.parts[FIRST.digest]
@@ -143,7 +124,7 @@ def test_time_at_the_registry_does_not_count(scene: Scene) -> None:
     scene.wait(60)
     assert not scene.told
     client = scene.get(scene.request(SECOND))
-    scene.wait(3.8)
+    scene.wait(8.8)
     assert not client.ready()
     assert scene.told
 
@@ -161,10 +142,23 @@ def test_no_deadline(scene: Scene, reason: str) -> None:
 def test_containerd_comes_back(scene: Scene) -> None:
     """If the registry has failed to deliver a part that was handed back, the pull has no deadline any more."""
     scene.get(scene.request(FIRST))
-    scene.wait(5)
+    scene.wait(10)
     clients = [scene.get(scene.request(layer)) for layer in (FIRST, SECOND)]
     scene.wait(60)
     assert not any(client.ready() for client in clients)
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_the_registry_breaks_a_body(scene: Scene, works: bool) -> None:
+    """If containerd comes back with bytes from the registry, the pull is handed back again, unless that is down now."""
+    scene.get(scene.request(FIRST))
+    scene.wait(10)
+    scene.grow(FIRST, MB)
+    scene.wait(0.2)
+    scene.registries.works = works
+    client = scene.get(scene.request(FIRST))
+    scene.wait(1)
+    assert client.ready() is works
 
 
 @pytest.mark.parametrize("blob", [IMAGE.config, SECOND], ids=["config", "layer"])
@@ -184,7 +178,7 @@ def test_another_attempt_with_the_same_manifest(
     """containerd may still have the manifest after a failed attempt, and then begins with any other part."""
     scene.pull.name = query(Kind.MANIFEST, Tag("1")).key.image_name
     scene.get(scene.request(FIRST))
-    scene.wait(5)
+    scene.wait(10)
     scene.grow(FIRST, MB if has_delivered else 0)
     scene.wait(0.2)
     scene.store.drop_blob(IMAGE.config.digest)

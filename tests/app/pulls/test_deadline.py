@@ -30,24 +30,25 @@ def wait(lag: Lag, seconds: float, received: dict[Pull, int]) -> None:
 
 
 def used(lag: Lag, max_slowdown: float = 2) -> float:
-    return lag.used(lambda _pull: _PACE, max_slowdown)
+    """Return more than 1 if the pull is late."""
+    return _PACE / lag.late_above(lambda _pull: _PACE, max_slowdown)
 
 
 @given(speed=st.floats(0, 20 * MB), total=st.integers(MB, 200 * MB), factor=st.floats(1, 4))
 def test_the_promise(speed: float, total: int, factor: float) -> None:
     """Whatever the peers' speed, a pull that goes to the registry when it is late ends within the promised time."""
     lag, step_s = Lag(pull := pull_of(total)), 0.2
-    while pull.missing and used(lag, factor) <= 1:
+    while pull.missing and lag.late_above(lambda _pull: _PACE, factor) >= _PACE:
         wait(lag, step_s, {pull: min(pull.missing, int(speed * step_s))})
     assert lag.spent_s + pull.missing / _PACE <= factor * total / _PACE + SLACK_S + step_s + 1e-6
 
 
-@pytest.mark.parametrize(("nodes", "allowed_s"), [(1, 11), (8, 11), (16, 22), (64, 44)])
+@pytest.mark.parametrize(("nodes", "allowed_s"), [(1, 16), (8, 16), (16, 26), (64, 46)])
 def test_a_fleet_has_more_time(nodes: int, allowed_s: float) -> None:
-    """Each doubling above eight nodes adds the allowed time once more."""
+    """Each doubling above eight nodes adds the registry's time once more."""
     lag = Lag(pull_of(100 * MB))
     wait(lag, allowed_s, {})
-    assert lag.used(lambda _pull: _PACE, 2, nodes=nodes) == pytest.approx(1)
+    assert lag.late_above(lambda _pull: _PACE, 2, nodes) == pytest.approx(_PACE)
 
 
 def test_peers_at_half_the_pace_are_fast_enough() -> None:
@@ -55,14 +56,6 @@ def test_peers_at_half_the_pace_are_fast_enough() -> None:
     lag = Lag(pull_of(100 * MB))
     wait(lag, 20, {lag.pull: 100 * MB})
     assert used(lag) < 1 < used(lag, 1.2)
-
-
-@pytest.mark.parametrize(("resolve_s", "is_late"), [(0, True), (1, False), (50, True)])
-def test_a_distant_registry(resolve_s: float, is_late: bool) -> None:
-    """A node waits longer for a root's manifest if the registry was slow to resolve the tag."""
-    lag = Lag(replace(pull_of(0), resolve_s=resolve_s))
-    wait(lag, 2, {})
-    assert (used(lag) > 1) is is_late
 
 
 @pytest.mark.parametrize(
@@ -85,9 +78,9 @@ def test_rivals(rival: Pull, shares_slots: bool, work_s: float) -> None:
 
 
 def test_a_fast_rival_hides_no_slow_pull() -> None:
-    """However much a rival gets, a pull without bytes is late in time: after the rest, it has taken 2 * 2 s + 1 s."""
+    """However much a rival gets, a pull without bytes is late in time: after the rest, it has taken 2 * 2 s + 6 s."""
     lag = Lag(pull_of(10 * MB))
-    wait(lag, 4, {pull_of(900 * MB, "large"): 900 * MB})
+    wait(lag, 3 + SLACK_S, {pull_of(900 * MB, "large"): 900 * MB})
     assert used(lag) == pytest.approx(1)
 
 
@@ -140,6 +133,6 @@ def test_many_pulls_of_many_layers() -> None:
     lag, rivals = Lag(pull_of(MB)), [pull_of(MB, f"rival-{number}") for number in range(5)]
     for rival in rivals:
         rival.parts = {Digest.of(b"%d" % number): CountedPart() for number in range(999)}
-    lag.waited(1, dict.fromkeys(rivals, 0))
-    lag.used(lambda _pull: _PACE, 2, pulls=100)
+    lag.waited(60, dict.fromkeys(rivals, 0))
+    lag.late_above(lambda _pull: _PACE, 2, pulls=100)
     assert len(looks) == MAX_RIVAL_PARTS / 100

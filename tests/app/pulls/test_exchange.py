@@ -85,17 +85,14 @@ def test_the_number_of_nodes_expires(cluster: Cluster) -> None:
     assert cluster.nodes["c"].speed("r").nodes == 0
 
 
-def test_leave_in_a_fleet(cluster: Cluster) -> None:
-    """A late node of a fleet goes to the registry only as a scout. Among few nodes, it need not ask."""
-    for name in "de":
-        cluster.start(name)
-    assert cluster.nodes["a"].may_leave("r", nodes=8)
-    assert not any(node.may_leave("r", nodes=9) for node in cluster.nodes.values())
+def test_one_node_leaves_first(cluster: Cluster) -> None:
+    """A late node goes to the registry only as a scout."""
+    assert not any(node.may_leave("r", SPEED) for node in cluster.nodes.values())
     cluster.clock.now += 1
     for node in cluster.nodes.values():
         node.tell("r", None, 0, is_pulling=True)
     gevent.idle()
-    assert sum(node.may_leave("r", nodes=9) for node in cluster.nodes.values()) == 2
+    assert sum(node.may_leave("r", SPEED) for node in cluster.nodes.values()) == 1
 
 
 def test_leave_without_a_timekeeper(cluster: Cluster) -> None:
@@ -103,7 +100,7 @@ def test_leave_without_a_timekeeper(cluster: Cluster) -> None:
     cluster.start("d")
     del cluster.nodes["a"], cluster.nodes["b"], cluster.nodes["c"]
     cluster.pull("d")
-    assert cluster.nodes["d"].may_leave("r", nodes=100)
+    assert cluster.nodes["d"].may_leave("r", SPEED)
 
 
 def test_a_silent_timekeeper_is_not_asked(cluster: Cluster) -> None:

@@ -42,7 +42,7 @@ class Board:
             self.clock.now += REPORT_S + 0.001
             run_s = {node: each + REPORT_S for node, each in run_s.items()}
             for node in range(nodes):
-                report = SpeedReport(f"late{node}", "r", is_late=True)
+                report = SpeedReport(f"late{node}", "r", follows_at=5 * MB)
                 if node in run_s:
                     figures = 1, int(speed(len(run_s)) * run_s[node]), int(1000 * run_s[node])
                     report = SpeedReport(report.node, "r", *figures, is_downloading=True)
@@ -87,27 +87,27 @@ def test_nodes_that_download_together(board: Board, speeds: list[int], during: i
 
 @pytest.mark.parametrize(
     ("link", "uplink", "scouts"),
-    [(20, 40, 8), (20, 10_000, 100), (6, 10_000, 100)],
+    [(20, 16, 4), (20, 10_000, 100), (6, 10_000, 100)],
     ids=["full", "open", "open, and a larger machine has pulled before"],
 )
 def test_scouts(board: Board, link: int, uplink: int, scouts: int) -> None:
-    """Of a hundred late nodes, two try the registry. Others follow only until that makes the downloads slower."""
+    """Of a hundred late nodes, one tries the registry. Others follow only until that makes the downloads too slow."""
     board.download(20 * MB)
-    assert board.late(100, lambda scouts: min(link, uplink / scouts) * MB, seconds=6) == scouts
+    assert board.late(100, lambda scouts: min(link, uplink / scouts) * MB, seconds=4) == scouts
 
 
-@pytest.mark.parametrize(("nodes", "root", "pace"), [(4, 8, 20), (20, 8, 8), (20, 1, 5)])
-def test_the_root_outranks_history(board: Board, nodes: int, root: int, pace: int) -> None:
-    """While a fleet pulls, the pace is what the root gets, but at least a quarter of the known speed."""
-    board.download(20 * MB)
-    later = board.download(root * MB, waiting=nodes)
-    assert (board.during.fleet_pace, later.fleet_pace) == pytest.approx((pace * MB, 20 * MB), rel=0.01)
+@pytest.mark.parametrize(("follows_at", "follows"), [(5 * MB, True), (7 * MB, False)])
+def test_each_node_has_its_own_reason_to_follow(board: Board, follows_at: int, follows: bool) -> None:
+    """A scout has surely got 6 MB/s, and perhaps 9. Only a node for which 6 is enough follows it."""
+    board.speeds.report(SpeedReport("scout", "r", 1, 9 * MB, 1000, unseen=3 * MB, follows_at=20 * MB))
+    board.clock.now += 1
+    assert board.speeds.report(SpeedReport("late", "r", follows_at=follows_at)).is_scout is follows
 
 
 def test_scouts_without_a_way_to_the_registry(board: Board) -> None:
     """Scouts that get nothing make room for others."""
     board.download(20 * MB)
-    assert 4 <= board.late(100, lambda _scouts: 0, seconds=6) <= 6
+    assert board.late(100, lambda _scouts: 0, seconds=6) == 2
 
 
 def test_intake() -> None:

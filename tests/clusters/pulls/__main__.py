@@ -25,7 +25,7 @@ def main(first: int, count: int, log: bool, mirrors: bool) -> None:
             outcome = simulator.run(scenario)
             if log:
                 print(pformat(scenario, width=120), *outcome.log, *outcome.pulls, sep="\n")
-            faults = ", ".join(f"{each.mishap.name.lower()} {each.for_s:g} s" for each in scenario.faults)
+            faults = ", ".join(scenario.troubles)
             figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
             cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
             problems = simulator.problems(outcome) if mirrors else outcome.errors

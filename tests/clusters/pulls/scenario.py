@@ -21,6 +21,11 @@ ONE_SLOT = {"upload_rate": "1MB"}
 BREAKS_BODIES = 0
 
 
+def promised_s(without_s: float) -> float:
+    """Return how long a pull may take, given its time without mirrors."""
+    return 2 * without_s + 10
+
+
 @dataclass(frozen=True)
 class Host:
     """A machine with a containerd and a mirror. `options` are those of `rykte serve`, like `{"herd": "false"}`."""
@@ -146,13 +151,24 @@ class Scenario:
     @property
     def fastest_s(self) -> float:
         """How long the pulls would take on one host."""
-        return self.size / min(self.uplink, max(host.link for host in self.hosts))
+        return self.size / max(map(self._speed, self.hosts))
 
     @property
     def slowest_s(self) -> float:
         """How long the pulls would take if each host downloaded from the registry, one after another."""
         layers = {(pull.host, layer) for pull in self.pulls for layer in self._layers(pull)}
-        return sum(size / min(self.uplink, self.hosts[host].link) for host, (_, _, size) in sorted(layers))
+        return sum(size / self._speed(self.hosts[host]) for host, (_, _, size) in sorted(layers))
+
+    @property
+    def troubles(self) -> list[str]:
+        """The names of all faults and changes."""
+        names = [f"{each.mishap.name.lower()} {each.for_s:g} s" for each in self.faults]
+        names += ["registry fault" for _ in self.registry_faults]
+        return [*names, f"uplink times {self.later_uplink / self.uplink:g}"] if self.later_uplink else names
+
+    def _speed(self, host: Host) -> float:
+        """Return what the host surely gets from the registry if it pulls alone."""
+        return min(self.uplink, self.later_uplink or inf, self.stream, host.link * (1 - host.wavers), host.disk)
 
     def _layers(self, pull: Pull) -> Iterator[tuple[str, str, int]]:
         (image,) = (each for each in self.images if each.name == pull.image)
@@ -203,23 +219,20 @@ class Outcome:
 
         `without` is the outcome of the same scenario without mirrors.
 
-        Without faults, the registry sends each layer once, and the cluster is not much slower than a single host. Only
-        a registry that is as fast as the peers may get a pull back. After the last fault has healed, the cluster is not
-        much slower than without mirrors.
+        Without faults and changes, the registry sends each layer once, and the cluster is not much slower than a single
+        host. After the last fault has healed, the cluster is not much slower than without mirrors.
         """
         scenario, problems = self.scenario, [*self._failures(without), *self._delays(without)]
-        # Hosts that share no downloads, or wait for upload slots, are slower, and may need their own copy.
+        # Hosts that share no downloads, or wait for upload slots, are slower.
         is_limited = bool({"herd", "upload_rate"} & scenario.hosts[0].options.keys())
         most_s = scenario.healed_s + (
-            scenario.slowest_s + 15 if scenario.faults or is_limited else 2 * scenario.fastest_s + 3
+            scenario.slowest_s + 15 if scenario.troubles or is_limited else 2 * scenario.fastest_s + 3
         )
         if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > most_s:
             problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {most_s:.1f} s")
-        has_deadline = any(host.options.get("max_slowdown") != "off" for host in scenario.hosts)
-        is_registry_fast = scenario.uplink >= min(host.link for host in scenario.hosts)
-        most_copies = 1.15 if has_deadline and is_registry_fast else 1.05
+        shares = "herd" not in scenario.hosts[0].options
         # Manifests and configs are not in `size`, and may come from the registry more than once.
-        if not (scenario.faults or is_limited) and self.copies > most_copies + 50_000 / scenario.size:
+        if shares and not scenario.troubles and self.copies > 1.05 + 50_000 / scenario.size:
             problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
         return problems
 
@@ -231,7 +244,7 @@ class Outcome:
                 yield f"{own.pull} has failed: {own.failures}"
 
     def _delays(self, without: "Outcome") -> Iterator[str]:
-        """Yield the pulls that break the promise of the deadline: twice the time without mirrors, plus 2 s.
+        """Yield the pulls that break the promise of the deadline: twice the time without mirrors, plus 10 s.
 
         Pulls that run at the same time may overtake each other, so the slowest of them counts. A fault of the host
         itself would hit its pull at another byte. And there is no deadline before the registry's speed is known.
@@ -242,13 +255,13 @@ class Outcome:
         for own, _ in pairs:
             has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
             if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
-                most_s = 2 * max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3) + 2
+                most_s = promised_s(max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3))
                 if own.seconds > most_s and not own.failures:
                     yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {most_s:.1f} s"
 
 
 def scenario_of(seed: int) -> Scenario:
-    """Return the cluster, the images and the faults that a seed chooses. A quarter of the seeds have no fault.
+    """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
 
     In half of the seeds, all hosts pull new images at once. In the others, some hosts have the images already.
     """
@@ -269,6 +282,8 @@ def scenario_of(seed: int) -> Scenario:
     base = rng.choice([[], layers(3)])
     count = rng.choice([1, 1, 2, 3])
     images = [Image(f"app{number}", layers(8 - count), base, rng.random() < 0.5) for number in range(count)]
+    if count == 1 and rng.random() < 0.2:
+        images = [replace(images[0], layers=[rng.choice([300_000, 2 * MB, 5 * MB])] * (80 // len(hosts)))]
     spread_s = rng.choice([0.01, 0.2, 3.0])
     pulls = [
         Pull(host, image.name, round(rng.uniform(0, spread_s), 3), by_tag)
@@ -277,9 +292,10 @@ def scenario_of(seed: int) -> Scenario:
         for host in range(len(hosts))
         if host == 0 or rng.random() < 0.9
     ]
+    scenario = _with_bottlenecks(Scenario(hosts, images, pulls, uplink=uplink, seed=seed), rng)
     if seed % 4 >= 2:
-        return _with_holders(Scenario(hosts, images, pulls, uplink=uplink, seed=seed), rng)
-    busy_s = spread_s + Scenario(hosts, images, pulls, uplink=uplink).fastest_s
+        return _with_holders(scenario, rng)
+    busy_s = spread_s + scenario.fastest_s
     faults = [
         Fault(
             rng.choice([each for each in Mishap if each not in (Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE)]),
@@ -289,7 +305,24 @@ def scenario_of(seed: int) -> Scenario:
         )
         for _ in range(rng.randrange(4))
     ]
-    return Scenario(hosts, images, pulls, faults, uplink, seed=seed)
+    return _with_registry_trouble(replace(scenario, faults=faults), round(rng.uniform(0, busy_s / 2), 3), rng)
+
+
+def _with_bottlenecks(scenario: Scenario, rng: Random) -> Scenario:
+    """Add some of what healthy clusters have: wavering links, slow disks, and slow connections to the registry."""
+    wavers, disk = rng.choice([0.0, 0.0, 0.2, 0.5]), rng.choice([inf, inf, inf, 4 * MB])
+    hosts = [replace(host, wavers=wavers, disk=disk, cached=10 * MB) for host in scenario.hosts]
+    return replace(scenario, hosts=hosts, stream=rng.choice([inf, inf, inf, 3 * MB]))
+
+
+def _with_registry_trouble(scenario: Scenario, at_s: float, rng: Random) -> Scenario:
+    """Sometimes the registry changes its speed at this time, or breaks its bodies in the following 12 s."""
+    if rng.random() < 0.15:
+        scenario = replace(scenario, later_uplink=scenario.uplink * rng.choice([0.2, 0.4, 4]), rollout_at_s=at_s)
+    if rng.random() < 0.15:
+        breaks = [RegistryFault(BREAKS_BODIES, round(at_s + rng.uniform(0, within_s), 3), 0) for within_s in (1, 12)]
+        scenario = replace(scenario, registry_faults=breaks)
+    return scenario
 
 
 def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
@@ -308,4 +341,4 @@ def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     ]
     if outage := rng.choice([None, None, None, Mishap.BLOCK, Mishap.REFUSE]):
         faults += [Fault(outage, at_s - 1, 40, host) for host in range(len(holders), len(hosts))]
-    return replace(scenario, hosts=hosts, pulls=first + later, faults=faults)
+    return _with_registry_trouble(replace(scenario, hosts=hosts, pulls=first + later, faults=faults), at_s, rng)
