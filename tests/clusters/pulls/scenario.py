@@ -283,7 +283,8 @@ def scenario_of(seed: int) -> Scenario:
     count = rng.choice([1, 1, 2, 3])
     images = [Image(f"app{number}", layers(8 - count), base, rng.random() < 0.5) for number in range(count)]
     if count == 1 and rng.random() < 0.2:
-        images = [replace(images[0], layers=[rng.choice([300_000, 2 * MB, 5 * MB])] * (80 // len(hosts)))]
+        # Layers of 1 to 3 MiB vanish in the model's fixed socket buffers. Their holder would never see that it is busy.
+        images = [replace(images[0], layers=[rng.choice([300_000, 5 * MB, 6 * MB])] * (4 + 48 // len(hosts)))]
     spread_s = rng.choice([0.01, 0.2, 3.0])
     pulls = [
         Pull(host, image.name, round(rng.uniform(0, spread_s), 3), by_tag)
