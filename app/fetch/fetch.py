@@ -356,8 +356,9 @@ class Fetch:
         if self._transfer is None or not isinstance(self.plan.action, Copy):
             return 0 if self.advance() else None
         transfer = self._transfer
+        must_leave = self._share is not None and self.is_shared and self._share.must_leave(transfer.source.name)
         try:
-            count = self._take(transfer, take)
+            count = None if must_leave else self._take(transfer, take)
         except PeerError as error:
             self.reject(error)
             return 0

@@ -171,7 +171,10 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """The body is slow; see `settings.SLOW_S`. `gained`: the new bytes since the last `Slow` or `Failed`."""
+    """The body is slow (see `settings.SLOW_S`), or the coordinator says that this node must leave its parent.
+
+    `gained`: the new bytes since the last `Slow` or `Failed`.
+    """
 
     gained: int = 0
 

@@ -20,7 +20,8 @@ One node brings large content into its zone: the *zone gate*. While it is alive,
 These limits give way only if the tree is stuck, and then for one node at a time. If each node that has waited long were
 placed, parents on slow links would get more children than they can feed, and the tree would grow even more slowly.
 
-A child that can't keep up with its parent loses its own children; see `delays_others`.
+Nodes form a chain if the content is large enough for their number, and otherwise a tree. A child that can't keep up
+with its parent loses its own children. In a chain it then moves to the end; see `parent_to_leave`.
 
 A parent must have strictly more bytes than its child. So parents never form a cycle, even if coordinators are wrong.
 
@@ -30,6 +31,7 @@ The state can be lost at any time, since the next reports restore it. Its size i
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import islice
 from math import inf
 
@@ -37,12 +39,13 @@ from app.herd.messages import MOST_NAMES, AskAgain, ParentRequest, Report
 from app.herd.settings import (
     BEHIND_BYTES,
     BEHIND_S,
-    CHAIN,
-    CHAIN_S,
+    CHAIN_TIMEOUT_S,
     CHILDREN,
     CONFIRMED_S,
     LEASE_S,
+    MAX_SHORT_CHAIN,
     MEMORY_S,
+    MIN_HOP_BYTES,
     MOST_CHILDREN,
     MOST_PAUSE_S,
     OVERDUE_S,
@@ -65,6 +68,14 @@ _MOST_ROOTS = 4096
 _COMPARED = 16
 
 
+class _Standing(Enum):
+    """Whether a node delays its children. It starts anew with each source."""
+
+    KEEPS_UP = auto()
+    SEEMS_SLOW = auto()  # at its last report
+    SLOW = auto()  # its children must leave, and it gets no others
+
+
 @dataclass(slots=True)
 class _Row:
     """What a node has of a digest."""
@@ -77,10 +88,9 @@ class _Row:
     depth: int = 0
     children: list[str] = field(default_factory=list)
     refused_at: float = -inf
-    #: When the node was sent to the registry, when it last got a parent or bytes, and how long the first ones took.
+    #: When the node was sent to the registry, and when it last got a parent or bytes.
     upstream_since: float | None = None
     grew_at: float = 0.0
-    start_s: float = 0.0
     #: When the node first asked for the byte `wanted`. None if it has that byte. Its file may show fewer bytes.
     waits_since: float | None = None
     wanted: int = 0
@@ -95,10 +105,9 @@ class _Row:
     measured: tuple[float, int, int] | None = None
     #: `Report.received` in the node's first report.
     received: float = inf
-    #: Whether one of the node's children was found too slow. That child reports no more, but still uses the link.
-    had_slow_child: bool = False
-    #: Whether the node seemed to delay others at its last report.
-    seems_slow: bool = False
+    #: The speed of the last child that was found too slow.
+    slow_child_speed: float = inf
+    standing: _Standing = _Standing.KEEPS_UP
 
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
@@ -154,7 +163,7 @@ class _Herd:
     confirmed: str = ""
     confirmed_until: float = 0.0
     pace_s: float = 0.0
-    #: When a node last got its first bytes, and the shortest time that a node waited for them.
+    #: When a node last got its first bytes from a source, and the shortest time that a node waited for the very first.
     started_at: float = 0.0
     start_s: float = inf
     #: When downloads from the registry ended before the node got a byte of any content. If that happens twice, the
@@ -167,9 +176,26 @@ class _Herd:
         """Whether the content is small. Also true while its size is unknown."""
         return self.total <= SMALL_BYTES
 
+    @property
+    def is_chain(self) -> bool:
+        """Whether the content is so large that a chain of all nodes is faster than a tree."""
+        return len(self.rows) * MIN_HOP_BYTES <= self.total
+
+    def keeps_chain(self, now: float, waited_s: float) -> bool:
+        """Whether a node that has waited for this long must go on waiting for the end of a chain."""
+        return self.is_chain and min(waited_s, now - self.started_at) < CHAIN_TIMEOUT_S
+
+    def is_end(self, row: _Row, zone: str, now: float) -> bool:
+        """Whether a node of this zone can continue the chain here, since all children are dead or will give way."""
+        children = (self.rows[name] for name in row.children)
+        return all(
+            not it.is_fresh(now) or it.standing is _Standing.SLOW or it.zone != zone == row.zone for it in children
+        )
+
     def feeds(self, row: _Row, zone: str) -> bool:
         """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
-        return any((self.rows[name].zone == row.zone) == (zone == row.zone) for name in row.children)
+        children = (self.rows[name] for name in row.children if self.rows[name].standing is not _Standing.SLOW)
+        return any((each.zone == row.zone) == (zone == row.zone) for each in children)
 
     def children_lag(self, row: _Row, other: _Row, share: float = 1.0) -> bool:
         """Whether the node has several children, and all of them lag; see `_Row.lags`."""
@@ -184,11 +210,36 @@ class _Herd:
         return (zone != row.zone or row.upstream_since is not None) and self.feeds(row, zone)
 
     def is_passed_over(self, row: _Row, zone: str, now: float, waited_s: float) -> bool:
-        """Whether a node of this zone should wait for a better parent of large content than this one; see `CHAIN`."""
+        """Whether a node of this zone should wait for a better parent of large content than this one."""
+        if self.keeps_chain(now, waited_s):
+            return row.standing is _Standing.SLOW or not self.is_end(row, zone, now)
+        if row.standing is _Standing.SLOW and waited_s < CHAIN_TIMEOUT_S:
+            return True
         is_growing = min(waited_s, now - self.started_at) < PATIENCE_S
-        if len(self.rows) <= CHAIN and waited_s < CHAIN_S:
-            return row.start_s > SLOW_START * self.start_s or (is_growing and self.feeds(row, zone))
-        return is_growing and self.is_kept_free(row, zone)
+        is_short = len(self.rows) <= MAX_SHORT_CHAIN
+        return is_growing and (self.feeds(row, zone) if is_short else self.is_kept_free(row, zone))
+
+    def judge(self, row: _Row, parent: _Row) -> None:
+        """Decide after a node's report whether it delays its children.
+
+        It does if it falls behind its parent, and gets much less than a sibling, or than the parent. It also does if
+        all its children get much less than a sibling, or than their share of its own speed: then it can't send fast
+        enough. That must be so at two reports in a row, since two nodes are not measured at the same time.
+
+        If a slow child's successor is about as slow, the cause is their parent.
+        """
+        siblings = [self.rows[name] for name in parent.children if self.rows[name] is not row]
+        is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
+        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / CHILDREN)
+        sends_slowly, speed = self.children_lag(row, row, 1 / CHILDREN), row.speed or 0.0
+        if not (is_behind or sends_slowly):
+            row.standing = _Standing.KEEPS_UP
+        elif row.standing is _Standing.KEEPS_UP:
+            row.standing = _Standing.SEEMS_SLOW
+        elif sends_slowly or speed < SLOW_SHARE * parent.slow_child_speed:
+            row.standing, parent.slow_child_speed = _Standing.SLOW, speed
+        elif parent.parent and not siblings:
+            parent.standing = _Standing.SLOW
 
     def is_behind_gate(self, node: str, now: float) -> bool:
         """Whether another node brings the content into this node's zone."""
@@ -312,6 +363,9 @@ class Coordinator:
             zone.gate = node if row.zone != child.zone else parent
         child.parent, child.grew_at = parent, now
         child.depth, child.speed, child.measured = row.depth + 1, None, None
+        child.standing = _Standing.KEEPS_UP
+        if row.standing is _Standing.SLOW:  # there is no other parent
+            row.standing = _Standing.KEEPS_UP
         row.children.append(node)
         self._offer(herd, parent)
         return Parent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
@@ -383,33 +437,31 @@ class Coordinator:
             herd.downloaders.add(report.node)
         if report.complete:
             self._leave_parent(herd, report.node)
-            row.upstream_since = None
+            row.upstream_since, row.standing = None, _Standing.KEEPS_UP
             herd.downloaders.discard(report.node)
         self._offer(herd, report.node)
-        return report.complete or (report.node in parents and not had_capacity)
+        return report.complete or (report.node in parents and not (had_capacity and row.children))
 
-    def delays_others(self, report: Report) -> bool:
-        """Return whether the node must stop sharing this download, since it is too slow. Call `report` first.
+    def parent_to_leave(self, report: Report) -> str:
+        """Return the node's parent if the node must ask for another one, else "". Call `report` first.
 
-        Its children then get other parents. It is too slow if it falls behind its parent, and gets much less than a
-        sibling, or than its share of the parent's speed. It is also too slow if all its children get much less than a
-        sibling, or than their share of its own speed: then it can't send fast enough.
-
-        That must be so at two reports in a row, since the speeds of two nodes are not measured at the same time.
-        If the parent is what is slow, more children make it even slower. So only one child of each parent is blamed.
+        The children of a slow node leave it. In a chain they take its place, and then it leaves too, and waits for the
+        chain's end. So a wrong verdict leaves no fork behind. A zone gate gives way to a child from its parent's zone
+        in the same way, if the parent can't feed both.
         """
         herd = self._herds.get(report.herd, _Herd())
         row = herd.rows.get(report.node)
         parent = None if row is None else herd.rows.get(row.parent)
-        if row is None or parent is None or not row.children:
-            return False
-        siblings = [herd.rows[name] for name in parent.children if name != report.node]
-        is_outrun = any(row.lags(parent, each) or herd.children_lag(row, each) for each in siblings)
-        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 / CHILDREN)
-        sends_slowly = herd.children_lag(row, row, 1 / CHILDREN)
-        was_slow, row.seems_slow = row.seems_slow, sends_slowly or (is_behind and not parent.had_slow_child)
-        parent.had_slow_child |= was_slow and row.seems_slow
-        return was_slow and row.seems_slow
+        if row is None or parent is None:
+            return ""
+        if parent.standing is _Standing.SLOW:
+            return row.parent
+        gives_way = row.standing is _Standing.SLOW or (row.zone != parent.zone and row.lags(parent, parent))
+        if gives_way and herd.is_chain and len(parent.children) > 1:
+            return row.parent
+        if row.children and row.standing is not _Standing.SLOW:
+            herd.judge(row, parent)
+        return ""
 
     def waiting(self, report: Report) -> tuple[str, ...]:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""
@@ -434,7 +486,7 @@ class Coordinator:
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
         own = herd.rows[ask.node]
-        is_overdue = herd.is_overdue(own, now)
+        is_overdue, keeps_chain = herd.is_overdue(own, now), herd.keeps_chain(now, waited_s)
 
         def is_able(name: str) -> bool:
             row = herd.rows[name]
@@ -443,12 +495,12 @@ class Coordinator:
             return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
 
         def best(*zones: _Zone) -> str:
-            tables = (each.reserve if is_overdue else each.parents for each in zones)
+            tables = (each.reserve if is_overdue or keeps_chain else each.parents for each in zones)
             able = (name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _COMPARED))
             return max(able, key=lambda name: herd.rows[name].offset, default="")
 
         zone = herd.zones[own.zone]
-        if (parent := best(zone)) or (herd.is_behind_gate(ask.node, now) and not is_overdue):
+        if (parent := best(zone)) or (herd.is_behind_gate(ask.node, now) and (keeps_chain or not is_overdue)):
             return parent
         return best(*(each for each in herd.zones.values() if each is not zone))
 
@@ -456,6 +508,7 @@ class Coordinator:
         row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
+        row.standing = _Standing.KEEPS_UP
         herd.downloaders.add(ask.node)
         herd.zones[row.zone].gate = ask.node
         self._roots[ask.herd] = ask.node
@@ -494,13 +547,12 @@ class Coordinator:
             self._rows += 1
         if complete:
             herd.zones[row.zone].gate = node
-        if offset > row.wanted:
-            row.waits_since = None
+        if offset > row.wanted and row.waits_since is not None:
+            row.waits_since, herd.started_at = None, now
         if offset > row.offset:
             pause_s, row.grew_at = now - row.grew_at, now
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
-                row.start_s = pause_s if row.upstream_since is None else 0.0
                 herd.zones[row.zone].grew_at = now
             elif row.upstream_since is not None and row.offset > row.granted_offset:
                 herd.pace_s = max(herd.pace_s, pause_s)
@@ -518,7 +570,7 @@ class Coordinator:
             if herd.is_small:
                 able = row.complete and len(row.children) < SMALL_CHILDREN
             else:
-                able = row.offset > 0 and len(row.children) + row.had_slow_child < most
+                able = row.offset > 0 and len(row.children) < most
             if able:
                 table.setdefault(node)
             else:

@@ -153,9 +153,9 @@ class RootIs(PeerMessage, frozen=True):
 
 
 class Noted(PeerMessage, frozen=True):
-    """`is_slow`: others must not copy from the sender. `waiting`: some nodes that wait for its first byte."""
+    """`leave`: the sender must leave this parent, and ask again. `waiting`: some nodes that await its first byte."""
 
-    is_slow: bool = False
+    leave: Name = ""
     waiting: Names = ()
     pause_ms: Count = 0  # see `Coordinator.pause_s`
 

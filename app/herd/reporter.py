@@ -52,6 +52,8 @@ class Reported:
     pending_at: int | None = None
     #: Some of the nodes that wait for its first byte.
     awaited_by: Sequence[str] = ()
+    #: The parent that the coordinator has told this node to leave.
+    leave: str = ""
 
     def grown_to(self, size: int) -> None:
         """Record the size of its file."""
@@ -106,7 +108,7 @@ class Reporter:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, Reported(registry))
-        download.registry, download.parent = registry, parent
+        download.registry, download.parent, download.leave = registry, parent, ""
         if not parent:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
@@ -212,17 +214,19 @@ class Reporter:
         while self._store.problem is None and not file.abandoned:
             offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
             download.grown_to(offset)
+            pause_s = max(REPORT_CHILD_S, wanted_s) if download.parent else REPORT_S
+            # The next node of a chain waits to hear of the first bytes, and of the first ones after a pause.
+            is_awaited = not is_small and (not told or now - grew_at >= pause_s)
+            has_news = is_awaited and offset > told
             if offset > size:
                 size, grew_at, self._grew_at = offset, now, now
             if self._is_stuck(download, grew_at, is_small=is_small):
                 return
             self._hand_over_if_slow(ingest.digest, download)
-            pause_s = max(REPORT_CHILD_S, wanted_s) if download.parent else REPORT_S
-            has_first_bytes = offset and not told and not is_small
-            if has_first_bytes or now - told_at >= pause_s:
+            if has_news or now - told_at >= pause_s:
                 wanted_s = self._report(ingest.digest, download, offset, ingest.total or 0)
                 told, told_at = offset, self._clock()
-            file.ignores_growth = download.pending_at is None and (is_small or told > 0)
+            file.ignores_growth = download.pending_at is None and (has_news or not is_awaited)
             file.wait(REPORT_S)
 
     def _is_stuck(self, download: Reported, grew_at: float, *, is_small: bool) -> bool:
@@ -246,10 +250,7 @@ class Reporter:
         figures = offset, max(offset, total) if total else 0, not download.parent, self._pulls.received
         report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
         reply = self._client.report(report) or Noted()
-        download.awaited_by = reply.waiting
-        if reply.is_slow:
-            log.info("this node copies a layer slowly, its children get another parent", digest=str(digest))
-            self._stop_sharing(digest)
+        download.awaited_by, download.leave = reply.waiting, reply.leave
         return min(reply.pause_ms / 1000, MOST_PAUSE_S)
 
     def _hand_over_if_slow(self, digest: Digest, download: Reported) -> None:

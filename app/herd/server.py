@@ -88,7 +88,7 @@ class CoordinatorServer:
             return RootIs(coordinator.replace_root(message.herd, message.lost, message.node))
         if coordinator.report(message):
             self._wake_next(message.herd)
-        return Noted(coordinator.delays_others(message), coordinator.waiting(message), self._pause_ms())
+        return Noted(coordinator.parent_to_leave(message), coordinator.waiting(message), self._pause_ms())
 
     def _meet(self, name: str) -> Member | None:
         """Return the live member with this name. It may have just joined."""

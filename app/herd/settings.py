@@ -40,20 +40,27 @@ MEMORY_S = 30.0
 
 #: Maximum number of children of a node for one digest, and for content up to `SMALL_BYTES`.
 CHILDREN, SMALL_CHILDREN = 2, 64
-#: Up to `CHAIN` nodes form a chain: each has one child for a digest, so each link carries the content only once. But a
-#: node accepts a second child if no node has got its first bytes for `PATIENCE_S`. If a node waited for its first bytes
-#: `SLOW_START` times as long as the fastest one, it gets only children that have waited for `CHAIN_S`.
-#: A node that has refused a child gets no other one for `PATIENCE_S`.
-CHAIN, PATIENCE_S, CHAIN_S, SLOW_START = 8, 0.4, 1.0, 3.0
+#: In a *chain* each node has one child, so each link carries the content once. A second child halves the speed of all
+#: nodes behind it, but one more hop costs only about a piece. So nodes form a chain if the content has this many bytes
+#: for each of them.
+MIN_HOP_BYTES = 4 * PIECE_BYTES
+#: A chain forks if no waiting node has got bytes for this long. That is enough to notice a dead node, and to hear that
+#: the chain's end has overtaken a node that waits for it.
+CHAIN_TIMEOUT_S = LEASE_S + REPORT_CHILD_S
+#: Up to this many nodes also avoid second children for smaller content, since the hops of several layers overlap.
+MAX_SHORT_CHAIN = 8
+#: They do so until no node has got its first bytes for this long. A node that has refused a child gets no other one for
+#: as long.
+PATIENCE_S = 0.4
 #: A zone's tree is *stuck* if none of its nodes has got its first bytes, or a parent that can't refuse, for
 #: `OVERDUE_S`. On slow links that is `SLOW_START` times the shortest wait for the first bytes, up to `MOST_PAUSE_S`.
 #: A node that has waited as long is then *overdue*. Even a busy parent accepts it, also one in another zone, until it
 #: has `MOST_CHILDREN` children for the digest.
-MOST_CHILDREN, OVERDUE_S = 4, 2.0
+MOST_CHILDREN, OVERDUE_S, SLOW_START = 4, 2.0, 3.0
 #: A root that has agreed to download something is asked again after this long.
 CONFIRMED_S = 1.0
 #: A node loses its children if it gets less than `SLOW_SHARE` of what its parent could send it, and is `BEHIND_S` and
-#: `BEHIND_BYTES` behind. Speeds are measured over at least `PERIOD_S`. A mistake costs little: a tree has many leaves.
+#: `BEHIND_BYTES` behind. Speeds are measured over at least `PERIOD_S`. A mistake costs little: the node becomes a leaf.
 SLOW_SHARE, BEHIND_S, BEHIND_BYTES, PERIOD_S = 0.75, 0.5, 4 * PIECE_BYTES, 1.0
 
 # -- reaching a coordinator --

@@ -55,6 +55,11 @@ class Share:
         """The other pulls that need download slots."""
         return self._roots.unfinished(besides=self.pull)
 
+    def must_leave(self, parent: str) -> bool:
+        """Return whether the coordinator wants this node to leave this parent, and to ask for another one."""
+        download = self._reporter.downloads.get(self._digest)
+        return download is not None and download.leave == parent
+
     def member(self, name: str) -> Member | None:
         """Return the live member with this name, or None."""
         return self._herd.sharers.member(name)

@@ -16,12 +16,18 @@ _FAST = Fleet(12, [50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB)
 _LARGER = replace(_FAST, nodes=16, uplink=125 * MB, larger=4)
 _MIXED = replace(_FAST, nodes=16, tenth=1 / 3)
 _NO_LIMIT = 1e6 * MB
+_CHAIN = Fleet(9, [150], sends=10 * MB, receives=10 * MB, uplink=20 * MB, first=[0, 1, 2])
 
 
 @pytest.fixture(scope="module")
-def run() -> Iterator[Run]:
+def simulator() -> Iterator[Simulator]:
     with closing(Simulator()) as simulator:
-        yield lambda fleet: fleet.measured(simulator.run(fleet.scenario()))
+        yield simulator
+
+
+@pytest.fixture
+def run(simulator: Simulator) -> Run:
+    return lambda fleet: fleet.measured(simulator.run(fleet.scenario()))
 
 
 @pytest.mark.parametrize(
@@ -61,6 +67,31 @@ def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
     """A node with a tenth of the speed hardly delays the others."""
     (rollout,) = run(replace(_FAST, layers_mb=[150], tenth=0.1))
     assert rollout.last_fast_s < 3 * rollout.alone_s
+
+
+@pytest.mark.parametrize(
+    ("fleet", "downloads"),
+    [
+        pytest.param(_CHAIN, 1.1, id="healthy"),
+        pytest.param(replace(_CHAIN, nodes=5, faults=[Fault(Mishap.SLOW, 2, 4, 2)]), 1.5, id="slow for a moment"),
+        pytest.param(replace(_CHAIN, faults=[Fault(Mishap.REBOOT, 3, 15, 2)]), 1.35, id="a node dies"),
+        pytest.param(replace(_CHAIN, zones=3), 1.5, id="three zones"),
+    ],
+)
+def test_a_chain(run: Run, fleet: Fleet, downloads: float) -> None:
+    """A large layer passes through a chain, in which no fork stays. A fork would take the time of two downloads."""
+    (rollout,) = run(fleet)
+    assert rollout.last_fast_s < downloads * rollout.alone_s
+
+
+def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
+    """A node that keeps up, but sends at a third of the speed, moves to the end after its second slow child."""
+    fleet = replace(_CHAIN, nodes=6)
+    hosts = list(fleet.scenario().hosts)
+    hosts[2] = replace(hosts[2], link=fleet.sends / 3)
+    (rollout,) = fleet.measured(simulator.run(replace(fleet.scenario(), hosts=hosts)))
+    assert rollout.copies < 1.01
+    assert rollout.last_s < 1.8 * rollout.alone_s
 
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])

@@ -11,13 +11,24 @@ from msgspec.structs import replace
 
 from app.herd.coordinator import MOST_DIGESTS, MOST_ROWS, Coordinator, Decision, Parent, Upstream, Wait
 from app.herd.messages import ParentRequest, Report
-from app.herd.settings import CHAIN, CHILDREN, CONFIRMED_S, LEASE_S, MOST_CHILDREN, OVERDUE_S, PATIENCE_S
+from app.herd.settings import (
+    CHAIN_TIMEOUT_S,
+    CHILDREN,
+    CONFIRMED_S,
+    LEASE_S,
+    MAX_SHORT_CHAIN,
+    MIN_HOP_BYTES,
+    MOST_CHILDREN,
+    OVERDUE_S,
+    PATIENCE_S,
+)
 from app.oci.key import Digest
 from tests.fake_clock import FakeClock
 
 DIGEST = Digest.of(b"layer")
 MIB = 1024 * 1024
 SIZE = 30 * MIB
+LARGE = 1000 * MIB
 
 
 class Bench:
@@ -79,36 +90,24 @@ def test_small_content(bench: Bench) -> None:
     assert [bench.ask(f"n{number}") for number in range(20)] == [Parent("a")] * 20
 
 
-def test_a_chain(bench: Bench) -> None:
-    """Few nodes form a chain. But if the next node in the chain gets no bytes, its parent soon has another child."""
+@pytest.mark.parametrize(("size", "timeout_s"), [(10 * MIB, PATIENCE_S), (LARGE, CHAIN_TIMEOUT_S)])
+def test_a_chain(bench: Bench, size: int, timeout_s: float) -> None:
+    """Few nodes form a chain. It forks if its end gets no bytes, but for large content only after a long time."""
     bench.ask("a")
-    bench.report("a", 9 * MIB)
+    bench.report("a", 9 * MIB, size=size)
     assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
-    bench.clock.now += 0.1
-    bench.report("b", MIB)
+    bench.report("b", MIB, size=size)
     assert [bench.ask("c"), bench.ask("d")] == [Parent("b"), Wait()]
-    bench.clock.now += 2 * PATIENCE_S
-    assert bench.ask("d") == Parent("a")
-
-
-def test_a_slow_node_in_a_chain(bench: Bench) -> None:
-    """A node that waited long for its first bytes is the last choice as a parent."""
-    bench.ask("a")
-    bench.clock.now += 0.1
-    bench.report("a", 9 * MIB)
-    assert bench.ask("slow") == Parent("a")
-    bench.clock.now += PATIENCE_S + 0.1
-    bench.report("slow", MIB)
-    assert [bench.ask("b"), bench.ask("c")] == [Wait(), Wait()]
-    bench.clock.now += 2 * PATIENCE_S
-    assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
-    bench.clock.now += 1
-    assert bench.ask("c") == Parent("slow")
+    for expected in Wait, Parent:
+        bench.clock.now += 0.6 * timeout_s
+        for node, offset in ("a", 9 * MIB), ("b", MIB), ("c", 0):
+            bench.report(node, offset, size=size)
+        assert isinstance(bench.ask("d"), expected)
 
 
 def _crowd(bench: Bench) -> None:
     """Let too many nodes for a chain wait. The node `a` copies from the root, and has no child yet."""
-    for node in ("root", *(f"x{number}" for number in range(CHAIN))):
+    for node in ("root", *(f"x{number}" for number in range(MAX_SHORT_CHAIN))):
         bench.ask(node)
     bench.report("root", 9 * MIB, upstream=True)
     assert bench.ask("a") == Parent("root")
@@ -225,7 +224,8 @@ def test_a_gate_that_one_node_cannot_reach(bench: Bench) -> None:
     _gate(bench)
     bench.report("y/1", MIB)
     assert bench.ask("y/2", avoid=("y/1",)) == Wait()
-    bench.clock.now += OVERDUE_S + 0.01
+    bench.clock.now += CHAIN_TIMEOUT_S + 0.01
+    bench.report("y/1", 2 * MIB)
     assert bench.ask("y/2", avoid=("y/1",)) == Parent("x/1")
 
 
@@ -251,8 +251,6 @@ def test_root_fails(bench: Bench) -> None:
     bench.ask("lost", root="lost")
     bench.report("lost", 9 * MIB, upstream=True)
     assert [bench.ask(node, root="lost") for node in ("a", "b")] == [Parent("lost"), Wait()]
-    bench.clock.now += 2 * PATIENCE_S
-    assert bench.ask("b", root="lost") == Parent("lost")
     bench.clock.now += LEASE_S
     bench.report("a", 5 * MIB)
     bench.report("b", 8 * MIB)
@@ -481,24 +479,24 @@ def test_a_node_joins_a_long_download(bench: Bench) -> None:
     assert bench.coordinator.known(DIGEST).root == "c"
 
 
-def _slow_nodes(bench: Bench, speeds: dict[str, int], other_speed: int = 0) -> list[str]:
-    """Let a chain of nodes download at these speeds, in MiB per second. Return those that must stop sharing.
+def _slow_nodes(bench: Bench, speeds: dict[str, int], link_speed: int = 0) -> set[str]:
+    """Let a chain of nodes download at these speeds, in MiB per second. Return those that lose their children.
 
-    Each node also gets other layers at `other_speed`.
+    Other layers fill each node's link up to `link_speed`.
     """
-    slow = []
+    slow = set()
     for node in speeds:
         bench.ask(node)
-        bench.report(node, MIB, size=1000 * MIB)
+        bench.report(node, MIB, size=LARGE)
     for second in range(1, 10):
         bench.clock.now += 1
         for node, speed in speeds.items():
             offset = (1 + second * speed) * MIB
-            received = offset + second * other_speed * MIB
-            report = Report(DIGEST, node, offset, 1000 * MIB, node == "a", received, complete=False, ended=False)
+            received = max(offset, second * link_speed * MIB)
+            report = Report(DIGEST, node, offset, LARGE, node == "a", received, complete=False, ended=False)
             bench.coordinator.report(report)
-            slow += [node] * bench.coordinator.delays_others(report)
-    return slow
+            slow.add(bench.coordinator.parent_to_leave(report))
+    return slow - {""}
 
 
 @pytest.mark.parametrize(
@@ -507,19 +505,30 @@ def _slow_nodes(bench: Bench, speeds: dict[str, int], other_speed: int = 0) -> l
         ((20, 1, 1, 1), ["b"]),
         ((20, 20, 1, 1), ["c"]),
         ((20, 20, 20, 1), []),
-        ((20, 9, 9, 9), []),
+        ((20, 16, 16, 16), []),
         ((1, 1, 1, 1), []),
-        ((30, 9, 9, 9), ["b"]),
+        ((20, 11, 11, 11), ["b"]),
     ],
 )
 def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) -> None:
-    """A node that is much slower than its parent loses its children, once. The nodes behind it are not blamed."""
-    assert _slow_nodes(bench, dict(zip("abcd", speeds, strict=True))) == slow
+    """A node that is much slower than its parent loses its children. The nodes behind it are not blamed."""
+    assert _slow_nodes(bench, dict(zip("abcd", speeds, strict=True))) == set(slow)
+
+
+def test_a_slow_node_moves_to_the_end(bench: Bench) -> None:
+    """Its child takes its place. Then it leaves its parent, and waits until the chain's end has overtaken it."""
+    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1, "d": 1}) == {"b"}
+    assert bench.ask("c", 10 * MIB) == Parent("a")
+    report = Report(DIGEST, "b", 10 * MIB, LARGE, False, 0, complete=False, ended=False)
+    assert bench.coordinator.parent_to_leave(report) == "a"
+    assert bench.ask("b", 10 * MIB) == Wait()
+    assert bench.report("d", 11 * MIB)
+    assert bench.ask("b", 10 * MIB) == Parent("d")
 
 
 def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
     """A node keeps its children if one download is slow only because its other downloads use up its link."""
-    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, other_speed=20) == []
+    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, link_speed=20) == set()
 
 
 @pytest.mark.parametrize(
@@ -539,15 +548,17 @@ def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[s
     assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * 2
     bench.report("c", MIB)
     assert [bench.ask("d"), bench.ask("e")] == [Parent("c")] * 2
+    for number in range(LARGE // MIN_HOP_BYTES):  # too many for a chain
+        bench.report(f"y{number}", 0)
     blamed = set()
     for second in range(1, 5):
         bench.clock.now += 1
         for node, speed in zip(("root", *"abcde"), (speeds[0], *speeds), strict=True):
             offset = (9 + second * speed) * MIB
-            report = Report(DIGEST, node, offset, 1000 * MIB, node == "root", offset, complete=False, ended=False)
+            report = Report(DIGEST, node, offset, LARGE, node == "root", offset, complete=False, ended=False)
             bench.coordinator.report(report)
-            blamed |= {node} if bench.coordinator.delays_others(report) else set()
-    assert blamed == slow
+            blamed.add(bench.coordinator.parent_to_leave(report))
+    assert blamed - {""} == slow
 
 
 def test_depth(bench: Bench) -> None:

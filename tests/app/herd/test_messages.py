@@ -35,7 +35,7 @@ MESSAGES = [
     AskAgain("n1", 10, 300),
     RootLost("n1"),
     RootIs("n1"),
-    Noted(is_slow=True, waiting=("n2",)),
+    Noted(leave="n3", waiting=("n2",)),
     Wanted(is_pulled=True, size=0),
 ]
 

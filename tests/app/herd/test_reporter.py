@@ -1,7 +1,6 @@
 """The reports of a node about the downloads of its containerd."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -225,14 +224,14 @@ def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool, ha
         assert bench.next_report().ended
 
 
-def test_a_slow_child_stops_sharing(bench: Bench) -> None:
-    """If the coordinator finds that a node delays its children, the node reports this download as ended."""
-    bench.file.grow(1_000_000)
-    bench.reply = Noted(is_slow=True)
-    bench.follow(bench.file.digest, "n2")
-    assert [bench.next_report().ended for _ in range(2)] == [False, True]
-    with closing(bench.growth.watch(str(bench.file.path))) as file:  # a child that was already on its way
-        assert file.is_private
+def test_told_to_leave_a_parent(bench: Bench) -> None:
+    """The order to leave a parent holds until the node has a parent again, even the same one."""
+    digest, bench.reply = bench.file.digest, Noted(leave="n2")
+    bench.follow(digest, "n2")
+    bench.next_report()
+    assert bench.reporter.downloads[digest].leave == "n2"
+    bench.follow(digest, "n2")
+    assert not bench.reporter.downloads[digest].leave
 
 
 def test_long_wait_for_a_download_slot(bench: Bench, tmp_path: Path) -> None:
