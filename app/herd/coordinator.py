@@ -130,6 +130,14 @@ class _Row:
         least = SLOW_SHARE * share
         return self.speed < least * other.speed and self.speed_in_all < least * other.speed_in_all
 
+    def gives_way(self, parent: "_Row", sibling: "_Row") -> bool:
+        """Whether the node must leave its place in a chain to this sibling.
+
+        A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
+        """
+        is_near = self.offset - sibling.offset < LEASE_S * (parent.speed or 0.0)
+        return self.standing is _Standing.SLOW or (self.zone != parent.zone and is_near and self.lags(parent, parent))
+
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
         return now - self.heard_at < (MOST_PAUSE_S if self.complete else LEASE_S)
@@ -219,7 +227,7 @@ class _Herd:
         is_short = len(self.rows) <= MAX_SHORT_CHAIN
         return is_growing and (self.feeds(row, zone) if is_short else self.is_kept_free(row, zone))
 
-    def judge(self, row: _Row, parent: _Row) -> None:
+    def judge(self, row: _Row, parent: _Row, siblings: list[_Row]) -> None:
         """Decide after a node's report whether it delays its children.
 
         It does if it falls behind its parent, and gets much less than a sibling, or than the parent. It also does if
@@ -228,7 +236,6 @@ class _Herd:
 
         If a slow child's successor is about as slow, the cause is their parent.
         """
-        siblings = [self.rows[name] for name in parent.children if self.rows[name] is not row]
         is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
         is_behind = is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / CHILDREN)
         sends_slowly, speed = self.children_lag(row, row, 1 / CHILDREN), row.speed or 0.0
@@ -446,8 +453,7 @@ class Coordinator:
         """Return the node's parent if the node must ask for another one, else "". Call `report` first.
 
         The children of a slow node leave it. In a chain they take its place, and then it leaves too, and waits for the
-        chain's end. So a wrong verdict leaves no fork behind. A zone gate gives way to a child from its parent's zone
-        in the same way, if the parent can't feed both.
+        chain's end. So a wrong verdict leaves no fork behind.
         """
         herd = self._herds.get(report.herd, _Herd())
         row = herd.rows.get(report.node)
@@ -456,11 +462,12 @@ class Coordinator:
             return ""
         if parent.standing is _Standing.SLOW:
             return row.parent
-        gives_way = row.standing is _Standing.SLOW or (row.zone != parent.zone and row.lags(parent, parent))
-        if gives_way and herd.is_chain and len(parent.children) > 1:
+        others = (herd.rows[name] for name in parent.children if name != report.node)
+        siblings = [each for each in others if each.is_fresh(self._clock())]
+        if herd.is_chain and any(row.gives_way(parent, each) for each in siblings):
             return row.parent
         if row.children and row.standing is not _Standing.SLOW:
-            herd.judge(row, parent)
+            herd.judge(row, parent, siblings)
         return ""
 
     def waiting(self, report: Report) -> tuple[str, ...]:
@@ -484,7 +491,10 @@ class Coordinator:
         return self._herds.get(digest, _Herd()).pace_s
 
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
-        """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes."""
+        """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes.
+
+        But if a chain must fork, it does so near its end, where that delays the fewest nodes.
+        """
         own = herd.rows[ask.node]
         is_overdue, keeps_chain = herd.is_overdue(own, now), herd.keeps_chain(now, waited_s)
 
@@ -497,7 +507,8 @@ class Coordinator:
         def best(*zones: _Zone) -> str:
             tables = (each.reserve if is_overdue or keeps_chain else each.parents for each in zones)
             able = (name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _COMPARED))
-            return max(able, key=lambda name: herd.rows[name].offset, default="")
+            choose = min if herd.is_chain and not keeps_chain else max
+            return choose(able, key=lambda name: herd.rows[name].offset, default="")
 
         zone = herd.zones[own.zone]
         if (parent := best(zone)) or (herd.is_behind_gate(ask.node, now) and (keeps_chain or not is_overdue)):

@@ -90,19 +90,19 @@ def test_small_content(bench: Bench) -> None:
     assert [bench.ask(f"n{number}") for number in range(20)] == [Parent("a")] * 20
 
 
-@pytest.mark.parametrize(("size", "timeout_s"), [(10 * MIB, PATIENCE_S), (LARGE, CHAIN_TIMEOUT_S)])
-def test_a_chain(bench: Bench, size: int, timeout_s: float) -> None:
-    """Few nodes form a chain. It forks if its end gets no bytes, but for large content only after a long time."""
+@pytest.mark.parametrize(("size", "timeout_s", "fork"), [(10 * MIB, PATIENCE_S, "a"), (LARGE, CHAIN_TIMEOUT_S, "b")])
+def test_a_chain(bench: Bench, size: int, timeout_s: float, fork: str) -> None:
+    """Few nodes form a chain. It forks if its end gets no bytes, but for large content late, and near the end."""
     bench.ask("a")
     bench.report("a", 9 * MIB, size=size)
     assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
     bench.report("b", MIB, size=size)
     assert [bench.ask("c"), bench.ask("d")] == [Parent("b"), Wait()]
-    for expected in Wait, Parent:
+    for expected in Wait(), Parent(fork):
         bench.clock.now += 0.6 * timeout_s
         for node, offset in ("a", 9 * MIB), ("b", MIB), ("c", 0):
             bench.report(node, offset, size=size)
-        assert isinstance(bench.ask("d"), expected)
+        assert bench.ask("d") == expected
 
 
 def _crowd(bench: Bench) -> None:
@@ -524,6 +524,19 @@ def test_a_slow_node_moves_to_the_end(bench: Bench) -> None:
     assert bench.ask("b", 10 * MIB) == Wait()
     assert bench.report("d", 11 * MIB)
     assert bench.ask("b", 10 * MIB) == Parent("d")
+
+
+@pytest.mark.parametrize(("lead", "leave"), [(0, "x/1"), (500, "")])
+def test_a_gate_gives_way(bench: Bench, lead: int, leave: str) -> None:
+    """A parent can't feed both its zone and another one. The zone gate leaves it, unless it is far ahead."""
+    bench.report("x/1", (lead + 1) * MIB, size=LARGE)
+    assert [bench.ask("y/1"), bench.ask("x/2")] == [Parent("x/1")] * 2
+    for second in 1, 2:
+        bench.clock.now += 1
+        for node, offset in ("x/1", lead + 20 * second), ("x/2", 10 * second), ("y/1", lead + 10 * second):
+            bench.report(node, offset * MIB, size=LARGE)
+    report = Report(DIGEST, "y/1", (lead + 20) * MIB, LARGE, False, 0, complete=False, ended=False)
+    assert bench.coordinator.parent_to_leave(report) == leave
 
 
 def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
