@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, Protocol, TypeVar
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from app.admin import overview
 from app.admin.collector import Cluster, Collected, Collector, Post
@@ -25,8 +26,9 @@ from app.admin.documents import (
 from app.admin.explain import Explainer
 from app.admin.reports import Holdings, StateReport
 from app.admin.status import NodeStatus
-from app.oci.key import InvalidName
+from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.messages import BadMessage
+from app.upstream.health import MEMORY_S
 
 T = TypeVar("T", bound=Document)
 
@@ -69,7 +71,7 @@ class ImageSearch(Scope, frozen=True, kw_only=True):
     limit: _Limit = 10_000
 
 
-class OneImage(Parameters, frozen=True, kw_only=True):
+class OneImage(Scope, frozen=True, kw_only=True):
     image: Annotated[str, Meta(max_length=500, description="A name like `redis:7`, or the digest of a blob.")]
 
 
@@ -144,12 +146,20 @@ class Api:
         return overview.images_of(_collect(self._holdings, asked), asked.q, asked.last_copies, asked.limit)
 
     def explain(self, asked: OneImage) -> Explanation:
-        """What would happen if this node pulled an image now."""
+        """What would happen if this node pulled an image now; with the scope `cluster`, a node that lacks it."""
         _check_started(self._reports)
         try:
-            return self.explainer.explain(asked.image)
+            image = parse_typed_name(asked.image).image_name
         except InvalidName as error:
             raise Refusal(400, str(error)) from error
+        # Only the node that has tried knows why a pull fails. A digest alone names no pull.
+        reports = [] if asked.image.partition(":")[0] in ALGORITHMS else self._reports.collect(asked.wait)
+        explainer = self.explainer
+        if asked.scope == "cluster":
+            explainer = explainer.for_new_node({each.registry for each in overview.outages_of(reports)})
+        told = explainer.explain(asked.image)
+        failures = overview.failures_of(reports, image, self.wall_clock() - MEMORY_S)
+        return replace(told, summary=" ".join([*failures, told.summary]))
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:
         """Respond to another mirror that collects reports. Raises `BadMessage`."""

@@ -7,6 +7,7 @@ types too, so a new field needs a default value. Every text may come from anothe
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated, Literal, Self, TypeAlias
@@ -184,12 +185,18 @@ class UncheckedTopic(Document, frozen=True):
 
 
 class ExaminationInfo(Document, frozen=True):
-    """What the doctor finds now, errors first. `node` and `member` are null until the gossip has started."""
+    """What the doctor finds now, errors first. `node` and `member` are null until the gossip has started.
+
+    `outages` are the registries that the node finds down. So are the `unreachable` ones, but these are not known to
+    have ever worked. Neither is a fault of the node.
+    """
 
     findings: list[FindingInfo]
     unchecked: list[UncheckedTopic]
     node: str | None = None
     member: str | None = None
+    outages: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
+    unreachable: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
 
 
 class ExaminationList(Document, frozen=True):
@@ -235,10 +242,25 @@ class NodeInfo(Document, frozen=True):
 
 
 class Outage(Document, frozen=True):
-    """A registry that is down, and the number of nodes that have found it so."""
+    """A registry that is down, and the number of nodes that have found it so.
+
+    `has_worked` is false if none of them has ever seen it work. Its name may then be mistyped or invented.
+    """
 
     registry: str
     nodes: int
+    has_worked: bool = True
+
+    @classmethod
+    def merge(cls, reports: Iterable[tuple[list[str], list[str]]]) -> list[Self]:
+        """Merge the `outages` and the `unreachable` registries of each node. The most serious come first."""
+        nodes: Counter[str] = Counter()
+        worked: set[str] = set()
+        for outages, unreachable in reports:
+            nodes.update({*outages, *unreachable})
+            worked.update(outages)
+        merged = (cls(name, count, name in worked) for name, count in nodes.items())
+        return sorted(merged, key=lambda each: (not each.has_worked, -each.nodes, each.registry))
 
 
 class Sample(Document, frozen=True):
@@ -443,6 +465,8 @@ class ExplainedPart(Document, frozen=True):
 class Explanation(Document, frozen=True):
     """What would happen if this node pulled an image now. `summary` says it in a sentence or two.
 
+    - With the scope `cluster`, it is about a node that has nothing of the image. Only `obstacles` are then of `node`.
+    - `summary` begins with the failed pulls of the image, on any node.
     - `image` is the full name. `digest` is what it means to the nodes that have it; the registry may know a newer one.
     - `resolver` says who resolves the tag, and `resolver_text` why. It is null for a name with a digest.
     - `holders` have the tag or digest. `hidden` says why nodes would not tell that they have it.

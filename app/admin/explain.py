@@ -1,7 +1,7 @@
 """Finds out what would happen if this node pulled an image now. It asks peers, but no registry, and pulls nothing."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -47,11 +47,17 @@ class Explainer:
     node: NodeStatus
     peers: Peers
     confirm: Callable[[Member, Key], Digest | None]
-    predict: Callable[[Key, bool], tuple[Choice, str]]
+    predict: Callable[[Key, bool, bool], tuple[Choice, str]]
     obstacles: Callable[[str], Diagnosis]
+    is_for_new_node: bool = False
+    outages: Collection[str] = ()
 
     def __post_init__(self) -> None:
         self._config, self._store, self._directory = self.node.config, self.node.store, self.node.directory
+
+    def for_new_node(self, outages: Collection[str]) -> "Explainer":
+        """Return an explainer for a node without images, which has this node as a peer, and these registries down."""
+        return Explainer(self.node, self.peers, self.confirm, self.predict, self.obstacles, True, outages)
 
     def explain(self, text: str) -> Explanation:
         """Explain an image as people type it. For a digest alone, only the holders are found. Raises `InvalidName`."""
@@ -72,9 +78,12 @@ class Explainer:
         answers = self._ask_holders(key, is_image=True)
         told = self._from_answers(key, answers)
         if isinstance(key.reference, Tag):
-            choice, why = self.predict(key, told.digest is not None and told.hidden is None)
+            choice, why = self.predict(
+                key, told.digest is not None and told.hidden is None, key.registry in self.outages
+            )
             told = replace(told, resolver="registry" if choice is Choice.REGISTRY else "cluster", resolver_text=why)
-        found = None if told.digest is None else self._parts(key, Digest.parse(told.digest))
+        is_hidden = self.is_for_new_node and told.hidden
+        found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
         if found is None:
             sentences = [_without_parts(told.hidden)]
         else:
@@ -85,7 +94,8 @@ class Explainer:
         if reason := self._store.inventory.over_budget().get(key):
             sentences = [f"This node has the image, but does not share it: {reason}.", *(sentences if found else ())]
         if obstacles := findings_of(self.obstacles(key.registry)):
-            sentences.append("But a fault may keep containerd from the mirror.")
+            where = f" on {told.node}" * self.is_for_new_node
+            sentences.append(f"But a fault{where} may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)
 
     def _from_answers(self, key: Key, answers: _Answers) -> Explanation:
@@ -115,6 +125,8 @@ class Explainer:
         confirmed = [(member, said) for member, said in answers if said]
         if len({said for _, said in confirmed}) > 1:
             yield f"The tag means different images on different nodes; this is that of {node_name(confirmed[0][0])}."
+        if self.is_for_new_node:
+            return
         lacking = (digest for digest, each in parts if each.kind == "layer" and each.source != "local")
         if self._config.store == "containerd" and any(map(self._store.inventory.repositories, lacking)):
             yield "Some belong to images on this node, and containerd skips those that it has unpacked."
@@ -127,7 +139,8 @@ class Explainer:
         known = self._store.inventory.repositories(key.reference) if isinstance(key.reference, Digest) else ()
         if admission.exclusion(key, is_manifest) or (known and not admission.admits_any(known)):
             return ()
-        return self._directory.candidates(key.fingerprint)
+        found = self._directory.candidates(key.fingerprint)
+        return sorted(found, key=node_name) if self.is_for_new_node else found
 
     def _ask_holders(self, key: Key, is_image: bool) -> _Answers:
         """Return this node if it has the key, and the peers whose filters match, each with the digest that it gives."""
@@ -135,8 +148,9 @@ class Explainer:
         answers = Pool(_AT_ONCE).map(lambda member: (member, self.confirm(member, key)), candidates)
         with suppress(StoreError):
             own = self._store.resolve(key).target if isinstance(key.reference, Tag) else self._store.stat(key.reference)
-            answers.insert(0, (self.node.membership.local(), own.digest))
-        return answers
+            if not (self.is_for_new_node and self._exclusion(key)):
+                answers.insert(0, (self.node.membership.local(), own.digest))
+        return sorted(answers, key=lambda each: node_name(each[0])) if self.is_for_new_node else answers
 
     def _exclusion(self, key: Key) -> str | None:
         """See `Admission.exclusion`. A digest that this node does not have counts as that of a manifest."""
@@ -176,6 +190,8 @@ class Explainer:
             first = next((number for number, member in asked if self._has(member, key)), len(candidates))
             candidates = candidates[first:]
             source = "peers" if candidates else "registry"
+        elif self.is_for_new_node:
+            source, candidates = "peers", sorted([self.node.membership.local(), *candidates], key=node_name)
         holders = [node_name(member) for member in candidates[:_MOST_ASKED]]
         kind: Literal["config", "layer"] = "config" if is_config else "layer"
         return ExplainedPart(

@@ -37,6 +37,8 @@ from app.peers.tags import node_name, zone
 
 _RANKS = {state: rank for rank, state in enumerate(NodeState)}
 _NAMED_NODES = 8
+#: Maximum number of reasons in an explanation. Each is a text of another node.
+_MAX_PROBLEMS = 8
 #: One report adds at most this many findings to other nodes, since each is a copy. A doctor checks only 16 peers.
 _MOST_BLAMES = 100
 
@@ -49,7 +51,6 @@ def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_clus
     for run in ended.values():
         earlier[run.node].append(run.traffic)
     runs: list[StateReport | Totals] = [*reports, *ended.values()]
-    outages = Counter(registry for report in reports for registry in set(report.outages))
     findings = _findings_by_node(collected)
     nodes = (_node(each, findings[each], earlier[node_name(each.member)]) for each in collected)
     return NodeList(
@@ -57,13 +58,28 @@ def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_clus
         now_at=round(now, 3),
         nodes=sorted(nodes, key=lambda node: (_RANKS[node.state], node.node, node.host)),
         traffic=Traffic.sum(each.traffic for each in runs),
-        outages=[Outage(*each) for each in sorted(outages.items())],
+        outages=outages_of(collected),
         history=_history(reports, now),
         history_s=HISTORY_S,
         step_s=STEP_S,
         since_at=max(counted_since(now), min(each.started_at for each in runs)),
         incomplete_nodes=len(_incomplete(collected, ended.values())),
     )
+
+
+def outages_of(collected: Sequence[Collected[StateReport]]) -> list[Outage]:
+    return Outage.merge((each.report.outages, each.report.unreachable) for each in collected if each.report)
+
+
+def failures_of(collected: Sequence[Collected[StateReport]], image: str, since_at: float) -> Iterator[str]:
+    """Yield a sentence for each reason why the last pull of this image has failed on a node."""
+    pulls = (pull for pull in _pulls(collected) if pull.image == image and pull.began_at + pull.seconds >= since_at)
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for node, pull in {each.node: each for each in sorted(pulls, key=lambda each: each.began_at)}.items():
+        if pull.problem:
+            nodes[pull.problem].append(node)
+    for problem, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
+        yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
 
 
 def _ended_runs(collected: Sequence[Collected[StateReport]], is_cluster: bool) -> dict[str, Totals]:

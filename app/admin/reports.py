@@ -48,7 +48,7 @@ _FEW = msgspec.Meta(max_length=1000)
 
 
 class StateReport(Document, frozen=True):
-    """The state of a node. `not_ready` is the reason, if any. `outages` are the registries that it finds down.
+    """The state of a node. `not_ready` is the reason, if any. `ExaminationInfo` explains the lists of registries.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
     `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `Logbook`.
@@ -65,6 +65,7 @@ class StateReport(Document, frozen=True):
     finished: Annotated[list[PullInfo], _FEW] = msgspec.field(default_factory=list)
     earlier: Annotated[list[Totals], _FEW] = msgspec.field(default_factory=list)
     found_pull_at: Amount = 0
+    unreachable: Annotated[list[str], _FEW] = msgspec.field(default_factory=list)
 
 
 class HeldImage(Document, frozen=True):
@@ -175,7 +176,8 @@ class Reports:
             not_ready=self.node.not_ready(),
             traffic=Traffic.sum(self._count().values()),
             history=self._whole_history(),
-            outages=self.node.outages(),
+            outages=self.node.registries_in("down"),
+            unreachable=self.node.registries_in("unreachable"),
             findings=findings_of(self.node.diagnosis()),
             running=[pull for pull in pulls if pull.state == "running"],
             finished=[pull for pull in pulls if pull.state != "running"],

@@ -100,9 +100,9 @@ class NodeStatus:
     def traffic(self) -> Traffic:
         return Traffic.of(*astuple(self.metrics.traffic()))
 
-    def outages(self) -> list[str]:
-        """Return the registries that this node finds down."""
-        return [name for name, state in self.registries().items() if state == "down"]
+    def registries_in(self, state: str) -> list[str]:
+        """Return the registries that have this state; see `Registries.summary`."""
+        return [name for name, its_state in self.registries().items() if its_state == state]
 
     def _over_budget(self) -> tuple[str, ...]:
         """Return some names, tags first. Excluded images are left out, since the doctor passes them on to peers."""

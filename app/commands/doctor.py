@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import ExaminationInfo, ExaminationList
+from app.admin.documents import ExaminationInfo, ExaminationList, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
-from app.commands.wording import advice, at_fault, by_check, counted, headline, with_advice
+from app.commands.wording import advice, at_fault, by_check, counted, headline, outage_lines, with_advice
 from app.config.config import OPTIONS
 from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
@@ -62,6 +62,7 @@ def doctor(
     """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
 
     The mirror examines itself. If it does not respond, this command examines the containerd that the options describe.
+    A registry that is down is named first. It is no fault of a mirror, so it does not change the exit code.
     """
     if nodes is None and not (cluster or api.is_any_node):
         seen, responds = _examine(api, places)
@@ -145,15 +146,25 @@ def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[Ex
     return list(nodes.values())
 
 
+def _outages(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
+    if outages := Outage.merge((each.outages, each.unreachable) for each in nodes):
+        yield from outage_lines(outages)
+        yield Paragraph("Only images that the nodes share can be pulled, and their tags may be outdated.", indent=2)
+        yield Paragraph("Remedy: Check the registry, and the network between it and the nodes.", indent=2)
+
+
 def _text(seen: ExaminationInfo) -> Iterator[Block]:
+    yield from (outages := list(_outages([seen])))
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
     if not seen.findings:
-        yield Paragraph("nothing wrong was found") if seen.unchecked else Paragraph("all is well", "green")
+        well = Paragraph("the mirror is well" if outages else "all is well", "green")
+        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else well
 
 
 def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
+    yield from (outages := list(_outages(nodes)))
     for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
         first = found[0][1]
         yield headline(first, at_fault(found))
@@ -163,4 +174,5 @@ def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
         blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.unchecked if each.topic == topic]
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
     is_well = not any(seen.findings or seen.unchecked for seen in nodes)
-    yield Paragraph(f"{counted(len(nodes), 'node')} examined{', all is well' if is_well else ''}")
+    well = ", the mirrors are well" if outages else ", all is well"
+    yield Paragraph(f"{counted(len(nodes), 'node')} examined{well if is_well else ''}")

@@ -12,7 +12,7 @@ import msgspec
 
 from app.admin.documents import ExplainedPart, Explanation, Status
 from app.admin.units import duration, rate, size
-from app.commands.api import EXIT_CODES, ApiClient, Exit, InvalidQuestion, asks_node, finish
+from app.commands.api import EXIT_CODES, ApiClient, Exit, InvalidQuestion, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table, Terminal
 from app.commands.wording import PEERS, REGISTRY, counted, short_digest, some, with_advice
@@ -46,20 +46,30 @@ _SOURCE_STYLES = {"peers": PEERS, "registry": REGISTRY}
 )
 @click.option("--layers/--no-layers", default=True, help="Whether to measure the layers, or only the config.")
 @serve_option("--key-file", type=click.Path(path_type=Path))
+@cluster_option
 @partial(asks_node, timeout_s=30.0)
 def explain(
-    api: ApiClient, as_json: bool, image: str, measure: bool, mirror: str | None, layers: bool, key_file: Path | None
+    api: ApiClient,
+    as_json: bool,
+    cluster: bool,
+    image: str,
+    measure: bool,
+    mirror: str | None,
+    layers: bool,
+    key_file: Path | None,
 ) -> None:
     """Show where the layers of IMAGE would come from if the node pulled it now, and why.
 
     IMAGE may be short: `redis:7` means docker.io/library/redis:7. It may also be a digest.
+    With --cluster, the answer is for a node that has nothing of the image.
     """
     key = _parse(image, measure=measure)
     if not measure:
         if mirror or not layers:
             raise click.UsageError("--mirror and --no-layers have an effect only with --measure: add it")
-        told = api.get("/api/v1/explain", Explanation, image=image)
-        finish(told, _text(told), _exit_code(told), as_json=as_json)
+        cluster = cluster or api.is_any_node
+        told = api.collect("/api/v1/explain", Explanation, cluster=cluster, image=image)
+        finish(told, _text(told, cluster=cluster), _exit_code(told), as_json=as_json)
     if not mirror and api.tunnel:
         command = f"{api.tunnel.exec_command()} explain {image} --measure{'' if layers else ' --no-layers'}"
         raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
@@ -104,14 +114,14 @@ def _registry_address(api: ApiClient) -> str:
     return f"{host}:{port}"
 
 
-def _text(told: Explanation) -> Iterator[Block]:
+def _text(told: Explanation, *, cluster: bool = False) -> Iterator[Block]:
     confirmed = [each.node for each in told.holders if each.confirmed]
     others = [f"{each.node} ({each.state})" for each in told.holders if not each.confirmed]
     yield Fields(
         [
             ("image", told.image),
             ("digest", told.digest),
-            ("node", told.node),
+            ("node", "any that lacks the image" if cluster else told.node),
             ("tag", told.resolver and f"the {told.resolver} resolves it: {told.resolver_text}"),
             ("holders", join_names(confirmed) or "none"),
             ("unconfirmed", join_names(others)),
@@ -121,7 +131,7 @@ def _text(told: Explanation) -> Iterator[Block]:
     if told.parts:
         yield from (BLANK, Table(_PARTS, [_part(each) for each in told.parts]), BLANK)
         sums = (("on this node", told.local), ("from peers", told.from_peers), ("from registry", told.from_registry))
-        yield Fields([(label, size(count or 0)) for label, count in sums])
+        yield Fields([(label, size(count or 0)) for label, count in (sums[1:] if cluster else sums)])
     is_good = told.parts is not None and not told.from_registry and not told.obstacles
     yield from (BLANK, Paragraph(told.summary, f"bold {PEERS if is_good else REGISTRY}"))
     if told.obstacles:

@@ -33,6 +33,16 @@ _FIELDS = (
     ".metadata.deletionTimestamp",
 )
 _TEMPLATE = "{range .items[*]}" + ",".join(f"{{{each}}}" for each in _FIELDS) + r'{"\n"}{end}'
+#: The node of a pod, a comma, and all its images.
+_IMAGES_TEMPLATE = "{.spec.nodeName}," + " ".join(
+    f"{{.spec.{each}}}"
+    for each in (
+        "initContainers[*].image",
+        "containers[*].image",
+        "ephemeralContainers[*].image",
+        "volumes[*].image.reference",
+    )
+)
 #: The namespace of the installation guide. It is tried if the user may not search all namespaces.
 _USUAL_NAMESPACE = "rykte"
 #: Number of pods to try. The pod of a node that has just died still counts as ready.
@@ -116,6 +126,25 @@ class Tunnel:
         pod = self._candidates()[0]
         _, *words = self._command("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror")
         return shlex.join(["kubectl", *words, "--", "rykte"])
+
+    def follow_pod(self, pod: str) -> list[str]:
+        """Choose the mirror on the node of `[NAMESPACE/]NAME`, and return that pod's images. Raises `KubectlError`.
+
+        Without NAMESPACE, `namespace` is taken as that of the pod, as kubectl's users expect.
+        """
+        namespace, _, name = pod.rpartition("/")
+        if not namespace:
+            namespace, self.namespace = self.namespace or "", None
+        flags = [f"--namespace={namespace}"] if namespace else []
+        said = self._output("get", f"pod/{name}", *flags, "--ignore-not-found", f"--output=jsonpath={_IMAGES_TEMPLATE}")
+        node, _, images = said.partition(",")
+        if not images.split():
+            place = f"the namespace {namespace}" if namespace else "the context's namespace"
+            raise KubectlError(f"{place} has no pod {name!r}: give the pod's namespace by -n")
+        if not node:
+            raise KubectlError(f"the pod {name!r} has no node yet, so it pulls nothing: see `kubectl describe pod`")
+        self.node = node
+        return images.split()
 
     def close(self) -> None:
         """End kubectl. May be called twice."""

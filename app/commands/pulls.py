@@ -1,12 +1,12 @@
 """`rykte pulls`: what is being pulled now, and why was a pull slow?"""
 
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
-from urllib.parse import quote
 
 import click
 from msgspec.structs import replace
@@ -14,7 +14,19 @@ from msgspec.structs import replace
 from app.admin.documents import PartInfo, PullInfo, PullList
 from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
-from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Line, Paragraph, Styled, Table, Terminal
+from app.commands.terminal import (
+    BLANK,
+    Block,
+    Cell,
+    Column,
+    Fields,
+    Line,
+    Paragraph,
+    Styled,
+    Table,
+    Terminal,
+    printable,
+)
 from app.commands.waterfall import (
     Axis,
     Step,
@@ -28,6 +40,7 @@ from app.commands.waterfall import (
     unpacking_step,
 )
 from app.commands.wording import PEERS, REGISTRY, counted, missing_reports, percent, short_digest, short_name, some
+from app.oci.key import Digest, InvalidName, parse_typed_name
 
 #: Time between two requests of `--watch`. The node caches the reports of its peers for as long.
 _INTERVAL_S = 0.5
@@ -35,6 +48,9 @@ _INTERVAL_S = 0.5
 _LATEST = 10
 #: `--rollout` looks at this many running pulls, and as many finished ones.
 _MOST_OF_ROLLOUT = 1000
+#: A search looks at this many pulls: all that the API gives.
+_MAX_SEARCHED = 100_000
+_ID = re.compile("[0-9a-f]{8}")
 _BAR_WIDTH = 12
 _STATE_STYLES = {"failed": "bold red", "running": "cyan", "waiting": "dim", "present": "dim"}
 
@@ -60,23 +76,31 @@ _FINISHED = (
 
 
 @click.command(epilog=EXIT_CODES)
-@click.argument("pull_id", metavar="[ID]", required=False)
+@click.argument("what", metavar="[ID|IMAGE|pod/NAME]", required=False)
 @click.option("--watch", "-w", is_flag=True, help="Keep the view up to date, until Ctrl-C or the end of the pull ID.")
 @click.option("--rollout", is_flag=True, help="Show the pull ID beside those of the same image on other nodes.")
 @cluster_option
 @asks_node
-def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, pull_id: str | None) -> None:
+def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, what: str | None) -> None:
     """Show the running pulls of the node, and below them the latest finished ones.
 
     With ID, show where the time of that pull has gone, and each layer on a time axis. The pull may be of any node.
+
+    With IMAGE, such as `shop/web` or `redis:7`, show the pulls of that image on all nodes, or on --node.
+
+    With pod/NAME, show the pulls of that pod's images on its node. -n is then the pod's namespace. If you need -n for
+    the mirrors, write pod/NAMESPACE/NAME.
     """
     if rollout:
-        _show_rollout(api, pull_id, watch=watch, as_json=as_json)
-    cluster = cluster or api.is_any_node
+        _show_rollout(api, what, watch=watch, as_json=as_json)
+    images = _images_of(what, api) if what and not _ID.fullmatch(what) else []
+    cluster = cluster or api.is_any_node or bool(images and not api.tunnel)
 
     def ask() -> PullInfo | PullList:
-        if pull_id:
-            return api.collect(f"/api/v1/pulls/{quote(pull_id, safe='', errors='replace')}", PullInfo, cluster=False)
+        if images:
+            return _search(api, images, cluster=cluster, may_be_empty=watch)
+        if what:
+            return api.collect(f"/api/v1/pulls/{what}", PullInfo, cluster=False)
         return api.collect("/api/v1/pulls", PullList, cluster=cluster)
 
     terminal = Terminal()
@@ -96,6 +120,49 @@ def _exit_code(answer: PullInfo | PullList) -> Exit:
     if isinstance(answer, PullInfo):
         return Exit.of(has_fault=answer.state == "failed")
     return Exit.of(is_incomplete=answer.unknown_nodes)
+
+
+# -- IMAGE and pod/NAME --
+
+
+def _images_of(what: str, api: ApiClient) -> list[str]:
+    """Return the names to search for. For a pod, `api` then leads to its node."""
+    kind, _, pod = what.partition("/")
+    try:
+        if kind not in ("pod", "pods", "po") or not pod:
+            parse_typed_name(what)
+            return [what]
+        if api.tunnel is None:
+            raise click.UsageError(f"{what} needs a kubeconfig: use `kubectl rykte` without --api, or give the image")
+        return [parse_typed_name(each).image_name for each in api.tunnel.follow_pod(pod)]
+    except InvalidName as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _search(api: ApiClient, images: list[str], *, cluster: bool, may_be_empty: bool) -> PullList:
+    known = api.collect("/api/v1/pulls", PullList, cluster=cluster, limit=str(_MAX_SEARCHED))
+    running, finished = (
+        [pull for pull in listed if any(_is_of(pull, each) for each in images)]
+        for listed in (known.running, known.finished)
+    )
+    if not (running or finished or may_be_empty or known.unknown_nodes):
+        where = "in the cluster" if cluster else f"on {printable(known.node)}"
+        raise ApiError(
+            f"no recent pull of {', '.join(images)} is known {where}."
+            " A node that has an image does not download it again: see `rykte images`"
+        )
+    return replace(known, running=running, running_total=len(running), finished=finished)
+
+
+def _is_of(pull: PullInfo, image: str) -> bool:
+    """Return whether a pull is of this image. The name may lack its tag, its registry and its first folders."""
+    key = parse_typed_name(image)
+    if isinstance(key.reference, Digest):
+        return str(key.reference) in (pull.digest, pull.image.partition("@")[2])
+    if ":" in image.rpartition("/")[2]:
+        return pull.image == key.image_name or pull.image.endswith(f"/{image}")
+    repository = re.sub("[:@][^/]*$", "", pull.image)
+    return repository == f"{key.registry}/{key.repository}" or repository.endswith(f"/{image}")
 
 
 # -- --watch --

@@ -9,7 +9,7 @@ from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, S
 from app.admin.units import size, span
 from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import at_fault, by_check, counted, headline, percent
+from app.commands.wording import at_fault, by_check, counted, headline, outage_lines, percent
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
@@ -111,8 +111,7 @@ def _problems(nodes: NodeList, remedy: str) -> Iterator[Block]:
     findings = by_check((node.node, each) for node in nodes.nodes for each in node.findings)
     if problems or findings or nodes.outages:
         yield BLANK
-    for each in nodes.outages:
-        yield Paragraph(f"outage: {each.registry} is down for {counted(each.nodes, 'node')}", "bold yellow")
+    yield from outage_lines(nodes.outages)
     for (state, problem), names in problems.items():
         yield Paragraph(f"{state}: {join_names(names)}", _STATES[state][0])
         yield Paragraph(problem, indent=2)

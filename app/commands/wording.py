@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from app.admin.documents import FindingInfo
+from app.admin.documents import FindingInfo, Outage
 from app.commands.terminal import Block, Paragraph
 from app.doctor.diagnosis import FAULTS, join_names
 
@@ -70,6 +70,15 @@ def with_advice(findings: Sequence[FindingInfo]) -> Iterator[Block]:
     for each in findings:
         yield headline(each, each.what)
         yield from advice(each)
+
+
+def outage_lines(outages: Sequence[Outage]) -> Iterator[Block]:
+    """Yield a line for each registry that is down, and one for all that may not exist."""
+    for each in outages:
+        if each.has_worked:
+            yield Paragraph(f"outage: {each.registry} is down for {counted(each.nodes, 'node')}", "bold yellow")
+    if names := [each.registry for each in outages if not each.has_worked]:
+        yield Paragraph(f"unreachable: {join_names(names)} (down, or a wrong name in a pod's image)", "bold")
 
 
 def missing_reports(count: int) -> Iterator[Block]:

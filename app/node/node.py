@@ -302,7 +302,7 @@ class Node:
         """Build the parts that find content in the cluster, and the rule that decides who resolves a tag."""
         config = self._config
         self._check = RegistryCheck(self._try_pull, self._certs_dir, self._access.is_containerd)
-        self._registries = Registries(self._check, self.pulls, time.monotonic, self._rng)
+        self._registries = Registries(self._check, self.pulls, time.monotonic, self._rng, self._has_image_from)
         self._resolver = Resolver(
             directory=self.directory,
             peers=self.peers,
@@ -468,7 +468,11 @@ class Node:
         if not self.membership.alive:  # the metrics port is open before the gossip has started
             return self._doctor.diagnosis.to_json()
         names = {"node": self._config.node_name, "member": self.membership.local().name}
-        return {**names, **self._doctor.refresh(max_age_s).to_json()}
+        found, registries_in = self._doctor.refresh(max_age_s).to_json(), self._status.registries_in
+        return {**names, **found, "outages": registries_in("down"), "unreachable": registries_in("unreachable")}
+
+    def _has_image_from(self, registry: str) -> bool:
+        return any(image.name.startswith(f"{registry}/") for image in self.store.inventory.images())
 
     # -- other nodes --
 

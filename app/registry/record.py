@@ -129,7 +129,8 @@ class Record:
         is_tag = isinstance(query.key.reference, Tag)
         kind = "blob" if query.kind is Kind.BLOB else "tag" if is_tag else "manifest"
         registry = recorder.label(query.key.registry, outcome)
-        metrics.mirror_requests.labels(registry, kind, outcome, source).inc()
+        is_local_miss = outcome == "miss" and query.forwarded_by is not None  # other nodes may still have it
+        metrics.mirror_requests.labels(registry, kind, outcome, "local" if is_local_miss else source).inc()
         self.count(sent)
         if sent and source == "peer" and problem is None:
             metrics.last_success.set_to_current_time()

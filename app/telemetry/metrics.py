@@ -30,6 +30,7 @@ _ACCESS_REASONS = ("no_credential", "wrong_credential", "clock", "address", "con
 #: The usual combinations of `kind`, `outcome` and `source` of a request. Only blobs come from growing files.
 _RESULTS = (
     *product(_KINDS, ["hit"], _STORES),
+    *product(_KINDS, ["miss"], ["local"]),
     *product(_KINDS, ["miss", "left_to_registry", "refused"], ["none"]),
     *product(["blob"], ["refused"], _FROM),
     ("blob", "hit", "growing"),
@@ -212,8 +213,9 @@ class Metrics:
         """Add the metric for outages. `states` is called at each scrape, and returns the state of each registry."""
 
         def collect() -> Iterable[Metric]:
-            down = ((name, state == "down") for name, state in states().items())
-            yield _family(GaugeMetricFamily, "registry_down", "1 while the checks show an outage.", registry=down)
+            down = ((name, state == "down") for name, state in states().items() if state != "unreachable")
+            text = "1 while the checks show an outage of a registry that is known to have worked."
+            yield _family(GaugeMetricFamily, "registry_down", text, registry=down)
 
         self.registry.register(_AtScrape(collect))
 

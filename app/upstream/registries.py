@@ -57,6 +57,7 @@ class Registries:
     pulls: PullRecords
     clock: Callable[[], float]  # monotonic
     rng: Random
+    has_image_from: Callable[[str], bool] = lambda _registry: False
     _health: LimitedDict[str, RegistryHealth] = field(
         default_factory=lambda: LimitedDict(_MOST, lambda each: each.is_proven), init=False
     )
@@ -75,6 +76,7 @@ class Registries:
 
     def referred(self, tag: Key, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:
         health = self._health[tag.registry] = self._of(tag)
+        health.is_proven = health.is_proven or self.has_image_from(tag.registry)
         health.referred(tag, self.clock(), is_held=is_held, may_leave_no_trace=may_leave_no_trace)
         if health not in self._watchers:
             for forgotten in self._watchers.keys() - self._health.values():
@@ -170,19 +172,19 @@ class Registries:
         is_accepted = not result.is_refusal and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted
 
-    def last_failure(self, tag: Key) -> str | None:
-        """Return why the last attempt to pull this tag has got no digest, if that is known."""
-        failed = self._of(tag).failed_pull(tag, self.clock())
-        return _problem(failed) if failed else None
-
     def summary(self) -> Mapping[str, str]:
-        """Return `up` or `down` for each registry that has responded to this node, or is down now."""
-        now = self.clock()
-        return {
-            name: "down" if each.is_down(None, now) else "up"
-            for name, each in sorted(self._health.items())
-            if each.responded_at > -inf or each.is_down(None, now)
-        }
+        """Return `up` or `down` for each registry that has responded to this node, or is down now.
+
+        One that is not known to have ever worked is `unreachable` instead, since any pod can invent a name.
+        """
+        states = {}
+        for name, each in sorted(self._health.items()):
+            has_responded = each.responded_at > -inf
+            if each.is_down(None, self.clock()):
+                states[name] = "down" if has_responded or each.is_proven else "unreachable"
+            elif has_responded:
+                states[name] = "up"
+        return states
 
     # -- checks --
 

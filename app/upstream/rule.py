@@ -78,12 +78,12 @@ class TagRule:
         is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.is_down
         return Choice.LATEST if self._is_held(tag) and is_lost(tag) else Choice.REGISTRY
 
-    def predict(self, tag: Key, is_held: bool) -> tuple[Choice, str]:
+    def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[Choice, str]:
         """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
 
-        `is_held`: a node would give the tag.
+        `is_held`: a node would give the tag. `is_down`: other nodes have found the registry down.
         """
-        is_down = self.registries.is_suspect(tag) and self.registries.has_failed(tag)
+        is_down |= self.registries.is_suspect(tag) and self.registries.has_failed(tag)
         if is_held and self._is_fixed(tag):
             return Choice.FIRST, "the tag matches --fixed-tags"
         if is_held and self._falls_back(tag) and self.registries.last_check(tag) is not CheckResult.WORKS:
@@ -92,8 +92,6 @@ class TagRule:
             return Choice.LATEST, f"{tag.registry} is down"
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
-        elif failure := self.registries.last_failure(tag):
-            why = f"the last attempt was {failure}"
         elif is_held and self.fixed.search(tag.image_name):
             why = "the tag matches --fixed-tags, but it has lately led to content that no node has"
         else:

@@ -16,7 +16,7 @@ groups:
             Prometheus could not reach this mirror for five minutes. The node pulls from the registry, and other nodes
             don't get its images. Check that the node runs, and read the log of the mirror's last run.
       - alert: RykteRegistryOutage
-        # A mistyped registry is down too, so the second line makes sure that the cluster covers an outage.
+        # A tenant can stop a registry of its own, so the second line makes sure that the cluster covers an outage.
         expr: |
           count by (job, registry) (rykte_registry_down == 1)
           and on (job) sum by (job) (increase(rykte_outage_tags_total[30m])) > 0
@@ -39,10 +39,12 @@ groups:
             `config_path` is not the directory of containerd.hosts.certsDir. Run `rykte doctor` in this node's
             pod: it names the fault and the remedy.
       - alert: RykteBypassed
-        # An image was pulled to the node, but the mirror did not search for content.
+        # An image was pulled to the node, but the mirror did not search for content. A mirror reports no images until its
+        # first listing. A new tag of an old image, or an image from before the mirror's start, adds no bytes from a registry.
         expr: |
           (
-            delta(rykte_advertised_images[1h]) > 0
+            delta((rykte_advertised_images > 0)[1h:1m]) > 0
+            unless on (job, instance) increase(rykte_registry_bytes_total[1h]) == 0
             unless on (job, instance) sum by (job, instance) (increase(rykte_resolve_duration_seconds_count[1h])) > 0
           )
           unless on (job, instance) rykte_doctor_findings{check="mirror-not-asked"}
@@ -53,7 +55,7 @@ groups:
           description: >-
             Images were pulled to this node within the last hour, and its mirror got no request for them. Run
             `rykte doctor` in this node's pod: it lists the registries whose hosts.toml does not name the mirror.
-            Imported images, and images that a filter excludes, look the same.
+            Images that a filter excludes look the same.
       - alert: RykteDoctorFinding
         # Excludes checks with an alert of their own, different versions (normal during an update), and notices (no fault).
         expr: rykte_doctor_findings{check!~"mirror-not-asked|blobs-damaged|gossip-foreign|versions-differ|mirror-open|layers-discarded|images-over-budget|peer-failed|snapshotter-remote|docker-outages-unnoticed"} == 1

@@ -126,6 +126,16 @@ tests:
         values: 40x30 41x90
       - series: rykte_resolve_duration_seconds_count{job="rykte", instance="n2", outcome="miss"}
         values: 7x29 12x91
+      - series: rykte_registry_bytes_total{job="rykte", instance="n1"}
+        values: 0x30 5000x90
+      # n4 was scraped before its first listing
+      - series: rykte_advertised_images{job="rykte", instance="n4"}
+        values: _x20 0 15x90
+      # n5 got the image of an upgrade while no mirror ran
+      - series: rykte_advertised_images{job="rykte", instance="n5"}
+        values: 15x20 _ 16x90
+      - series: rykte_registry_bytes_total{job="rykte", instance="n5"}
+        values: 5000x20 _ 0x90
       # n3 got no new image
       - series: rykte_advertised_images{job="rykte", instance="n3"}
         values: 40x120
@@ -141,7 +151,7 @@ tests:
               description: >-
                 Images were pulled to this node within the last hour, and its mirror got no request for them.
                 Run `rykte doctor` in this node's pod: it lists the registries whose hosts.toml does not name
-                the mirror. Imported images, and images that a filter excludes, look the same.
+                the mirror. Images that a filter excludes look the same.
       - alertname: RykteBypassed
         eval_time: 30m
         exp_alerts: []

@@ -255,6 +255,8 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "kubectl rykte status": r"(n[123] +well .*\n){3}",
         f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
         "rykte pulls": "running in the cluster",
+        "kubectl rykte pulls pod/impostor -n default": r"running on n2\b[\s\S]*/test/impostor:",
+        "kubectl rykte pulls test/impostor": r" n2 +\S+/test/impostor:",
         "rykte images --context test": r"rykte/rykte:test ",
         f"kubectl rykte explain {REGISTRY}/rykte/rykte:test": r"digest +sha256:",
         "kubectl rykte doctor": "3 nodes examined",

@@ -2,7 +2,10 @@
 
 import json
 import math
+import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -49,6 +52,11 @@ class Prometheus:
         found = (float(each["value"][1]) for each in self.api(f"query?query={quote(expression)}")["result"])
         return [value for value in found if not math.isnan(value)]
 
+    def total(self, title: str) -> float:
+        """Return the sum of a panel's query. A rate becomes the exact increase, since Prometheus would extrapolate."""
+        query = expressions("1h", "1h")[title]
+        return sum(self.values(re.sub(r"(?:rate|increase)\(([^()]+)\[1h]\)", r"(\1 - min_over_time(\1[1h]))", query)))
+
     def has_scraped(self) -> bool:
         try:
             is_ready = ask(self._namespace, PORT, "GET", "/-/ready").status == 200
@@ -69,15 +77,31 @@ def prometheus(shared_lab: Lab, tmp_path: Path) -> Iterator[Prometheus]:
         yield prometheus
     finally:
         prometheus.process.stop()
+        shared_lab.upstream.namespace.full_speed()
 
 
 @pytest.mark.containerd("containerd-1.6")
 def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, prometheus: Prometheus):
-    """After some pulls and a node that has left, each query has data, and each alert can be evaluated."""
+    """After some pulls and a node that has left, each query has data and the true value, and no alert fires."""
     first, second, third = (shared_lab.nodes[name] for name in ("n1", "n2", "n3"))
     shared_lab.upstream.push(Image.of("panel", 1000, 5 * MEBIBYTE), "team/app", "v1")
-    for node in (first, second, third):
-        node.pull("team/app:v1")
+    earlier = len(shared_lab.upstream.requests())
+    shared_lab.upstream.namespace.slow_down(20)  # so that the nodes share the running download
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda node: node.pull("team/app:v1"), (first, second, third)))
+    downloads = [
+        each for each in shared_lab.upstream.requests()[earlier:] if each.method == "GET" and "sha256:" in each.path
+    ]
+    truth = true_values(len(downloads), sum(each.sent_bytes for each in downloads))
+
+    def all_are_true() -> bool:
+        if wrong := {
+            title: (shown, value) for title, value in truth.items() if (shown := prometheus.total(title)) != value
+        }:
+            raise LookupError(wrong)
+        return True
+
+    eventually(all_are_true, 30, "the panels show the true values")
     # All series began at 0, so `increase` sees the very first requests.
     pulled = f'sum(increase(rykte_mirror_requests_total{{source="peer"}}[1h])) >= {second_hand(shared_lab)}'
     eventually(lambda: prometheus.values(pulled), 10, "the pulls are scraped")
@@ -105,6 +129,7 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
         return {each.get("node", "") for each in labels if each["alertname"] == "RykteMirrorDown"}
 
     eventually(lambda: down() == {"n3"}, 20, "the alert for n3 is pending")
+    assert (prometheus.total("Mirrors A"), prometheus.total("Mirrors down A")) == (2, 1)
 
     def rules() -> list[Any]:
         return [rule for group in prometheus.api("rules")["groups"] for rule in group["rules"]]
@@ -143,6 +168,23 @@ def test_unused_mirror_raises_an_alert(shared_lab: Lab, prometheus: Prometheus):
     finally:
         for file, content in files.items():
             file.write_bytes(content)
+
+
+def true_values(downloads: int, from_registry: int) -> dict[str, object]:
+    """Return what the panels must show, by the registry's log. Three nodes have pulled 5 MiB in four parts."""
+    from_peers = 15 * MEBIBYTE - from_registry
+    about = partial(pytest.approx, abs=MEBIBYTE / 2)
+    rows = (
+        (pytest.approx(from_peers / (15 * MEBIBYTE), abs=0.05), "Traffic saved A"),
+        (pytest.approx(1 - downloads / 12, abs=0.1), "Found at peers A"),
+        (about(from_peers), "From peers A", "Pulled bytes A", "Nodes by name C", "Bytes sent A"),
+        (about(from_registry), "From registries A", "Pulled bytes B", "Nodes by name D"),
+        (3, "Mirrors A", "Nodes by name A", "Pulls A", "Members A", "Members B"),
+        (2, "Filters A", "Filters B"),
+        (0, "Mirrors down A", "Registries down A", "Registry outages A", "Registry outages B", "Across zones A"),
+        (0, "Pulls B", "Unused mirrors A", "Uploads A", "Gossip refused A", "Damaged content A", "Damaged content C"),
+    )
+    return {title: value for value, *titles in rows for title in titles}
 
 
 def second_hand(lab: Lab) -> float:

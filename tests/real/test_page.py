@@ -244,6 +244,17 @@ def test_wrong_urls_are_explained(page: Page) -> None:
     page.open("pulls/00000000", "00000000")
 
 
+def test_an_outage_comes_first(page: Page) -> None:
+    """The overview begins with the registry that is down, however many others a tenant has invented."""
+    fleet, invented = fake_cluster(), [f"a{number}.example" for number in range(250)]
+    for mirror, outages in zip(fleet.mirrors, ([], ["registry.example"], ["registry.example"]), strict=True):
+        mirror.state = replace(mirror.state, outages=outages, unreachable=invented)
+    page.serve(fleet)
+    page.open("", "is down for 2 nodes")
+    assert page.browser.texts(".card h2")[0] == "registry.example is down for 2 nodes"
+    assert not page.browser.shows("a0.example", ".outage")
+
+
 def test_every_view_is_accessible(page: Page) -> None:
     """axe-core finds nothing serious in the light and the dark scheme, and each view fits a phone."""
     fleet = fake_cluster(nodes=5, images=3, pulling=3)

@@ -305,6 +305,7 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
         third.pull(reference)
         assert third.points_to(reference) == new.digest
         assert third.rykte.api("status")["registries"] == {NAME: "down"}
+        assert third.rykte.api("doctor")["outages"] == [NAME]
         newest = push(shared_lab, "team/differs", "newest")
     third.pull(reference)
     assert third.points_to(reference) == newest.digest

@@ -32,7 +32,7 @@ export const images = {
 
 export const explanation = {
   title: "Image",
-  needs: ({ id }) => ({ explanation: need("explain", { image: id }, { subject: id }) }),
+  needs: ({ id }) => ({ explanation: need("explain", { image: id, scope: "cluster", wait: 1 }, { subject: id }) }),
   render: ({ explanation }) => explained(explanation),
 };
 
@@ -79,12 +79,11 @@ function table({ images, total }, route) {
   `;
 }
 
-function explained({ node, image, digest, summary, resolver, resolver_text, holders, hidden, parts, local, from_peers, from_registry, obstacles }) {
+function explained({ node, image, digest, summary, resolver, resolver_text, holders, hidden, parts, from_peers, from_registry, obstacles }) {
   const asPulled = ({ size, source }) => ({ size, received: size, from_peers: source === "peers" ? size : 0, from_registry: source === "registry" ? size : 0 });
   const sums = html`
     <dl class="facts">
       ${fact(key("peers", "Peers"), bytes(from_peers ?? 0))} ${fact(key("registry", "Registry"), bytes(from_registry ?? 0))}
-      ${fact(key("local", "Already there"), bytes(local ?? 0))}
     </dl>
   `;
   const holder = (each) => html`<li>${nodeLink(each.node)}${each.confirmed ? html`<span class="good">${icon("check")}<span class="hidden">confirmed</span></span>` : nothing}</li>`;
@@ -94,7 +93,7 @@ function explained({ node, image, digest, summary, resolver, resolver_text, hold
       <header>
         <div>
           <h1>${imageName(image)}</h1>
-          <p class="muted">If ${nodeLink(node)} pulled it now${digest ? html` · <code>${shortDigest(digest)}</code>` : nothing}</p>
+          <p class="muted">If a new node pulled it now${digest ? html` · <code>${shortDigest(digest)}</code>` : nothing}</p>
         </div>
         ${parts ? sums : nothing}
       </header>
@@ -103,7 +102,7 @@ function explained({ node, image, digest, summary, resolver, resolver_text, hold
         <ul>${[summary, resolver && `The ${resolver} resolves the tag: ${resolver_text}.`, hidden].filter(Boolean).map((text) => html`<li>${prose(sentence(text))}</li>`)}</ul>
       </div>
     </article>
-    ${section("What keeps containerd from the mirror", obstacles.length, () => html`
+    ${section(`What keeps containerd from the mirror on ${node}`, obstacles.length, () => html`
       <ul class="card">${obstacles.map((each) => finding(each, html`<ul class="places"><li>${prose(each.what)}</li></ul>`))}</ul>
     `)}
     ${section("Parts", parts?.length, () => partsTable(parts))}
@@ -117,7 +116,7 @@ function explained({ node, image, digest, summary, resolver, resolver_text, hold
 const section = (title, isShown, content) => (isShown ? html`<section><div class="heading"><h2>${title}</h2></div>${content()}</section>` : nothing);
 
 function partsTable(parts) {
-  const names = { local: "Already there", peers: "Peers", registry: "Registry" };
+  const names = { peers: "Peers", registry: "Registry" };
   const row = (part) => html`
     <tr>
       <td>${partName(part)}</td>

@@ -18,6 +18,7 @@ export const overview = {
   needs: () => ({ nodes: needNodes(), pulls: needPulls() }),
   render: ({ nodes, pulls }) => html`
     <h1 class="hidden">Overview</h1>
+    <div role="status">${outage(nodes.outages.filter((each) => each.has_worked))}</div>
     <div class="card summary">${saved(nodes)}${chart(nodes)}${health(nodes)}</div>
     ${pullSections(pulls, MOST_ROLLOUTS, showAll, deadNames(nodes))}
   `,
@@ -25,6 +26,22 @@ export const overview = {
 
 const showAll = (total) => (total > MOST_ROLLOUTS ? html`<p class="more"><a href="#/pulls">Show all</a></p>` : nothing);
 const deadNames = ({ nodes }) => new Set(nodes.filter((node) => ["failed", "silent"].includes(node.state)).map((node) => node.node));
+
+/** Names every registry, so that none can push out another. */
+function outage(down) {
+  if (!down.length) return nothing;
+  const [first, ...others] = down;
+  return html`
+    <div class="card outage">
+      ${icon("error")}
+      <div>
+        <h2>${first.registry} is down for ${count(first.nodes, "node")}</h2>
+        ${others.length ? html`<p><strong>Also down: ${others.map((each) => each.registry).join(", ")}</strong></p>` : nothing}
+        <p>Only images that the nodes share can be pulled, and their tags may be outdated. Check the registry, and the network between it and the nodes.</p>
+      </div>
+    </div>
+  `;
+}
 
 function saved({ traffic: { saved_share, from_peers, from_registries }, now_at, since_at, incomplete_nodes }) {
   return html`
@@ -71,6 +88,8 @@ function chart({ history, history_s, step_s, now_at }) {
 }
 
 function health({ nodes, outages }) {
+  const unreachable = outages.filter((each) => !each.has_worked).map((each) => each.registry);
+  const further = unreachable.length > 3 ? ` and ${number(unreachable.length - 3)} more` : "";
   const inState = (state) => nodes.filter((node) => node.state === state).length;
   const others = Object.entries(STATES).filter(([state]) => state !== "well" && inState(state));
   const cell = (node) => html`<i class=${STATES[node.state].kind} title="${node.node}: ${STATES[node.state].text}"></i>`;
@@ -86,8 +105,7 @@ function health({ nodes, outages }) {
         ${states ? line(nodes.some(isUnwell) ? STATES[nodes[0].state].kind : "waiting", html`<a href="#/nodes?faulty=true">${states}${only}</a>`) : nothing}
         ${!states && nodes.length > 1 ? line("good", "All mirrors respond") : nothing}
         ${nodes.length === 1 ? line("notice", html`No peers yet. Start more mirrors, or check <code>--bootstrap</code>.`) : nothing}
-        ${outages.slice(0, 3).map((each) => line("error", html`<strong>${each.registry}</strong> is down for ${count(each.nodes, "node")}`))}
-        ${outages.length > 3 ? line("error", `${count(outages.length - 3, "more registry is", "more registries are")} down`) : nothing}
+        ${unreachable.length ? line("notice", `Down, or a wrong name: ${unreachable.slice(0, 3).join(", ")}${further}`) : nothing}
         ${outages.length ? nothing : line("good", "No registry is known to be down")}
       </ul>
     </section>

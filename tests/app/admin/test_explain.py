@@ -40,10 +40,10 @@ class Bench:
         for claimed in (parse_image_name(NAME), *IMAGE.blobs):
             self.scene.directory.holders[claimed.fingerprint] = [dead_member(), self.peer.member]
 
-    def explain(self, text: str = NAME) -> Explanation:
+    def explain(self, text: str = NAME, *, new_node: bool = False) -> Explanation:
         with closing(Peers("node-1", Access((), lambda: 0.0))) as peers:
             explainer = Explainer(self.scene.status, peers, self._confirm, self.rule.predict, lambda _: self.obstacles)
-            return explainer.explain(text)
+            return (explainer.for_new_node(()) if new_node else explainer).explain(text)
 
     def _confirm(self, member: Member, key: Key) -> Digest | None:
         self.asked.append(key)
@@ -202,3 +202,16 @@ def test_an_image_over_its_budget(bench: Bench, options: dict[str, str]) -> None
     bench.scene.store.put_image(NAME, build_image([b"%d" % number for number in range(3_000)]))
     assert "does not share it: its manifests are over the budget" in bench.explain().summary
     assert bench.scene.status.status().store.over_budget == (() if options else (NAME,))
+
+
+@pytest.mark.parametrize("options", [{}, {"private_registry": "docker.io/library"}], ids=["shared", "private"])
+@pytest.mark.parametrize("what", [NAME, f"nginx@{IMAGE.digest}"])
+def test_the_answer_for_a_new_node(bench: Bench, options: dict[str, str], what: str) -> None:
+    """It is the same whether the only holder is a peer, or the mirror that is asked."""
+    bench.configure(**options)
+    of_peer = bench.explain(what, new_node=True)
+    bench.blobs.clear()
+    bench.scene.store.put_image(NAME, IMAGE)
+    of_holder = bench.explain(what, new_node=True)
+    for name in "summary", "digest", "resolver_text", "hidden", "local", "from_peers", "from_registry":
+        assert getattr(of_holder, name) == getattr(of_peer, name)

@@ -55,7 +55,7 @@ def test_sums(fleet_of: FleetOf) -> None:
     nodes = get(fleet, "nodes", scope="cluster")
     assert list(nodes["traffic"].values()) == [300, 100, 300, 100, 0, 0.75]
     assert [list(each.values()) for each in nodes["history"]] == [[at - 20, 50, 0], [at - 5, 100, 100]]
-    assert nodes["outages"] == [{"registry": "a.test", "nodes": 2}]
+    assert nodes["outages"] == [{"registry": "a.test", "nodes": 2, "has_worked": True}]
 
 
 def test_a_lying_node(fleet_of: FleetOf) -> None:
@@ -163,3 +163,18 @@ def test_copies(with_images: FakeFleet) -> None:
 def test_search(with_images: FakeFleet, text: str, found: int) -> None:
     """The search takes a part of a name or digest, or a name as people type it."""
     assert get(with_images, "images", scope="cluster", q=text)["total"] == found
+
+
+@pytest.mark.parametrize("number", [0, 2])
+def test_explain_knows_what_any_node_has_seen(fleet_of: FleetOf, number: int) -> None:
+    """It names a failure and an outage of any node, but no failure that is old, or that a later pull has followed."""
+    fleet, done = fleet_of(4), fake_pull("any", WEB, 1)
+    failed = replace(done, state="failed", began_at=done.began_at - 1, problem="no secret")
+    change(fleet, number, finished=[failed], outages=["docker.io"])
+    change(fleet, 1, finished=[done, failed])
+    change(fleet, 3, finished=[replace(failed, began_at=5)])
+    for scope in "node", "cluster":
+        told = get(fleet, "explain", image="web:1", scope=scope)
+        assert told["summary"].startswith(f"The last pull on node-{number} failed: no secret. Its layers")
+    assert told["resolver_text"].startswith("docker.io is down")
+    assert "failed" not in get(fleet, "explain", image="web:2")["summary"]

@@ -142,7 +142,7 @@ def test_other_paths(path: str) -> None:
 def test_api_is_only_for_this_machine(remote: str, server: str, status: int) -> None:
     """The JSON API serves only clients on this machine. Metrics and health checks serve all."""
     environ = {"REMOTE_ADDR": remote, "SERVER_NAME": server}
-    for path in ("/api/v1/status", "/api/v1/explain?image=a/b:1", "/api/v1/doctor", "/api/v1/openapi.json"):
+    for path in ("/api/v1/status", "/api/v1/images", "/api/v1/doctor", "/api/v1/openapi.json"):
         answer = client().get(path, environ_overrides=environ)
         assert answer.status_code == status
         assert status == 200 or "kubectl rykte" in json.loads(answer.data)["error"]

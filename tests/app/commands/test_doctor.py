@@ -114,6 +114,20 @@ def test_every_node_examines_itself(cluster: list[NodeApi]) -> None:
     assert [node.asked for node in cluster] == [[(EXAMINATION, "")]] * 3
 
 
+def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
+    """The real registry comes first, and the invented ones share a line. No node is blamed, so `helm test` passes."""
+    invented = [f"a{number}.test" for number in range(250)]
+    cluster[0].answers(_seen("n1") | {"outages": ["z.test"], "unreachable": invented})
+    cluster[1].answers(_seen("n2") | {"unreachable": [*invented, "z.test"]})
+    cluster[2].answers(_seen("n3") | {"unreachable": invented})
+    result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
+    first, second, *_, last = result.stdout.splitlines()
+    assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
+    assert "and 245 more" in second
+    assert last == "3 nodes examined, the mirrors are well"
+    assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
+
+
 def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the DNS response has no room for more nodes, the command warns that some may be missing."""
     for number, node in enumerate(cluster, 1):

@@ -39,7 +39,7 @@ def test_explanation(node: NodeApi) -> None:
     """The command shows who resolves the tag, who has each layer, and how many bytes would come from the registry."""
     node.answers(_TOLD)
     result = run(node.url, "explain", "redis:7")
-    assert (result.exit_code, node.asked) == (0, [("/api/v1/explain", "image=redis%3A7")])
+    assert (result.exit_code, node.asked) == (0, [("/api/v1/explain", "wait=12&image=redis%3A7")])
     assert words(result) == [
         "image docker.io/library/redis:7",
         f"digest {_INDEX}",

@@ -23,7 +23,7 @@ cd "${0%/*}"
 printf '%s\n' "$*" >>calls
 case $1 in
 auth) case "$* " in *"$(cat may-list)"*) echo yes ;; *) echo no; exit 1 ;; esac ;;
-get) cat pods ;;
+get) cat "${2%/*}" ;;
 port-forward)
     if [ -e "$4.error" ]; then cat "$4.error" >&2; exit 1; fi
     echo $$ >pid
@@ -99,6 +99,23 @@ def test_the_options_of_kubectl(kubectl: FakeKubectl, arguments: str) -> None:
     assert run("127.0.0.1:1", *arguments.split()).exit_code == 0
     assert all(each.endswith("--context=b") for each in kubectl.calls(""))
     assert "--namespace=a " in kubectl.calls("get")[0]
+
+
+@pytest.mark.parametrize("arguments", ["pod/web -n shop", "pod/shop/web -n mirrors"])
+def test_the_pulls_of_a_pod(kubectl: FakeKubectl, arguments: str) -> None:
+    """The mirror on the pod's node is asked for the pod's images. A pod without a node, or no pod, is explained."""
+    kubectl.write("pods", _pod(0), _pod(1))
+    for pod, wanted in {
+        "node-1,redis registry.example/shop/web:1.9": "shop/web:1.9  done",
+        "node-1, redis": "no recent pull of docker.io/library/redis:latest",
+        ", redis": "has no node yet",
+        "": "the namespace shop has no pod 'web'",
+    }.items():
+        kubectl.write("pod", pod)
+        assert wanted in _plugin("pulls", *arguments.split()).output
+    assert kubectl.calls("get pod/web --namespace=shop ")
+    assert not kubectl.calls("get pods --namespace=shop ")
+    assert [each.split()[3] for each in kubectl.calls("port-forward")] == ["pod-1"] * 2
 
 
 def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:

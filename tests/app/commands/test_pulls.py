@@ -95,7 +95,7 @@ def test_the_time_axis(node: NodeApi) -> None:
     """Below the cause, the tag, the wait, the bytes, a failover and the unpacking have their places, in 80 columns."""
     pull = _timed("n1", 100, "peers", 18)
     node.answers(replace(pull, parts=[replace(pull.parts[0], latest_failovers=[Failover("n3", 7, "closed")])]))
-    lines = without_colours(run(node.url, "pulls", "a", columns=80).stdout).splitlines()
+    lines = without_colours(run(node.url, "pulls", "1a2b3c4d", columns=80).stdout).splitlines()
     start = next(each.index("0s") for each in lines if each.startswith("PART"))
     rows = [each[start : start + 30].rstrip() for each in lines if each.startswith(("tag", "layer", "unpacking"))]
     assert rows == ["▒▒", "  ···████x██████████", " " * 20 + "░" * 10]
@@ -127,7 +127,17 @@ def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:
     (pull_id,) = (line.split()[0] for line in words(result) if " node-1 " in line)
     assert (result.exit_code, "leaves out 1 node" in result.stdout) == (3, True)
     assert "node node-1" in words(run(api, "pulls", pull_id))
-    assert [run(api, "pulls", each).exit_code for each in ("00000000", "../status", "\udcff")] == [3, 3, 3]
+    assert [run(api, "pulls", each).exit_code for each in ("00000000", "../status", "\udcff")] == [3, 2, 2]
+
+
+def test_the_pulls_of_an_image(api: str, fleet: FakeFleet) -> None:
+    """The end of a name finds the pulls of all nodes, with or without the tag. So does a digest."""
+    digest = str(fleet.mirrors[0].state.finished[0].digest)
+    for name in "web", "shop/web", "shop/web:1.9", "registry.example/shop/web", digest, f"shop/web:3@{digest}":
+        assert len(json.loads(run(api, "pulls", name, "--json").stdout)["finished"]) == 3
+    for name in "eb", "shop/web:1", "other.example/shop/web":
+        assert f"no recent pull of {name} " in run(api, "pulls", name).stderr
+    assert "needs a kubeconfig" in run(api, "pulls", "pod/web").stderr
 
 
 @pytest.fixture
@@ -172,9 +182,9 @@ def test_watch_on_a_terminal(node: NodeApi, ctrl_c: Callable[[int], None], monke
 
 def test_watch_one_pull(node: NodeApi, ctrl_c: Callable[[int], None]) -> None:
     """With an ID, the command ends with the pull, and fails if that has failed. JSON has one line for each update."""
-    node.documents["/api/v1/pulls/a"] = iter([_RUNNING, replace(_RUNNING, state="failed")])
+    node.documents["/api/v1/pulls/1a2b3c4d"] = iter([_RUNNING, replace(_RUNNING, state="failed")])
     ctrl_c(9)
-    result = run(node.url, "pulls", "a", "--watch", "--json")
+    result = run(node.url, "pulls", "1a2b3c4d", "--watch", "--json")
     assert result.exit_code == 1
     assert [json.loads(line)["state"] for line in result.stdout.splitlines()] == ["running", "failed"]
 

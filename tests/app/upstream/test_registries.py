@@ -59,14 +59,12 @@ def test_why_a_pull_got_no_digest(upstream: FakeUpstream, result: CheckResult, w
     problem = words and f"left to the registry, which {words}"
     assert upstream.checked == [TAG]
     assert upstream.problems == ([(TAG, problem)] if problem else [])
-    assert upstream.registries.last_failure(TAG) == problem
 
 
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
 def test_the_tag_is_checked_in_an_outage(upstream: FakeUpstream, result: CheckResult) -> None:
     """Even in an outage, a tag stays with the registry unless its own check fails."""
     upstream.go_down(parse_image_name("a.test/tenant:broken"))
-    assert upstream.registries.summary() == {"a.test": "down"}
     assert upstream.registries.has_failed(MANIFEST)
     upstream.result = result
     assert not upstream.registries.is_down(TAG)
@@ -138,6 +136,14 @@ def test_invented_names_push_nothing_out(upstream: FakeUpstream, name: str) -> N
         upstream.registries.referred(parse_image_name(name.format(number)))
     upstream.clock.now += ANSWER_S
     assert upstream.registries.has_failed_pull(TAG)
+
+
+def test_only_a_registry_that_has_worked_is_down(upstream: FakeUpstream) -> None:
+    """The node's images show that after a restart. Any other name may be invented."""
+    upstream.registries.has_image_from = lambda registry: registry == "a.test"
+    for registry, state in ("a.test", "down"), ("invented.test", "unreachable"):
+        upstream.go_down(parse_image_name(f"{registry}/app:v1"))
+        assert upstream.registries.summary()[registry] == state
 
 
 def test_invented_registries_are_not_checked_for_ever(upstream: FakeUpstream) -> None:

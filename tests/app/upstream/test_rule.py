@@ -140,15 +140,6 @@ def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
     assert bench.upstream.checked == checked
 
 
-def test_explain_names_the_last_failure(make: Make) -> None:
-    """The prediction says what the registry did with the last attempt."""
-    bench = make()
-    bench.upstream.result = CheckResult.DENIES
-    bench.attempt()
-    bench.wait()
-    assert "left to the registry, which demands a credential" in bench.rule.predict(TAG, is_held=True)[1]
-
-
 def test_a_pull_confirms_from_its_start(make: Make) -> None:
     """The registry resolved the tag when the pull began. An import during the download confirms nothing."""
     bench = make()
