@@ -265,7 +265,8 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
         for node, name, _ in attempts:
             assert not node.try_pull(f"team/{name}:latest").ok
         for node, name, _ in attempts:
-            wait_for_problem(node, f"team/{name}:latest", "is down" if name == "token" else "limits the rate")
+            result = CheckResult.FAILS if name == "token" else CheckResult.LIMITS
+            wait_for_problem(node, f"team/{name}:latest", result.value)
         for node, name, works in attempts:
             assert node.try_pull(f"team/{name}:latest").ok is works
             assert node.has_whole(images[name]) is works
@@ -301,7 +302,7 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
         wait_until_served(third, holder, reference)
     with refusing(shared_lab):
         assert not third.try_pull(reference).ok
-        wait_for_problem(third, reference, "is down")
+        wait_for_problem(third, reference, CheckResult.UNREACHABLE.value)
         third.pull(reference)
         assert third.points_to(reference) == new.digest
         assert third.rykte.api("status")["registries"] == {NAME: "down"}
@@ -326,7 +327,7 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
     with refusing(shared_lab, hostile), behind_front_door(shared_lab):
         assert not hostile.try_pull(reference).ok
         assert not victim.try_pull(reference, login="puller:wrong").ok
-        wait_for_problem(hostile, reference, "is down")
+        wait_for_problem(hostile, reference, CheckResult.UNREACHABLE.value)
         wait_for_problem(victim, reference, CheckResult.DENIES.value)
         assert not victim.try_pull(reference, login="puller:wrong").ok
         victim.pull(reference, login=LOGIN)
