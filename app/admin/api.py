@@ -1,7 +1,7 @@
 """The operations of the JSON API: their paths, parameters and responses. It knows nothing about HTTP."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Protocol, TypeVar
 
@@ -21,6 +21,7 @@ from app.admin.documents import (
     NodeList,
     PullInfo,
     PullList,
+    RolloutInfo,
     Status,
 )
 from app.admin.explain import Explainer
@@ -132,8 +133,15 @@ class Api:
 
     def pull(self, asked: OnePull) -> PullInfo:
         """One pull of any node."""
+        return self._find(overview.find_pull, asked)
+
+    def rollout(self, asked: OnePull) -> RolloutInfo:
+        """The rollout that a pull belongs to."""
+        return self._find(overview.find_rollout, asked)
+
+    def _find(self, find: Callable[[Sequence[Collected[StateReport]], str], T | None], asked: OnePull) -> T:
         # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
-        if found := overview.find_pull(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
+        if found := find(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
             return found
         raise Refusal(
             404,
@@ -178,6 +186,7 @@ OPERATIONS: Mapping[str, Callable[[Api, Any], Document]] = {
     "nodes": Api.nodes,
     "pulls": Api.pulls,
     "pulls/{id}": Api.pull,
+    "rollouts/{id}": Api.rollout,
     "images": Api.images,
     "explain": Api.explain,
     "status": Api.status,

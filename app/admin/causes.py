@@ -1,66 +1,293 @@
-"""Says in one sentence where most of a pull's time has gone. Pure.
+"""Says in a few sentences where most of a pull's time has gone. Pure.
 
-The sentence states only what was measured. It names no culprit for a low speed: that can be the sender, the network or
-this node's disk.
+The sentences state only what was seen:
+
+- A transfer that stalls is named by both its ends. The cause can be either of them, or the network.
+- A peer can't send what it still lacks. So the sentence follows such *suppliers* back to where their bytes came from.
+- The registry is compared with earlier pulls, and never with the deadline's estimate.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from statistics import median
+
+from msgspec.structs import replace
 
 from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
-from app.admin.units import duration, rate, size
+from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
 
 #: A failover is the main cause if it may have cost this share of the download.
 _FAILOVER_SHARE = 0.25
 #: A sender is the main one if it has sent for this share of the time in which any peer has.
 _MAIN_SHARE = 0.6
-#: What a peer has done, by the reason of its failover. For other reasons, it has "failed".
+#: The speed of a smaller download shows the round trips rather than the sender.
+_MIN_COMPARED_BYTES = 4_000_000
+#: Two speeds are compared only if one is at most this share of the other.
+_MAX_SLOW_SHARE = 0.5
+#: What a node has seen of a peer, by the reason of the failover. For other reasons, the peer has "failed".
 _FAILURES = {
-    "closed": "broke off",
-    "stalled": "stalled",
-    "timeout": "timed out",
-    "corrupt": "sent wrong bytes",
+    "closed": "{peer} broke off",
+    "corrupt": "{peer} sent wrong bytes",
+    "refused": "{node} could not connect to {peer}",
+    "replaced": "{peer} was to download the image for all, but was replaced",
+    "stalled": "The transfer from {peer} to {node} stalled",
+    "timeout": "{node} got no response from {peer}",
 }
+#: Why the cluster has resolved a tag that may move, by `PullInfo.resolver`.
+_NO_DIGEST = {"outage": "was down for this node", "fallback": "gave no digest (--fallback-tags)"}
+
+#: A beginning and an end, in seconds from the beginning of the pull that is explained.
+_Period = tuple[float, float]
 
 
 def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
-    """Return the sentence, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
+    """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.took_s is None or not pull.parts:
         return None
-    moving_s = _covered_s(_stretches(pull))
-    registry_s = _covered_s(_stretches(pull, "registry"))
-    steps: list[tuple[float, Callable[[], str]]] = [
-        (pull.resolving_s, lambda: "the tag, which the registry resolves"),
-        (
-            pull.unpacking_s or 0.0,
-            lambda: "unpacking, after the last byte had arrived (see docs/how-to/large-images.md)",
-        ),
-        (pull.seconds - moving_s, lambda: _waiting(pull, others)),
-        (registry_s, lambda: _from_registry(pull)),
-        (moving_s - registry_s, lambda: _from_peers(pull, others)),
-    ]
-    failovers = (_failover(pull, part, each) for part in pull.parts for each in part.latest_failovers)
-    failover_s, failover = max(failovers, key=lambda each: each[0], default=(0.0, ""))
-    if pull.seconds >= max(pull.resolving_s, pull.unpacking_s or 0.0):
-        if hand_back := _hand_back(pull, others):
-            return hand_back
-        if failover_s > _FAILOVER_SHARE * pull.seconds:
-            return failover
-    seconds, text = max(steps, key=lambda step: step[0])
-    return f"{duration(seconds)} of {duration(pull.took_s)} went to {text()}. {failover}".rstrip()
+    return " ".join(filter(None, [_outage(pull), _failure(pull), *_Inquiry(pull, others).sentences()]))
+
+
+def _outage(pull: PullInfo) -> str:
+    if pull.resolver not in _NO_DIGEST:
+        return ""
+    age = "No node knew when the registry had last confirmed this digest"
+    if pull.digest_age_s is not None:
+        age = f"The registry had last confirmed this digest {span(pull.digest_age_s)} earlier"
+    return f"{_registry(pull)} {_NO_DIGEST[pull.resolver]}, so the cluster resolved the tag. {age}."
+
+
+def _failure(pull: PullInfo) -> str:
+    if pull.state != "failed":
+        return ""
+    parts = [each for each in pull.parts if each.state == "failed" and each.source]
+    names = {"the registry" if each.source == "registry" else (each.peers or ["a peer"])[-1] for each in parts}
+    waiting = f" while it waited for {join_names(list(names))}" if names else ""
+    return f"The pull failed or was cancelled{waiting}. The pod's events have containerd's error, if there was one."
+
+
+class _Inquiry:
+    """Explains the time of one pull, with the help of the others."""
+
+    def __init__(self, pull: PullInfo, others: Sequence[PullInfo]) -> None:
+        self._pull, self._others = pull, others
+        #: The pulls of the same image that ran at the same time, by node.
+        self._herd: defaultdict[str, list[PullInfo]] = defaultdict(list)
+        for each in others:
+            if each.digest == pull.digest and each.node != pull.node and self._overlap_s(each, (0, pull.seconds)) > 0:
+                self._herd[each.node].append(each)
+
+    def sentences(self) -> list[str]:
+        pull = self._pull
+        failover_s, failover = self._failover()
+        if pull.seconds >= max(pull.resolving_s, pull.unpacking_s or 0.0):
+            if hand_back := self._hand_back():
+                return [failover, hand_back]
+            if failover_s > _FAILOVER_SHARE * pull.seconds:
+                return [failover]
+        open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
+        moving_s, registry_s = _moving_s(_stretches(pull)), _moving_s(_stretches(pull, "registry"))
+        steps: list[tuple[float, Callable[[], str]]] = [
+            (pull.resolving_s, lambda: "the tag" + ", which the registry resolves" * (pull.resolver == "registry")),
+            (
+                pull.unpacking_s or 0.0,
+                lambda: "unpacking, after the last byte had arrived (see docs/how-to/large-images.md)",
+            ),
+            (pull.seconds - max(open_s, moving_s), lambda: "pauses in which the mirror saw no request of this pull"),
+            (open_s - moving_s, self._waiting),
+            (registry_s, self._from_registry),
+            (moving_s - registry_s, self._from_peers),
+        ]
+        seconds, text = max(steps, key=lambda step: step[0])
+        return [f"{duration(seconds)} of {duration(pull.took_s or 0)} went to {text()}.", failover]
+
+    # -- the steps --
+
+    def _hand_back(self) -> str:
+        parts = [part for part in self._pull.parts if part.why == "deadline"]
+        if not (rest := [each for part in parts for each in part.stretches[-1:] if each.source == "registry"]):
+            return ""
+        at_s = min(each.began_s for each in rest)
+        rest = [each for each in _stretches(self._pull, "registry") if each.ended_s >= at_s]
+        sent = [each for each in _stretches(self._pull, "peers") if each.began_s < at_s]
+        before = f"{_senders(sent)} had sent only {size(_bytes(sent))}" if sent else "no peer had delivered"
+        return (
+            f"After {duration(at_s)}, {before}{self._origin((0, at_s))}. So the mirror left the rest to the registry,"
+            f" which sent {self._amount(rest)}."
+        )
+
+    def _waiting(self) -> str:
+        pull = self._pull
+        requested = [each for each in pull.parts if each.requested_s is not None] or pull.parts
+        part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.stretches))
+        source = f" from {_senders(part.stretches)}" if part.stretches else ""
+        if part.source == "registry":
+            source = f" that was left to the registry{_reason(part)}"
+        origin = self._origin((part.requested_s or 0.0, _end_s(pull, part)))
+        return f"waiting, longest for a {part.kind}{source}{origin}"
+
+    def _from_registry(self) -> str:
+        largest = max(self._pull.parts, key=lambda part: part.from_registry)
+        return f"the download: the registry sent {self._amount(_stretches(self._pull, 'registry'))}{_reason(largest)}"
+
+    def _from_peers(self) -> str:
+        stretches = _stretches(self._pull, "peers")
+        # The sender of a manifest or config would look like one of the causes.
+        stretches = [each for each in _layer_stretches(self._pull) if each.source == "peers"] or stretches
+        times: Counter[str] = Counter()
+        for each in stretches:
+            times.update(dict.fromkeys(each.peers, round(1000 * (each.ended_s - each.began_s))))
+        main = [name for name, ms in times.most_common(1) if ms >= _MAIN_SHARE * times.total()]
+        alone, rest = [it for it in stretches if it.peers == main], [it for it in stretches if it.peers != main]
+        is_slow = main and 0 < _speed(alone) <= _MAX_SLOW_SHARE * _solid_speed(rest)
+        longest = f"; {main[0]} took longest, with {self._amount(alone)}" if is_slow else ""
+        period = min((it.began_s for it in stretches), default=0), max((it.ended_s for it in stretches), default=0)
+        return f"the download: {_senders(stretches)} sent {self._amount(stretches)}{self._origin(period) or longest}"
+
+    def _amount(self, stretches: Sequence[StretchInfo]) -> str:
+        """Return the bytes of the stretches, and their speed together. A slow registry is compared with other pulls."""
+        count, speed = _bytes(stretches), _speed(stretches)
+        text = f"{size(count)} at {rate(speed)}" if speed else size(count)
+        if not _solid_speed(stretches) or any(each.source == "peers" for each in stretches):
+            return text
+        herd = chain([self._pull], *self._herd.values())
+        best, node = max((_solid_speed(_stretches(each, "registry")), each.node) for each in herd)
+        usual = self._usual_speed()
+        if max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
+            return f"{text}, although {join_names([node])} got {rate(best)} from it"
+        return f"{text}, down from {rate(usual)} in earlier pulls" if speed <= _MAX_SLOW_SHARE * usual else text
+
+    def _usual_speed(self) -> float:
+        """Return the median of what earlier pulls have got from the same registry, or 0."""
+        earlier = (each for each in self._others if each.began_at + each.seconds < self._pull.began_at)
+        timed = (each for each in earlier if each.took_s and _registry(each) == _registry(self._pull))
+        return median([speed for each in timed if (speed := _solid_speed(_stretches(each, "registry")))] or [0.0])
+
+    # -- the suppliers --
+
+    def _overlap_s(self, other: PullInfo, period: _Period) -> float:
+        began_s = other.began_at - self._pull.began_at
+        return min(period[1], began_s + other.seconds) - max(period[0], began_s)
+
+    def _suppliers(self, period: _Period, min_share: float) -> list[PullInfo]:
+        """Return the pulls that this one depends on, also through others, and that ran for this share of the period.
+
+        A root counts even if it has sent nothing, since the others wait for it.
+        """
+        min_s, found = min_share * (period[1] - period[0]), []
+        left = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
+        wanted = {part.digest for part in self._pull.parts if part.why != "first" and part.state != "present"}
+        parts = ((node, part) for node, its in left.items() for each in its for part in each.parts)
+        names = [*_peers(self._pull), *(node for node, part in parts if part.why == "first" and part.digest in wanted)]
+        while names:
+            for each in left.pop(names.pop(), ()):
+                found.append(each)
+                names += _peers(each)
+        return found
+
+    def _origin(self, period: _Period) -> str:
+        """Return how the image reached the suppliers that were pulling for most of the period. Empty without any."""
+        if not (suppliers := self._suppliers(period, 0.5)):
+            return ""
+        nodes = {each.node for each in suppliers}
+        inside = nodes | {self._pull.node}
+        inflows = {each.node: list(self._inflow(each, period, inside)) for each in suppliers}
+        min_s = max(map(_moving_s, inflows.values())) / 2  # a node that has only taken over at the end is no cause
+        receivers = [node for node, its in inflows.items() if _moving_s(its) > min_s]
+        if inflow := [each for node in receivers for each in inflows[node]]:
+            sent = f"{_senders(inflow)} sent {join_names(receivers)} {self._amount(inflow)}"
+            return f". The image was still on its way: {sent}"
+        roots = {each.node for each in suppliers if any(part.why == "first" for part in each.parts)}
+        return f". Meanwhile, {join_names(list(roots or nodes))} waited for {'the registry' if roots else 'it too'}"
+
+    def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[StretchInfo]:
+        """Yield what a supplier was getting in the period, but not from the nodes `inside`."""
+        shift_s = supplier.began_at - self._pull.began_at
+        for each in _layer_stretches(supplier):
+            peers, began_s, ended_s = sorted(set(each.peers) - inside), each.began_s + shift_s, each.ended_s + shift_s
+            if (peers or each.source == "registry") and began_s < period[1] and ended_s > period[0]:
+                yield replace(each, peers=peers, began_s=began_s, ended_s=ended_s)
+
+    # -- failovers --
+
+    def _failover(self) -> tuple[float, str]:
+        """Return the seconds that the worst failover may have cost, and its sentence. It may be that of a supplier."""
+        pull = self._pull
+        if own := list(self._failovers(pull)):
+            cost_s, peer = max((_cost_s(pull, part, each), each.node) for part, each in own)
+            its = [(part, each) for part, each in own if each.node == peer]
+            # The first one is the cause. Of several layers at that time, the slowest one is told.
+            part, first = min(its, key=lambda it: (round(it[1].at_s, 1), -_cost_s(pull, *it)))
+            return cost_s, f"{_seen(pull, first)} after {duration(first.at_s)}{_sequel(part, first)}."
+        theirs = (
+            (other.began_at + each.at_s - pull.began_at, _seen(other, each), other.node)
+            for other in self._suppliers((0, pull.seconds), 0)
+            for _, each in self._failovers(other)
+        )
+        if earliest := min((each for each in theirs if 0 <= each[0] <= pull.seconds), default=None):
+            at_s, seen, node = earliest
+            return 0.0, f"{seen} after {duration(at_s)}, as seen by {join_names([node])}, a source of this pull."
+        return 0.0, ""
+
+    def _failovers(self, pull: PullInfo) -> Iterator[tuple[PartInfo, Failover]]:
+        """Yield the failovers of a pull, except where a peer has only run out of bytes: it got the part later."""
+        for part in pull.parts:
+            for each in part.latest_failovers:
+                theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
+                same = ((other, it) for other in theirs for it in other.parts if it.digest == part.digest)
+                at = pull.began_at + each.at_s
+                lacked = (0 < at - other.began_at < _end_s(other, it) for other, it in same if other.took_s)
+                if not (each.reason in ("stalled", "closed") and any(lacked)):
+                    yield part, each
+
+
+def _seen(pull: PullInfo, failover: Failover) -> str:
+    text = _FAILURES.get(failover.reason, "{peer} failed")
+    return text.format(peer=join_names([failover.node]), node=join_names([pull.node]))
+
+
+def _cost_s(pull: PullInfo, part: PartInfo, failover: Failover) -> float:
+    """Return the rest of the part's time. If the peer had sent nothing, return only the wait for that peer."""
+    before = [each for each in part.stretches if each.ended_s <= failover.at_s]
+    return _end_s(pull, part) - before[-1].ended_s if before else failover.at_s - (part.requested_s or 0.0)
+
+
+def _sequel(part: PartInfo, failover: Failover) -> str:
+    """Return who has sent the rest. It has no speed, since the first bytes after a pause are seen in one piece."""
+    if not (rest := [each for each in part.stretches if each.ended_s > failover.at_s]):
+        return ""
+    seconds, other = rest[-1].ended_s - failover.at_s, "other " * (len(rest) < len(part.stretches))
+    which = f"the {part.kind}'s {other}" if part.state == "complete" else "another "
+    pause_s = seconds - _moving_s(rest)
+    waiting = f", with {duration(pause_s)} of waiting" if pause_s >= 1 else ""
+    return f"; {_senders(rest)} sent {which}{size(_bytes(rest))} in {duration(seconds)}{waiting}"
+
+
+def _registry(pull: PullInfo) -> str:
+    return pull.image.partition("/")[0]
+
+
+def _reason(part: PartInfo) -> str:
+    return f" ({part.why_text})" if part.why_text else ""
+
+
+def _end_s(pull: PullInfo, part: PartInfo) -> float:
+    if part.state not in ("complete", "present"):
+        return pull.seconds
+    return part.stretches[-1].ended_s if part.stretches else part.requested_s or 0.0
 
 
 def _stretches(pull: PullInfo, source: str | None = None) -> list[StretchInfo]:
     return [each for part in pull.parts for each in part.stretches if source in (None, each.source)]
 
 
-def _covered_s(stretches: Iterable[StretchInfo]) -> float:
-    """Return for how long at least one of the stretches has run."""
-    total, until = 0.0, 0.0
-    for each in sorted(stretches, key=lambda each: each.began_s):
-        total, until = total + max(0.0, each.ended_s - max(each.began_s, until)), max(until, each.ended_s)
-    return total
+def _layer_stretches(pull: PullInfo) -> list[StretchInfo]:
+    return [each for part in pull.parts if part.kind == "layer" for each in part.stretches]
+
+
+def _peers(pull: PullInfo) -> list[str]:
+    return [name for each in _layer_stretches(pull) for name in each.peers]
 
 
 def _senders(stretches: Iterable[StretchInfo]) -> str:
@@ -68,87 +295,27 @@ def _senders(stretches: Iterable[StretchInfo]) -> str:
     return join_names(list(names)) or "a peer"
 
 
-def _amount(stretches: Sequence[StretchInfo]) -> str:
-    """Return the bytes of the stretches, and their speed together."""
-    count, seconds = sum(each.bytes for each in stretches), _covered_s(stretches)
-    return f"{size(count)} at {rate(count / seconds)}" if count and seconds else size(count)
+def _bytes(stretches: Iterable[StretchInfo]) -> int:
+    return sum(each.bytes for each in stretches)
 
 
-def _hand_back(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
-    rest = [each for part in pull.parts if part.why == "deadline" for each in part.stretches[-1:]]
-    if not (rest := [each for each in rest if each.source == "registry"]):
-        return None
-    at_s, sent = min(each.began_s for each in rest), _stretches(pull, "peers")
-    before = f"{_senders(sent)} had sent only {size(sum(it.bytes for it in sent))}" if sent else "no peer had delivered"
-    origin = _origin(pull, [name for each in sent for name in each.peers], (0, at_s), others)
-    return (
-        f"After {duration(at_s)}, {before}{origin}. So the mirror left the rest to the registry, which sent"
-        f" {_amount(_stretches(pull, 'registry'))}."
-    )
+def _speed(stretches: Sequence[StretchInfo]) -> float:
+    seconds = _moving_s(stretches)
+    return _bytes(stretches) / seconds if seconds else 0.0
 
 
-def _failover(pull: PullInfo, part: PartInfo, failover: Failover) -> tuple[float, str]:
-    """Return the seconds that a failover may have cost, with a sentence.
-
-    That is the rest of the part's time. If the peer had sent nothing, it is only the wait for that peer.
-    """
-    before = [each for each in part.stretches if each.ended_s <= failover.at_s]
-    rest = part.stretches[len(before) :]
-    end_s = part.stretches[-1].ended_s if part.state == "complete" and part.stretches else pull.seconds
-    cost_s = end_s - before[-1].ended_s if before else failover.at_s - (part.requested_s or 0.0)
-    text = f"{join_names([failover.node])} {_FAILURES.get(failover.reason, 'failed')} after {duration(failover.at_s)}"
-    if rest:
-        # No speed, since the first bytes after a pause are seen in one piece.
-        seconds, count = rest[-1].ended_s - failover.at_s, sum(each.bytes for each in rest)
-        pause_s = seconds - _covered_s(rest)
-        text += f"; {_senders(rest)} sent the {part.kind}'s {'other ' if before else ''}{size(count)}"
-        text += f" in {duration(seconds)}{f', with {duration(pause_s)} of waiting' if pause_s >= 1 else ''}"
-    return cost_s, f"{text}."
+def _solid_speed(stretches: Sequence[StretchInfo]) -> float:
+    """Return the speed, or 0 if the stretches are too small to compare it."""
+    return _speed(stretches) if _bytes(stretches) >= _MIN_COMPARED_BYTES else 0.0
 
 
-def _waiting(pull: PullInfo, others: Sequence[PullInfo]) -> str:
-    part = max(pull.parts, key=lambda each: each.wait_s or 0.0, default=None)
-    if part is None or not part.stretches:
-        return "waiting for bytes"
-    first = part.stretches[0]
-    if first.source == "registry":
-        reason = f" ({part.why_text})" if part.why_text else ""
-        return f"waiting, longest for a {part.kind} that then came from the registry{reason}"
-    origin = _origin(pull, first.peers, (part.requested_s or 0.0, first.began_s), others)
-    return f"waiting, longest for a {part.kind} from {_senders([first])}{origin}"
+def _moving_s(stretches: Iterable[StretchInfo]) -> float:
+    return _covered_s((each.began_s, each.ended_s) for each in stretches)
 
 
-def _from_registry(pull: PullInfo) -> str:
-    largest: PartInfo | None = max(pull.parts, key=lambda part: part.from_registry, default=None)
-    reason = f" ({largest.why_text})" if largest and largest.why_text else ""
-    return f"the download: the registry sent {_amount(_stretches(pull, 'registry'))}{reason}"
-
-
-def _from_peers(pull: PullInfo, others: Sequence[PullInfo]) -> str:
-    stretches = _stretches(pull, "peers")
-    seconds: Counter[str] = Counter()
-    for each in stretches:
-        seconds.update(dict.fromkeys(each.peers, round(1000 * (each.ended_s - each.began_s))))
-    span = min((each.began_s for each in stretches), default=0), max((each.ended_s for each in stretches), default=0)
-    main = [name for name, ms in seconds.most_common(1) if len(seconds) > 1 and ms >= _MAIN_SHARE * seconds.total()]
-    alone = [each for each in stretches if each.peers == main]
-    longest = f"; {main[0]} took longest, with {_amount(alone)}" if main and alone else ""
-    origin = _origin(pull, list(seconds), span, others)
-    return f"the download: {_senders(stretches)} sent {_amount(stretches)}{origin or longest}"
-
-
-def _origin(pull: PullInfo, senders: Sequence[str], span: tuple[float, float], others: Sequence[PullInfo]) -> str:
-    """Return a remark if a sender was pulling the image itself for most of this span of the pull. Else it is empty."""
-    begin, end = (pull.began_at + each for each in span)
-    meanwhile = [
-        each
-        for each in others
-        if (each.digest, each.node != pull.node) == (pull.digest, True)
-        and min(end, each.began_at + each.seconds) - max(begin, each.began_at) > (end - begin) / 2
-    ]
-    if not any(each.node in senders for each in meanwhile):
-        return ""
-    root = max(meanwhile, key=lambda each: each.from_registry)
-    if not (direct := _stretches(root, "registry")):
-        return ", while they were still pulling the image themselves"
-    return f". The image was still on its way: the registry sent {root.node} {_amount(direct)}"
+def _covered_s(periods: Iterable[_Period]) -> float:
+    """Return for how long at least one of the periods has run."""
+    total, until = 0.0, float("-inf")
+    for began_s, ended_s in sorted(periods):
+        total, until = total + max(0.0, ended_s - max(began_s, until)), max(until, ended_s)
+    return total

@@ -312,7 +312,7 @@ class StretchInfo(Document, frozen=True):
 class Failover(Document, frozen=True):
     """A peer that was given up, at this time from the pull's `began_at`.
 
-    `reason` is that of the metric `rykte_relay_failovers_total`.
+    `reason` is that of the metric `rykte_relay_failovers_total`, or `replaced` for a root that has stopped.
     """
 
     node: str
@@ -359,9 +359,11 @@ class PullInfo(Document, frozen=True):
     - `digest` is that of the image's manifest, or null if the mirror has not seen it.
     - `size` is what containerd has to download, as far as that is known, and `received` how much of it has arrived.
     - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
-    - `seconds` is the time of the download, from `began_at`. Before it, the registry has resolved the tag in
+    - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
-    - `took_s` is their sum. It is null if the mirror has not seen the beginning of the pull.
+    - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
+      registry last confirmed the digest, or null if that is unknown.
+    - `took_s` is the whole time. It is null if the mirror has not seen the beginning of the pull.
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
@@ -389,6 +391,20 @@ class PullInfo(Document, frozen=True):
     took_s: Amount | None = None
     problem: str | None = None
     cause: str | None = None
+    resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
+    digest_age_s: Amount | None = None
+
+
+class RolloutInfo(Document, frozen=True):
+    """The pulls of one image at about the same time, the slowest first. `summary` says how they went.
+
+    `copies` is how often the registry has sent the image. It may lack bytes of the nodes in `incomplete`.
+    """
+
+    summary: str
+    copies: float
+    incomplete: list[str]
+    pulls: list[PullInfo]
 
 
 class PullList(Document, frozen=True):

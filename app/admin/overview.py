@@ -22,12 +22,14 @@ from app.admin.documents import (
     Outage,
     PullInfo,
     PullList,
+    RolloutInfo,
     Sample,
     Traffic,
     UncheckedTopic,
 )
 from app.admin.logbooks import Totals, counted_since
 from app.admin.reports import HISTORY_S, STEP_S, Holdings, StateReport
+from app.admin.rollouts import describe_rollout, rollout_of, start_of
 from app.admin.status import findings_of
 from app.background import in_turns
 from app.doctor import diagnosis
@@ -191,6 +193,20 @@ def find_pull(collected: Sequence[Collected[StateReport]], pull_id: str) -> Pull
     """Return a pull with its cause."""
     pulls = list(_pulls(collected))
     return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
+
+
+def find_rollout(collected: Sequence[Collected[StateReport]], pull_id: str) -> RolloutInfo | None:
+    """Return the rollout that a pull belongs to."""
+    pulls = list(_pulls(collected))
+    if not (found := rollout_of(pull_id, pulls)):
+        return None
+    began_at = min(map(start_of, found))
+    watching = {node_name(each.member) for each in collected if each.report and each.report.started_at < began_at}
+    unwatched = _incomplete(collected, _ended_runs(collected, True).values()) - watching
+    # A report has only the latest pulls. So a sender that has only later ones may have been the root.
+    senders = {name for each in found for part in each.parts for name in part.peers} - {each.node for each in found}
+    only_later = {each.node for each in pulls} - {each.node for each in pulls if each.began_at < began_at}
+    return describe_rollout(found, pulls, unwatched | (senders & only_later))
 
 
 def _pulls(collected: Sequence[Collected[StateReport]]) -> Iterator[PullInfo]:

@@ -8,13 +8,13 @@ from app.oci.key import Digest
 from app.pulls.record import Origin, Part, Pull, Why
 
 _WHY = {
-    Why.NO_HOLDER: "no other node had it",
-    Why.FIRST: "no other node had it, so this node downloaded it for all",
-    Why.PEERS_FAILED: "the nodes that had it failed to deliver it",
+    Why.NO_HOLDER: "no other node offered it",
+    Why.FIRST: "no other node offered it, so this node downloaded it for all",
+    Why.PEERS_FAILED: "this node could not get it from its peers",
     Why.BUSY: "the nodes that had it were at their upload limit",
-    Why.DEADLINE: "the pull was much slower than the registry would have been (--max-slowdown)",
+    Why.DEADLINE: "the pull had waited too long for its peers (--max-slowdown)",
     Why.NOT_SHARED: "it is not shared (--private-registry, --mirrored-registry or --registry-filter)",
-    Why.UNSEEN: "containerd did not ask the mirror for it",
+    Why.UNSEEN: "the mirror saw no request for it",
     Why.SNAPSHOTTER: "the snapshotter gets it without the mirror; one that pulls lazily may read only a part of it",
 }
 _SOURCES: dict[Origin | None, Literal["peers", "registry"]] = {Origin.PEERS: "peers", Origin.REGISTRY: "registry"}
@@ -52,6 +52,8 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         unpacking_s=unpacking_s,
         took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
         problem=pull.problem,
+        resolver=pull.resolution.resolver,
+        digest_age_s=None if pull.resolution.age_s is None else _count(pull.resolution.age_s),
     )
 
 
@@ -90,7 +92,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         peers=list(part.peers),
         failovers=part.failovers,
         why=None if part.why is None else part.why.value,
-        why_text=None if part.why is None else _WHY[part.why],
+        why_text=_why_text(part),
         wait_s=wait_s,
         bytes_per_s=speed,
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
@@ -106,6 +108,12 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         ],
         latest_failovers=[documents.Failover(it.node, _since(pull, it.at), it.reason) for it in part.losses],
     )
+
+
+def _why_text(part: Part) -> str | None:
+    if part.why in (Why.NO_HOLDER, Why.FIRST) and part.from_peers:
+        return "peers had sent only the beginning"
+    return None if part.why is None else _WHY[part.why]
 
 
 def _since(pull: Pull, at: float) -> float:

@@ -11,7 +11,8 @@ from typing import NoReturn
 import click
 from msgspec.structs import replace
 
-from app.admin.documents import PartInfo, PullInfo, PullList
+from app.admin.documents import PartInfo, PullInfo, PullList, RolloutInfo
+from app.admin.rollouts import end_of, start_of
 from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
 from app.commands.terminal import (
@@ -27,18 +28,7 @@ from app.commands.terminal import (
     Terminal,
     printable,
 )
-from app.commands.waterfall import (
-    Axis,
-    Step,
-    end_of,
-    legend,
-    part_steps,
-    pull_steps,
-    rollout_of,
-    start_of,
-    tag_step,
-    unpacking_step,
-)
+from app.commands.waterfall import Axis, Step, legend, part_steps, pull_steps, tag_step, unpacking_step
 from app.commands.wording import PEERS, REGISTRY, counted, missing_reports, percent, short_digest, short_name, some
 from app.oci.key import Digest, InvalidName, parse_typed_name
 
@@ -46,8 +36,6 @@ from app.oci.key import Digest, InvalidName, parse_typed_name
 _INTERVAL_S = 0.5
 #: Number of finished pulls on a terminal. A pipe gets all that the node sends.
 _LATEST = 10
-#: `--rollout` looks at this many running pulls, and as many finished ones.
-_MOST_OF_ROLLOUT = 1000
 #: A search looks at this many pulls: all that the API gives.
 _MAX_SEARCHED = 100_000
 _ID = re.compile("[0-9a-f]{8}")
@@ -324,7 +312,7 @@ def _story(pull: PullInfo) -> Iterator[Block]:
 
 def _reasons(pull: PullInfo) -> Iterator[Block]:
     for why, layers in Counter(each.why_text for each in pull.parts if each.kind == "layer" and each.why_text).items():
-        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} from the registry: {why}.", REGISTRY))
+        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} left to the registry: {why}.", REGISTRY))
 
 
 def _waterfall(pull: PullInfo) -> Table:
@@ -365,11 +353,10 @@ def _part(part: PartInfo, timeline: Line) -> list[Cell]:
 
 
 def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: bool) -> NoReturn:
-    if watch or not pull_id:
+    if watch or not _ID.fullmatch(pull_id or ""):
         raise click.UsageError("--rollout needs the ID of one of its pulls, and can't be used with --watch")
-    known = api.collect("/api/v1/pulls", PullList, cluster=True, limit=str(_MOST_OF_ROLLOUT))
-    if not (found := rollout_of(pull_id, [*known.running, *known.finished])):
-        raise ApiError(f"no node reports a pull {pull_id!r}: `rykte pulls --cluster` lists the latest ones")
+    rollout = api.collect(f"/api/v1/rollouts/{pull_id}", RolloutInfo, cluster=False)
+    found = rollout.pulls
     axis = Axis(min(map(start_of, found)), max(map(end_of, found)))
     columns = (
         *_WHICH[:2],
@@ -382,11 +369,9 @@ def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: 
         [it.id, it.node, axis.draw(pull_steps(it)), _optional(it.took_s), size(it.from_registry), it.state]
         for it in found
     ]
-    copies = sum(each.from_registry for each in found) / max(1, *(each.size for each in found))
-    summary = f"{counted(len(found), 'pull')} of {short_name(found[0].image)}. The registry sent {copies:.1f} copies."
-    text: list[Block] = [Paragraph(summary, "bold"), *missing_reports(known.unknown_nodes), BLANK, Table(columns, rows)]
-    text.append(legend(found))
-    finish({"copies": copies, "pulls": found}, text, _exit_code(known), as_json=as_json)
+    title = Paragraph(f"{counted(len(found), 'pull')} of {short_name(max(each.image for each in found))}.")
+    text: list[Block] = [title, BLANK, Paragraph(rollout.summary, "bold"), BLANK, Table(columns, rows), legend(found)]
+    finish(rollout, text, Exit.of(is_incomplete=len(rollout.incomplete)), as_json=as_json)
 
 
 def _optional(seconds: float | None) -> str | None:

@@ -1,11 +1,12 @@
 """Draws the steps of a pull, or the pulls of a rollout, on a time axis."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
 from math import ceil
 
 from app.admin.documents import PartInfo, PullInfo
+from app.admin.rollouts import end_of, start_of
 from app.admin.units import duration
 from app.commands.terminal import Column, Line, Paragraph, Styled
 from app.commands.wording import PEERS, REGISTRY
@@ -20,8 +21,6 @@ _MARKS = {
     "unpacking": Styled("░"),
     "failover": Styled("x", "bold red"),
 }
-#: A pull belongs to a rollout if it begins at most this many seconds after the pulls before it have ended.
-_GAP_S = 20
 
 #: A key of `_MARKS`, and the Unix times of a beginning and an end.
 Step = tuple[str, float, float]
@@ -34,16 +33,8 @@ def legend(pulls: Iterable[PullInfo]) -> Paragraph:
     return Paragraph("   ".join(f"{_MARKS[kind].text} {kind}" for kind in kinds), "dim")
 
 
-def start_of(pull: PullInfo) -> float:
-    return pull.began_at - pull.resolving_s
-
-
-def end_of(pull: PullInfo) -> float:
-    return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
-
-
 def tag_step(pull: PullInfo) -> Step:
-    return "registry", start_of(pull), pull.began_at
+    return "registry" if pull.resolver == "registry" else "peers", start_of(pull), pull.began_at
 
 
 def unpacking_step(pull: PullInfo) -> Step:
@@ -64,26 +55,6 @@ def pull_steps(pull: PullInfo) -> list[Step]:
     layers = [step for part in pull.parts if part.kind == "layer" for step in part_steps(pull, part)]
     steps = [("waiting", start_of(pull), pull.began_at + pull.seconds), *layers]
     return sorted(steps + [unpacking_step(pull)] * bool(pull.unpacking_s), key=lambda it: list(_MARKS).index(it[0]))
-
-
-def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
-    """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown.
-
-    A node that pulls the image again begins another rollout, unless its pull has failed. The page has the same rules.
-    """
-    images = {each.image for each in pulls if each.id == pull_id}
-    found: list[PullInfo] = []
-    ended_at, pulled = 0.0, set[str]()
-    for each in sorted((each for each in pulls if each.image in images), key=start_of):
-        if start_of(each) > ended_at + _GAP_S or each.node in pulled:
-            if any(it.id == pull_id for it in found):
-                break
-            found, pulled, ended_at = [], set(), 0.0
-        found.append(each)
-        if each.state != "failed":
-            pulled.add(each.node)
-        ended_at = max(ended_at, end_of(each))
-    return sorted(found, key=lambda each: start_of(each) - end_of(each))
 
 
 @dataclass(frozen=True, slots=True)

@@ -177,8 +177,8 @@ class Attempts:
             return
         if not pull.was_late:
             pull.was_late, mb_per_s = True, round(self._pace(pull) / 1e6, 1)
-            figures = {"received": pull.received, "missing": pull.missing, "registry_mb_per_s": mb_per_s}
-            log.info("pull handed back to the registry, which would be faster", image=pull.name, **figures)
+            figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
+            log.info("pull handed back to the registry: it has waited too long for peers", image=pull.name, **figures)
         for held in attempt.held:
             gevent.get_hub().loop.run_callback(_end, attempt, held)
 

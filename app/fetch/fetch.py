@@ -174,7 +174,8 @@ class Fetch:
                 self._resolved("miss")
                 return Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
             case Replace(lost) if share is not None:
-                share.replace_root(lost)
+                if share.replace_root(lost) != lost and self._is_news(root := Candidate(lost)):
+                    self._record_loss(self._node_of(root) or lost, self.offset, "replaced")
                 gevent.sleep(settings.FIRST_PAUSE_S)
             case Defer(seconds) | Pause(seconds):
                 gevent.sleep(seconds)
@@ -438,23 +439,36 @@ class Fetch:
         elif transfer is not None and trouble is Trouble.WRONG:
             self._health.failed(source.name)
         event = Failed(trouble, has_head, self._gained())
-        if trouble not in (Trouble.ABSENT, Trouble.BUSY) and (has_head or not (source.trouble or source.parent)):
+        if trouble not in (Trouble.ABSENT, Trouble.BUSY) and (has_head or self._is_news(source)):
             self._lose(source, error)
         self._close_transfer()
         return event
 
+    def _node_of(self, source: Candidate) -> str | None:
+        """Return the name of the source's node, or None if the gossip does not know it."""
+        if (member := source.member) is None:
+            members = self.means.resolver.directory.membership.members()
+            member = next((each for each in members if each.name == source.name), None)
+        return None if member is None else node_name(member)
+
+    def _is_news(self, source: Candidate) -> bool:
+        """Return whether the source is a known node that the part's record does not list as lost."""
+        return self._node_of(source) not in (None, *(each.node for each in self.part.losses))
+
+    def _record_loss(self, node: str, offset: int, reason: str) -> None:
+        self.part.failovers += 1
+        self.part.losses = (*self.part.losses, Loss(node, self.now, offset, reason))[-_MOST_LOSSES:]
+
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
-        transfer, offset = self._transfer, self.offset
+        transfer, offset, node = self._transfer, self.offset, self._node_of(source)
         is_pause = source.parent is not None and error.reason == "stalled"
         is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.LEAST_BYTES
         self._close_transfer()
         if self.restarts:
             self.offset = 0
         if not is_normal:  # on a slow uplink, parents often pause
-            member = source.member if transfer is None else transfer.stream.member
-            loss = Loss(source.name if member is None else node_name(member), self.now, offset, error.reason)
-            self.part.failovers, self.part.losses = self.part.failovers + 1, (*self.part.losses, loss)[-_MOST_LOSSES:]
+            self._record_loss(node or source.name, offset, error.reason)
             self.means.metrics.relay_failovers.labels(error.reason).inc()
             where = {"peer": error.peer, "digest": str(self.query.key.reference), "offset": offset}
             log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))

@@ -24,7 +24,7 @@ from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, Sou
 
 log = structlog.get_logger()
 
-_LATE = "the registry would be faster (--max-slowdown)"
+_LATE = "the pull has waited too long for peers (--max-slowdown)"
 
 
 @dataclass(eq=False)

@@ -325,6 +325,7 @@ class Node:
             metrics=self.metrics,
             clock=time.time,
             is_open=config.open,
+            on_resolved=self.pulls.resolved_by_cluster,
         )
         if isinstance(self.store, ContainerdStore):
             self.store.changed_elsewhere = self._tag_rule.recorded_elsewhere

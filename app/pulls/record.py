@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
+from typing import Literal
 
 from app.oci.key import Digest, Key
 from app.source import SMALL_BYTES
@@ -44,8 +45,16 @@ class Ending(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Resolution:
+    """Whether the registry has resolved a tag, or why the cluster has. `age_s` is that of the confirmation."""
+
+    resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
+    age_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Loss:
-    """A peer that was given up, at this time and byte. `reason` is a `Reason` of `app/peers/errors.py`."""
+    """A peer that was given up, at this time and byte. `reason` is one of `app/peers/errors.py`, or `replaced`."""
 
     node: str
     at: float
@@ -142,9 +151,10 @@ class Pull:
     name: str  # with the tag, if the mirror has seen it
     manifest: Digest | None
     began_at: float
-    #: How long before that containerd requested the tag, or 0. In this time, the registry has resolved the tag.
+    #: How long before that containerd requested the tag, or 0. In this time, the tag was resolved.
     resolve_s: float = 0.0
     id: str = ""  # eight random hex digits
+    resolution: Resolution = field(default_factory=Resolution)
     index: Digest | None = None
     #: In the order: index, manifest, config, layers.
     parts: dict[Digest, Part] = field(default_factory=dict)

@@ -21,7 +21,7 @@ from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manife
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
-from app.pulls.record import Ending, Origin, Part, Pull, Run, Why
+from app.pulls.record import Ending, Origin, Part, Pull, Resolution, Run, Why
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES, Kind, Query
 from app.telemetry.metrics import Metrics
 
@@ -75,7 +75,8 @@ class Pulls:
         self.runs: LimitedDict[str, Run] = LimitedDict(_MOST_RUNNING, lambda run: not run.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received, self.received_at = 0, 0.0
-        self._tags: LimitedDict[Key, float] = LimitedDict(_MOST_RUNNING)  # requested tags that no pull has yet
+        #: The tags that no pull has yet, and when they were requested.
+        self._tags: LimitedDict[Key, tuple[float, Resolution]] = LimitedDict(_MOST_RUNNING)
         self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MOST_PARTS)  # pulled blobs that no pull has yet
         self._run_numbers = count()
         self._looked_at = 0.0
@@ -102,6 +103,13 @@ class Pulls:
         is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
         return is_unpacking or any(pull.name == tag.image_name for pull in self.running)
 
+    def resolved_by_cluster(self, tag: Key, resolution: Resolution) -> None:
+        """Record that the mirror has responded to the request for this tag with a digest."""
+        if tag in self._tags:
+            self._tags[tag] = self._tags[tag][0], resolution
+        elif self.running and self.running[-1].name == tag.image_name:  # a GET of the tag has begun the pull
+            self.running[-1].resolution = resolution
+
     def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
         """List an attempt that has got no digest. It replaces the one before, since the kubelet never gives up.
 
@@ -127,6 +135,11 @@ class Pulls:
         key, now = query.key, self._clock()
         if query.kind is Kind.MANIFEST and query.forwarded_by is None and not query.client.is_measuring:
             self._resolved(key)
+            if query.begins_pull and isinstance(key.reference, Digest):
+                # A tag whose image was here already has led to no pull. Its time must not count for this one.
+                for tag, (at, _) in list(self._tags.items()):
+                    if _place(tag) == _place(key) and now - at > PAUSE_S:
+                        del self._tags[tag]
         if not query.is_download or not isinstance(digest := key.reference, Digest):
             return
         if not self.running:
@@ -240,7 +253,7 @@ class Pulls:
         If containerd still has the manifest, nothing else shows that the attempt before has failed.
         """
         if isinstance(key.reference, Tag):
-            self._tags[key] = self._clock()
+            self._tags[key] = self._clock(), Resolution()
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
             pull.needs_peers = pull.needs_peers or (is_same and pull.registry == key.registry and pull.is_refused)
@@ -280,10 +293,10 @@ class Pulls:
 
     def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None) -> Pull:
         now = self._clock()
-        tags = [tag for tag, at in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_S]
+        tags = [tag for tag, (at, _) in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_S]
         name = tags[0].image_name if len(tags) == 1 else key.image_name if manifest else "/".join(_place(key))
-        resolve_s = min((now - self._tags.pop(tag) for tag in tags), default=0.0)
-        pull = Pull(key, name, manifest, now, resolve_s, self._new_id(), active_at=now)
+        asked_at, resolution = max(map(self._tags.pop, tags), key=lambda each: each[0], default=(now, Resolution()))
+        pull = Pull(key, name, manifest, now, now - asked_at, self._new_id(), resolution, active_at=now)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
         if earlier is not None and earlier.ending is Ending.FAILED and now - earlier.active_at < _REPEATED_S:

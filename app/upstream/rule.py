@@ -21,6 +21,7 @@ from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
 from app.oci.key import PROBE_REGISTRY, Digest, InvalidName, Key, Tag, parse_image_name
+from app.pulls.record import Resolution
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
@@ -61,6 +62,8 @@ class TagRule:
     clock: Callable[[], float]  # wall clock in seconds: containerd's timestamps are compared with it
     #: Anybody can send requests (`--open`). Then only tags that a node has may make containerd check a registry.
     is_open: bool = False
+    #: Is told of each tag that the cluster resolves.
+    on_resolved: Callable[[Key, Resolution], None] = lambda _tag, _resolution: None
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)
@@ -111,6 +114,10 @@ class TagRule:
 
     def resolved(self, tag: Key, choice: Choice, digest: Digest, age_s: float | None) -> None:
         """Record that the cluster resolves the tag to this digest, which the registry confirmed `age_s` ago."""
+        if choice is Choice.LATEST:
+            self.on_resolved(tag, Resolution("fallback" if self._falls_back(tag) else "outage", age_s))
+        else:
+            self.on_resolved(tag, Resolution("fixed", age_s))
         self.registries.bypassed(tag)
         self.confirmations.add(tag, digest, age_s)
         self._resolved[tag.registry, tag.repository] = tag, self.clock()

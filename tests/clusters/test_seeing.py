@@ -4,11 +4,24 @@ import re
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from random import Random
 
 import pytest
 
 from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.scenario import MB, NO_DEADLINE, Fault, Host, Image, Mishap, Pull, Scenario
+from tests.clusters.pulls.scenario import (
+    MB,
+    NEW,
+    NO_DEADLINE,
+    OLD,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Pull,
+    RegistryFault,
+    Scenario,
+)
 
 _BEGIN_S = 10.0
 #: The model of containerd can't check registries. Without this option, each doctor would warn of that.
@@ -130,6 +143,17 @@ _CAUSES = {
         replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
         r"n0 had sent only .* So the mirror left the rest to the registry, which sent",
     ),
+    "slower registry": (
+        replace(
+            _LATER,
+            images=[Image("old", [20 * MB]), Image("app", [20 * MB])],
+            pulls=[Pull(0, "old"), Pull(0, "app", 15), Pull(1, "app", 15.05)],
+            uplink=10 * MB,
+            later_uplink=2 * MB,
+            rollout_at_s=10,
+        ),
+        r"the registry sent n0 20.0 MB at 2.\d MB/s, down from (9|10).\d MB/s in earlier pulls",
+    ),
     "slow unpacking": (
         replace(_LATER, hosts=[_PATIENT, replace(_PATIENT, unpacks_s=13)]),
         r"^1[23].\ds of 13.\ds went to unpacking",
@@ -144,3 +168,57 @@ def test_the_sentence_names_the_true_cause(simulator: Simulator, scenario: Scena
     (pull,) = (each for each in outcome.seen[45, "n1"]["finished"] if each["node"] == "n1")
     assert re.search(sentence, pull["cause"]), pull["cause"]
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
+
+
+def test_the_sentence_in_an_outage(simulator: Simulator) -> None:
+    """It says that the cluster has resolved the tag, and how old the digest is."""
+    pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 20, by_tag=True)], RegistryFault(503, 10, 100)
+    scenario = Scenario([Host(NEW)] * 2, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
+    said = simulator.run(scenario).seen[45, "n0"]["finished"][0]["cause"]
+    assert re.search(r"was down for this node, so the cluster resolved the tag.* digest 3\ds earlier", said), said
+    assert "registry resolves" not in said
+
+
+@pytest.mark.parametrize("for_s", [1, 15, 100], ids=["back at once", "back later", "gone"])
+def test_a_rollout_whose_root_is_killed(simulator: Simulator, for_s: float) -> None:
+    """The summary names the root, and says that the sum lacks its bytes."""
+    pulls, fault = [Pull(host, "app", 0.05 * host, by_tag=True) for host in range(3)], Fault(Mishap.CRASH, 3, for_s, 0)
+    scenario = Scenario([Host()] * 3, [Image("app", [8 * MB])], pulls, [fault], MB, looks_s=[35])
+    said = simulator.run(scenario).seen[35, "n1"]["rollout"]["summary"]
+    assert re.search(r"n0 broke off .* at least \S+ copies: the records of n0 have a gap", said), said
+
+
+#: None stands for a registry that gets ten times slower.
+_PLANTED = None, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.BLOCK, Mishap.SLOW, Mishap.REBOOT, Mishap.RESTART
+#: The words that blame a node, or the way between two nodes.
+_BLAME = re.compile(
+    r"n\d (?:broke off|failed|sent wrong|took longest|was to)|n\d (?:could not connect to|got no response from|to) n\d"
+)
+
+
+@pytest.mark.parametrize("seed", range(len(_PLANTED)))
+def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
+    """If one fault costs a pull of another node much time, its sentence names that fault. None blames a healthy node.
+
+    Without the fault, each pull takes about 3 s. n0 is the root, or has the image already.
+    """
+    rng, mishap = Random(seed), _PLANTED[seed % len(_PLANTED)]
+    hosts = [Host(rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))] * rng.randint(3, 4)
+    images = [Image("old", [5 * MB]), Image("app", rng.choice([[12 * MB], [6 * MB, 5 * MB, MB]]))]
+    pulls = [Pull(0, "old"), Pull(0, "app", rng.choice([3, 10, 10]) if mishap else 10)]
+    pulls += [Pull(host, "app", rng.uniform(10.05, 10.3)) for host in range(1, len(hosts))]
+    host, at_s = rng.choice([0, 0, 1]), rng.uniform(10.1, 11.5)
+    scenario = Scenario(hosts, images, pulls, uplink=5 * MB, looks_s=[45], seed=seed)
+    if mishap is None:
+        culprit, scenario = "registry", replace(scenario, later_uplink=MB / 2, rollout_at_s=at_s)
+    else:
+        culprit, scenario = f"n{host}", replace(scenario, faults=[Fault(mishap, at_s, 20, host)])
+    outcome = simulator.run(scenario)
+    assert not outcome.errors
+    explained = [each for each in outcome.seen[45, "n2"]["finished"] if each["cause"] and "/app" in each["image"]]
+    print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {it['cause']}" for it in explained), sep="\n")
+    assert len(explained) >= len(hosts) - 1
+    for pull in explained:
+        assert all(culprit in words for words in _BLAME.findall(pull["cause"]))
+        if pull["took_s"] > 6 and pull["node"] != culprit:
+            assert (culprit if mishap else "in earlier pulls") in pull["cause"]

@@ -356,7 +356,8 @@ def report(data: bytes) -> None:
         responses = [overview.images_of(collected, "", False, 10)]
     else:
         responses = [overview.nodes_of(collected, 1000.0, is_cluster=True), overview.pulls_of(collected, 1000.0, 10)]
-        responses += filter(None, (overview.find_pull(collected, each.id) for each in (*told.running, *told.finished)))
+        for find in overview.find_pull, overview.find_rollout:
+            responses += filter(None, (find(collected, each.id) for each in (*told.running, *told.finished)))
     for response in responses:
         assert msgspec.json.decode(to_json(response), type=type(response)) == response
 

@@ -183,7 +183,7 @@ def test_an_attempt_without_a_digest(page: Page) -> None:
     mirror.state = replace(mirror.state, running=[], finished=[failed])
     page.serve(fleet)
     page.open("pulls", "Left to the registry, which limits the rate")
-    page.open(f"pulls/{failed.id}", f"The tag was {problem}.")
+    page.open(f"pulls/{failed.id}", f"The name was {problem}.")
     assert page.browser.texts("article .facts") == []
 
 
@@ -240,7 +240,7 @@ def test_wrong_urls_are_explained(page: Page) -> None:
     page.serve(fake_cluster())
     page.expected_error = "status of 404"
     page.open("constructor", "There is no such view")
-    page.open("rollouts/%", "no longer known")
+    page.open("rollouts/%", "no node reports")
     page.open("pulls/00000000", "00000000")
 
 
@@ -265,6 +265,6 @@ def test_every_view_is_accessible(page: Page) -> None:
     page.serve(fleet)
     story = f"pulls/{fleet.mirrors[0].state.running[0].id}"
     views = {"": "done 0 of 3", "nodes": "some-notice", "images": "app-0", story: "Timeline"}
-    for path, text in (views | {story.replace("pulls", "rollouts"): "copies for 3 nodes"}).items():
+    for path, text in (views | {story.replace("pulls", "rollouts"): "The registry sent"}).items():
         page.open(path, text)
         assert page.barriers() == [], path

@@ -105,7 +105,7 @@ export class Api {
 
   #heard(result) {
     if (result) this.heardAt = Date.now() / 1000;
-    if (result?.data && !result.data.id) this.node = result.data.node; // a pull names the node that pulls
+    if (result?.data?.node && !result.data.id) this.node = result.data.node; // a pull names the node that pulls
     this.changed();
   }
 }

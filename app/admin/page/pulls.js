@@ -2,7 +2,7 @@
 
 import { need, needOfCluster } from "./api.js";
 import { bytes, clock, count, duration, number, percent, rate, roughly, sentence, shortNode, some, sum } from "./format.js";
-import { REGISTRY, group, layOut, progress, suppliers } from "./rollouts.js";
+import { REGISTRY, group, layOut, progress, summarize, suppliers } from "./rollouts.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
 import { pullWaterfall, rolloutWaterfall } from "./waterfall.js";
@@ -26,7 +26,7 @@ const TINY = 13;
  */
 const GRAPH = { row: 32, label: 13, between: 24, perNode: 19, height: 444, depth: 6 };
 
-export const needPulls = (limit = MOST_PULLS) => needOfCluster("pulls", 1, { limit });
+export const needPulls = () => needOfCluster("pulls", 1, { limit: MOST_PULLS });
 
 export const pulls = {
   title: "Pulls",
@@ -36,12 +36,12 @@ export const pulls = {
 
 export const rollout = {
   title: "Rollout",
-  needs: () => ({ pulls: needPulls(1000) }),
-  render({ pulls }, route) {
-    const found = group(pulls).find((each) => each.ids.includes(route.id));
+  needs: (route) => ({ rollout: need(`rollouts/${encodeURIComponent(route.id)}`, { wait: 1 }, { everyS: 1 }) }),
+  render({ rollout }) {
+    const found = { ...summarize(rollout.pulls), summary: rollout.summary };
     return html`
       <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
-      ${found ? [card(found, Infinity), rolloutWaterfall(found, pullUrl, MOST_ROWS)] : empty("This rollout is no longer known", "Each mirror keeps only its latest pulls.")}
+      ${card(found, Infinity)}${rolloutWaterfall(found, pullUrl, MOST_ROWS)}
     `;
   },
 };
@@ -153,6 +153,7 @@ function card(rollout, most, dead = new Set()) {
           ${time}
         </dl>
       </header>
+      ${rollout.summary ? html`<p class="cause">${rollout.summary}</p>` : nothing}
       <div class="body ${isMany ? "many" : ""}">
         ${graph(pulls, dead)}
         <div class="rows ${pulls.length > COLUMN ? "columns" : ""}" .style="--name:${Math.max(...pulls.map((pull) => nameOf(pull).length))}ch">
@@ -179,7 +180,7 @@ function unresolved(pulls, title) {
           </p>
         </div>
       </header>
-      <div class="body"><ul>${reasons.map((reason) => html`<li>The tag was ${reason}.</li>`)}</ul></div>
+      <div class="body"><ul>${reasons.map((reason) => html`<li>The name was ${reason}.</li>`)}</ul></div>
     </article>
   `;
 }
@@ -318,7 +319,7 @@ function events(pull) {
     pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
     !pull.parts.length && "The node's report had no room for the parts of this pull.",
     present && `${count(present, "layer was", "layers were")} on the node already.`,
-    ...[...new Set(reasons)].map((why) => `The registry sent ${count(reasons.filter((each) => each === why).length, "layer")}: ${why}.`),
+    ...[...new Set(reasons)].map((why) => `${count(reasons.filter((each) => each === why).length, "layer was", "layers were")} left to the registry: ${why}.`),
     failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,
   ].filter(Boolean);
 }

@@ -21,27 +21,35 @@ export function group({ running, finished, now_at }) {
     let rollout = latest.get(pull.image);
     const earlier = rollout?.byNode.get(pull.node);
     if (!rollout || pull.began_at > rollout.ended_at + GAP_S || (earlier && earlier.state !== "failed")) {
-      rollout = { id: pull.id, ids: [], image: pull.image, began_at: startOf(pull), ended_at: 0, byNode: new Map() };
+      rollout = { attempts: [], ended_at: 0, byNode: new Map() };
       latest.set(pull.image, rollout);
       all.push(rollout);
     }
-    rollout.ids.push(pull.id);
+    rollout.attempts.push(pull);
     rollout.byNode.set(pull.node, pull);
     rollout.ended_at = Math.max(rollout.ended_at, pull.state === "running" ? now_at : endOf(pull));
   }
-  return all.map(({ byNode, ...rollout }) => {
-    const pulls = [...byNode.values()].sort((a, b) => byName(a.node, b.node));
-    const inState = (state) => pulls.filter((pull) => pull.state === state);
-    return {
-      ...rollout,
-      pulls,
-      running: inState("running"),
-      done: inState("done"),
-      failed: inState("failed"),
-      from_peers: sum(pulls, (pull) => pull.from_peers),
-      from_registry: sum(pulls, (pull) => pull.from_registry),
-    };
-  });
+  return all.map(({ attempts, ended_at }) => ({ ...summarize(attempts), ended_at }));
+}
+
+/** Returns the rollout of these attempts. It shows the latest one of each node, and counts the bytes of all. */
+export function summarize(attempts) {
+  const inOrder = [...attempts].sort((a, b) => a.began_at - b.began_at);
+  const pulls = [...new Map(inOrder.map((pull) => [pull.node, pull])).values()].sort((a, b) => byName(a.node, b.node));
+  const inState = (state) => pulls.filter((pull) => pull.state === state);
+  return {
+    id: inOrder[0].id,
+    ids: inOrder.map((pull) => pull.id),
+    image: inOrder[0].image,
+    began_at: startOf(inOrder[0]),
+    ended_at: Math.max(...attempts.map(endOf)),
+    pulls,
+    running: inState("running"),
+    done: inState("done"),
+    failed: inState("failed"),
+    from_peers: sum(attempts, (pull) => pull.from_peers),
+    from_registry: sum(attempts, (pull) => pull.from_registry),
+  };
 }
 
 /**

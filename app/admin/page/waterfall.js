@@ -16,14 +16,15 @@ function partSteps(pull, part) {
   if (part.requested_s === null || part.state === "present") return [];
   const end = (part.state === "complete" && part.stretches.at(-1)?.ended_s) || pull.seconds;
   const sent = (each) => step(pull, each.source, each.began_s, each.ended_s, `${bytes(each.bytes)} from ${senders(each)}`);
-  const failed = ({ node, at_s, reason }) => step(pull, "broken", at_s, at_s, `${node} failed (${reason})`);
+  const failed = ({ node, at_s, reason }) => step(pull, "broken", at_s, at_s, `${node} was given up (${reason})`);
   return [step(pull, "wait", part.requested_s, end), ...part.stretches.map(sent), ...part.latest_failovers.map(failed)];
 }
 
 /** One row for the tag, each part that was downloaded, and the unpacking. `nameOf` returns the label of a part. */
 export function pullWaterfall(pull, nameOf) {
+  const [kind, who] = pull.resolver === "registry" ? ["registry", "registry"] : ["peers", "cluster"];
   const rows = [
-    ["Tag", pull.resolving_s ? [step(pull, "registry", -pull.resolving_s, 0, "The registry resolves the tag")] : []],
+    ["Tag", pull.resolving_s ? [step(pull, kind, -pull.resolving_s, 0, `The ${who} resolves the tag`)] : []],
     ...pull.parts.map((part) => [nameOf(part), partSteps(pull, part)]),
     ["Unpacking", unpacking(pull)],
   ];
@@ -31,7 +32,7 @@ export function pullWaterfall(pull, nameOf) {
 }
 
 /** One row for each pull, the slowest first. `urlOf` returns the link to a pull. */
-export function rolloutWaterfall({ pulls, from_registry }, urlOf, most) {
+export function rolloutWaterfall({ pulls }, urlOf, most) {
   const order = Object.keys(KINDS);
   const row = (pull) => {
     const layers = pull.parts.filter((part) => part.kind === "layer").flatMap((part) => partSteps(pull, part));
@@ -39,8 +40,7 @@ export function rolloutWaterfall({ pulls, from_registry }, urlOf, most) {
     return [html`<a href=${urlOf(pull)}>${shortNode(pull.node)}</a>`, steps.sort((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind))];
   };
   const slowest = [...pulls].sort((a, b) => endOf(b) - startOf(b) - (endOf(a) - startOf(a))).slice(0, most);
-  const copies = (from_registry / Math.max(1, ...pulls.map((pull) => pull.size))).toFixed(1);
-  const note = `${pulls.length > most ? `the slowest ${most}` : "the slowest first"} · the registry sent ${copies} copies for ${count(pulls.length, "node")}`;
+  const note = pulls.length > most ? `the slowest ${most} of ${count(pulls.length, "node")}` : "the slowest first";
   return chart(note, slowest.map(row), Math.min(...pulls.map(startOf)), Math.max(...pulls.map(endOf)));
 }
 

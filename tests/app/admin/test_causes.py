@@ -41,13 +41,13 @@ _SENTENCES = {
         [_sent("n2 n3 n4", 0, 4, 20), _sent("n2", 6, 10, 30), _sent("n2", 12, 20, 34)],
         failovers=[Failover("n3", 4, "closed"), Failover("n3", 11, "refused")],
     ),
-    "n3 timed out after 6.0s; n2 sent the layer's 8.0 MB in 2.0s.": _pull(
+    "n1 got no response from n3 after 6.0s; n2 sent the layer's 8.0 MB in 2.0s.": _pull(
         [_sent("n2", 6.1, 8, 8)], failovers=[Failover("n3", 6, "timeout")]
     ),
-    "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s. n3 failed after 0ms; n2 sent the layer's 8.0 MB"
-    " in 10.0s.": _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
+    "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s. n1 could not connect to n3 after 0ms;"
+    " n2 sent the layer's 8.0 MB in 10.0s.": _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
     "40.0s of 44.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md)."
-    " n3 stalled after 1.0s; n2 sent the layer's other 3.0 MB in 3.0s.": _pull(
+    " The transfer from n3 to n1 stalled after 1.0s; n2 sent the layer's other 3.0 MB in 3.0s.": _pull(
         [_sent("n3", 0, 1, 20), _sent("n2", 1, 4, 3)], unpacking_s=40, failovers=[Failover("n3", 1, "stalled")]
     ),
 }
@@ -69,3 +69,29 @@ def test_a_sender_that_was_pulling_too(began_at: float, is_named: bool) -> None:
 def test_no_sentence_without_the_beginning() -> None:
     """Nothing is guessed about a pull that the mirror has seen only in part."""
     assert cause(replace(_pull([_sent("n2", 0, 4, 8)]), took_s=None), []) is None
+
+
+def test_a_failed_pull() -> None:
+    """The sentence names the source of the unfinished layer, and does not claim to know why the pull has ended."""
+    pull = _pull([StretchInfo("registry", 0, 4, MB)])
+    pull = replace(pull, state="failed", parts=[replace(pull.parts[0], state="failed", source="registry")])
+    assert cause(pull, []).startswith("The pull failed or was cancelled while it waited for the registry.")
+
+
+def test_the_first_cause_comes_before_a_hand_back() -> None:
+    """A hand-back does not hide the failover that has led to it."""
+    pull = _pull([_sent("n2", 0, 2, 4), StretchInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
+    said = cause(replace(pull, parts=[replace(pull.parts[0], why="deadline")]), [])
+    assert said.startswith("n2 broke off after 2.0s")
+    assert "left the rest to the registry" in said
+
+
+def test_a_registry_that_is_slow_for_one_node() -> None:
+    """It is not said to have become slower if another node gets its usual speed."""
+    fast, slow = (
+        _pull([StretchInfo("registry", 0, 1, 8 * MB)], node="n2"),
+        _pull([StretchInfo("registry", 0, 8, 8 * MB)]),
+    )
+    earlier = replace(fast, began_at=50)
+    assert cause(slow, [earlier]).endswith("at 1.0 MB/s, down from 8.0 MB/s in earlier pulls.")
+    assert cause(slow, [earlier, fast]).endswith("at 1.0 MB/s, although n2 got 8.0 MB/s from it.")

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from app.admin.documents import Failover, PartInfo, PullInfo, PullList, StretchInfo
+from app.admin.rollouts import describe_rollout, rollout_of
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
@@ -78,7 +79,7 @@ def test_one_pull(node: NodeApi) -> None:
         "layer cccccccccccc 80.0 MB 25% n2,n3,registry 1.5s 4.0 MB/s",
         "· waiting █ peers ▒ registry ░ unpacking",
         "",
-        "1 layer from the registry: the nodes failed.",
+        "1 layer left to the registry: the nodes failed.",
     ]
 
 
@@ -109,15 +110,21 @@ def test_rollout(node: NodeApi) -> None:
     others = [_timed("earlier", 10, "peers", 8), _timed("later", 200, "peers", 8)]
     others.append(replace(_timed("n1", 135, "peers", 8), id="again"))
     others.append(replace(_timed("other", 100, "peers", 8), image="nginx:1"))
-    node.answers(_pulls([], [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]))
-    assert words(run(node.url, "pulls", "of-n1", "--rollout"))[:5] == [
-        "2 pulls of redis:7. The registry sent 1.0 copies.",
+    pulls = [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]
+    rollout = describe_rollout(rollout_of("of-n1", pulls), pulls, ())
+    assert rollout.summary.startswith("The slowest pull is that of n2. 10.0s of 25.0s went to")
+    assert rollout.summary.endswith("The registry sent 1.0 copies.")
+    node.answers(replace(rollout, summary="That is why."))
+    assert words(run(node.url, "pulls", "0123abcd", "--rollout"))[:7] == [
+        "2 pulls of redis:7.",
+        "",
+        "That is why.",
         "",
         "ID NODE 0s 30.0s TOOK REGISTRY STATE",
         "of-n2 n2 ·····██████████░░░░░░░░░░ 25.0s 0 B done",
         "of-n1 n1 ·····▒▒▒▒▒░░░░░░░░░░ 20.0s 120.0 MB done",
     ]
-    assert [run(node.url, "pulls", "--rollout", *more).exit_code for more in ([], ["unknown"])] == [2, 3]
+    assert run(node.url, "pulls", "--rollout").exit_code == 2
 
 
 def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:
@@ -126,6 +133,7 @@ def test_pulls_of_other_nodes(fleet: FakeFleet, api: str) -> None:
     result = run(api, "pulls", "--cluster")
     (pull_id,) = (line.split()[0] for line in words(result) if " node-1 " in line)
     assert (result.exit_code, "leaves out 1 node" in result.stdout) == (3, True)
+    assert "have a gap" in " ".join(words(run(api, "pulls", pull_id, "--rollout")))
     assert "node node-1" in words(run(api, "pulls", pull_id))
     assert [run(api, "pulls", each).exit_code for each in ("00000000", "../status", "\udcff")] == [3, 2, 2]
 

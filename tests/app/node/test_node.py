@@ -193,6 +193,7 @@ def test_the_api_shows_the_whole_cluster(tmp_path: Path) -> None:
         wait(lambda: get("pulls", scope="cluster")["finished"] and get("images", scope="cluster")["images"])
         pull = get("pulls/{id}", id=get("pulls", scope="cluster")["finished"][0]["id"])
         assert (pull["node"], pull["slowest_peer"]) == ("node-2", "node-1")
+        assert get("rollouts/{id}", id=pull["id"])["copies"] == 0
         traffic = get("nodes", scope="cluster")["traffic"]
         assert traffic["from_peers"] == sum(len(blob.content) for blob in IMAGE.blobs.values()) <= traffic["to_peers"]
         (image,) = get("images", scope="cluster", last_copies="true")["images"]

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from app.oci.key import Digest, Key, Tag
+from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.pulls.record import Ending, Origin, Part, Why
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
-from app.source import PIECE_BYTES, Client, Kind
+from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query, wide_image
 from tests.images import TestImage, build_image, build_index
@@ -356,3 +356,14 @@ def test_a_manifest_that_the_registry_does_not_send() -> None:
     assert total(scene.metrics.pulls) == 2
     (pull,) = scene.pulls.finished
     assert "has not sent the manifest" in (pull.problem or "")
+
+
+def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
+    """An earlier request for a tag of the same repository does not make the registry look slow."""
+    tag = parse_image_name("registry.example/app:1")
+    key = replace(tag, reference=Digest.of(b"manifest"))
+    scene.pulls.requested(Query(Kind.MANIFEST, tag, begins_pull=True))
+    scene.clock.now += 30
+    scene.pulls.requested(Query(Kind.MANIFEST, key, begins_pull=True))
+    scene.pulls.requested(Query(Kind.MANIFEST, key, start=0))
+    assert [(pull.name, pull.resolve_s) for pull in scene.pulls.running] == [(key.image_name, 0)]

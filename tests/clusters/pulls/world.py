@@ -90,6 +90,8 @@ class Mirror:
         client = Client(self._node.admin_app)
         get = partial(client.get, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
         found = get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json
+        for latest in [each for each in found["finished"] if each["digest"]][:1]:
+            found["rollout"] = get(f"/api/v1/rollouts/{latest['id']}").json
         seen(found | {"finished": [get(f"/api/v1/pulls/{each['id']}").json for each in found["finished"]]})
         get("/api/v1/doctor")
 
