@@ -24,6 +24,10 @@ _FAILOVER_SHARE = 0.25
 _MAIN_SHARE = 0.6
 #: The speed of a smaller download shows the round trips rather than the sender.
 _MIN_COMPARED_BYTES = 4_000_000
+#: A download that takes this long is compared even if it is smaller.
+_MIN_COMPARED_S = 5.0
+#: A new root that is replaced within this time has had no chance to send bytes.
+_MAX_TAKEOVER_S = 2.0
 #: Two speeds are compared only if one is at most this share of the other.
 _MAX_SLOW_SHARE = 0.5
 #: What a node has seen of a peer, by the reason of the failover. For other reasons, the peer has "failed".
@@ -231,15 +235,22 @@ class _Inquiry:
         return 0.0, ""
 
     def _failovers(self, pull: PullInfo) -> Iterator[tuple[PartInfo, Failover]]:
-        """Yield the failovers of a pull, except where a peer has only run out of bytes: it got the part later."""
+        """Yield the failovers of a pull, except where the peer was held up itself."""
         for part in pull.parts:
             for each in part.latest_failovers:
                 theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
-                same = ((other, it) for other in theirs for it in other.parts if it.digest == part.digest)
                 at = pull.began_at + each.at_s
-                lacked = (0 < at - other.began_at < _end_s(other, it) for other, it in same if other.took_s)
-                if not (each.reason in ("stalled", "closed") and any(lacked)):
+                if not any(_was_held_up(other, part.digest, each.reason, at - other.began_at) for other in theirs):
                     yield part, each
+
+
+def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
+    """Return whether a peer's own pull explains its failover: it still lacked the part, or had just lost its root."""
+    if reason == "replaced":
+        losses = (each for part in pull.parts for each in part.latest_failovers)
+        return any(each.reason == reason and abs(each.at_s - at_s) < _MAX_TAKEOVER_S for each in losses)
+    lacked = any(part.digest == digest and 0 < at_s < _end_s(pull, part) for part in pull.parts)
+    return lacked and pull.took_s is not None and reason in ("stalled", "closed")
 
 
 def _seen(pull: PullInfo, failover: Failover) -> str:
@@ -306,7 +317,8 @@ def _speed(stretches: Sequence[StretchInfo]) -> float:
 
 def _solid_speed(stretches: Sequence[StretchInfo]) -> float:
     """Return the speed, or 0 if the stretches are too small to compare it."""
-    return _speed(stretches) if _bytes(stretches) >= _MIN_COMPARED_BYTES else 0.0
+    is_solid = _bytes(stretches) >= _MIN_COMPARED_BYTES or _moving_s(stretches) >= _MIN_COMPARED_S
+    return _speed(stretches) if is_solid else 0.0
 
 
 def _moving_s(stretches: Iterable[StretchInfo]) -> float:

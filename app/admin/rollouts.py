@@ -49,20 +49,23 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     total = f"The registry sent {copies:.1f} copies."
     if incomplete:
         total = f"The registry sent at least {copies:.1f} copies: the records of {join_names(incomplete)} have a gap."
-    latest = {each.node: each for each in sorted(pulls, key=start_of)}.values()
-    return RolloutInfo(f"{_worst(latest, others)} {total}".lstrip(), copies, incomplete, pulls)
+    return RolloutInfo(f"{_worst(pulls, others)} {total}".lstrip(), copies, incomplete, pulls)
 
 
-def _worst(pulls: Collection[PullInfo], others: Sequence[PullInfo]) -> str:
-    """Return the sentences about a failed pull, or else about the slowest one."""
+def _worst(attempts: Sequence[PullInfo], others: Sequence[PullInfo]) -> str:
+    """Return the sentences about a failed pull, or else about the slowest one. Its failed attempts count too."""
+    attempts = sorted(attempts, key=start_of)
+    pulls = {each.node: each for each in attempts}.values()
+    first = {each.node: each for each in reversed(attempts)}
     if failed := [each for each in pulls if each.state == "failed"]:
         pull = failed[0]
         why = f"The name was {pull.problem}." if pull.problem else cause(pull, others)
         text = f"{join_names([each.node for each in failed])} did not get the image."
         return f"{text} {f'On {join_names([pull.node])}: ' * (len(failed) > 1)}{why}" if why else text
-    pull = max(pulls, key=lambda each: each.took_s or 0)
+    pull = max(pulls, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))
     if pull.took_s is None:
         return ""
     so_far = " so far" * any(each.state == "running" for each in pulls)
-    slowest = f"The slowest pull{so_far} is that of {join_names([pull.node])}."
+    again = ", after a failed attempt" * (first[pull.node] is not pull)
+    slowest = f"The slowest pull{so_far} is that of {join_names([pull.node])}{again}."
     return f"{slowest * (len(pulls) > 1)} {cause(pull, others) or ''}".strip()

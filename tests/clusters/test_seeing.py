@@ -172,10 +172,11 @@ def test_the_sentence_names_the_true_cause(simulator: Simulator, scenario: Scena
 
 def test_the_sentence_in_an_outage(simulator: Simulator) -> None:
     """It says that the cluster has resolved the tag, and how old the digest is."""
-    pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 20, by_tag=True)], RegistryFault(503, 10, 100)
+    pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 15, by_tag=True)], RegistryFault(503, 10, 100)
     scenario = Scenario([Host(NEW)] * 2, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
-    said = simulator.run(scenario).seen[45, "n0"]["finished"][0]["cause"]
-    assert re.search(r"was down for this node, so the cluster resolved the tag.* digest 3\ds earlier", said), said
+    said = simulator.run(scenario).seen[45, "n0"]["rollout"]["summary"]
+    assert said.startswith("The slowest pull is that of n1, after a failed attempt."), said
+    assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", said), said
     assert "registry resolves" not in said
 
 
@@ -196,7 +197,7 @@ _BLAME = re.compile(
 )
 
 
-@pytest.mark.parametrize("seed", range(len(_PLANTED)))
+@pytest.mark.parametrize("seed", [*range(len(_PLANTED)), 20, 24])
 def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
     """If one fault costs a pull of another node much time, its sentence names that fault. None blames a healthy node.
 
