@@ -35,7 +35,7 @@ _FAILURES = {
     "closed": "{peer} broke off",
     "corrupt": "{peer} sent wrong bytes",
     "refused": "{node} could not connect to {peer}",
-    "replaced": "{peer} was to download the image for all, but was replaced",
+    "replaced": "{node} stopped waiting for {peer} to download the image",
     "stalled": "The transfer from {peer} to {node} stalled",
     "timeout": "{node} got no response from {peer}",
 }
@@ -231,7 +231,7 @@ class _Inquiry:
         )
         if earliest := min((each for each in theirs if 0 <= each[0] <= pull.seconds), default=None):
             at_s, seen, node = earliest
-            return 0.0, f"{seen} after {duration(at_s)}, as seen by {join_names([node])}, a source of this pull."
+            return 0.0, f"{seen} after {duration(at_s)}; this pull depended on {join_names([node])}."
         return 0.0, ""
 
     def _failovers(self, pull: PullInfo) -> Iterator[tuple[PartInfo, Failover]]:

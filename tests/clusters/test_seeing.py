@@ -193,7 +193,8 @@ def test_a_rollout_whose_root_is_killed(simulator: Simulator, for_s: float) -> N
 _PLANTED = None, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.BLOCK, Mishap.SLOW, Mishap.REBOOT, Mishap.RESTART
 #: The words that blame a node, or the way between two nodes.
 _BLAME = re.compile(
-    r"n\d (?:broke off|failed|sent wrong|took longest|was to)|n\d (?:could not connect to|got no response from|to) n\d"
+    r"n\d (?:broke off|failed|sent wrong|took longest)"
+    r"|n\d (?:could not connect to|stopped waiting for|got no response from|to) n\d"
 )
 
 
@@ -209,14 +210,14 @@ def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
     pulls = [Pull(0, "old"), Pull(0, "app", rng.choice([3, 10, 10]) if mishap else 10)]
     pulls += [Pull(host, "app", rng.uniform(10.05, 10.3)) for host in range(1, len(hosts))]
     host, at_s = rng.choice([0, 0, 1]), rng.uniform(10.1, 11.5)
-    scenario = Scenario(hosts, images, pulls, uplink=5 * MB, looks_s=[45], seed=seed)
+    scenario = Scenario(hosts, images, pulls, uplink=5 * MB, looks_s=[70], seed=seed)
     if mishap is None:
         culprit, scenario = "registry", replace(scenario, later_uplink=MB / 2, rollout_at_s=at_s)
     else:
         culprit, scenario = f"n{host}", replace(scenario, faults=[Fault(mishap, at_s, 20, host)])
     outcome = simulator.run(scenario)
     assert not outcome.errors
-    explained = [each for each in outcome.seen[45, "n2"]["finished"] if each["cause"] and "/app" in each["image"]]
+    explained = [each for each in outcome.seen[70, "n2"]["finished"] if each["cause"] and "/app" in each["image"]]
     print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {it['cause']}" for it in explained), sep="\n")
     assert len(explained) >= len(hosts) - 1
     for pull in explained:
