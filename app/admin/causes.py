@@ -245,10 +245,11 @@ class _Inquiry:
 
 
 def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
-    """Return whether a peer's own pull explains its failover: it still lacked the part, or had just lost its root."""
+    """Return whether a peer's own pull explains its failover: it was still downloading, or had just taken over."""
     if reason == "replaced":
         losses = (each for part in pull.parts for each in part.latest_failovers)
-        return any(each.reason == reason and abs(each.at_s - at_s) < _MAX_TAKEOVER_S for each in losses)
+        is_new = any(each.reason == reason and abs(each.at_s - at_s) < _MAX_TAKEOVER_S for each in losses)
+        return is_new or any(each.began_s < at_s < each.ended_s for each in _stretches(pull, "registry"))
     lacked = any(part.digest == digest and 0 < at_s < _end_s(pull, part) for part in pull.parts)
     return lacked and pull.took_s is not None and reason in ("stalled", "closed")
 

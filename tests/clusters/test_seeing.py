@@ -198,7 +198,7 @@ _BLAME = re.compile(
 )
 
 
-@pytest.mark.parametrize("seed", [*range(len(_PLANTED)), 20, 24])
+@pytest.mark.parametrize("seed", [*range(len(_PLANTED)), 20, 40])
 def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
     """If one fault costs a pull of another node much time, its sentence names that fault. None blames a healthy node.
 
