@@ -87,7 +87,12 @@ class Admission:
         matching = (
             each.pattern
             for each in self.filters
-            # The pattern may have the host in capitals. Of a name without its tag, only the host can have any.
-            if any(map(each.search, names + tagged)) or any(re.search(each.pattern, it, re.IGNORECASE) for it in names)
+            if any(map(each.search, names + tagged)) or any(_matches_host(each.pattern, name) for name in names)
         )
         return next((f"the filter {pattern!r} excludes it (--registry-filter)" for pattern in matching), None)
+
+
+def _matches_host(pattern: str, name: str) -> bool:
+    """Whether a match begins in the name's host if case is ignored. A pattern may have the host in capitals."""
+    found = re.search(pattern, name, re.IGNORECASE)
+    return found is not None and found.start() < name.index("/")

@@ -188,3 +188,10 @@ def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
     key = Key.parse(registry, "app", "v1")
     assert Admission(filters=[re.compile(pattern)]).exclusion(key)
     assert Admission(private=("myteam.test/",)).exclusion(key)
+
+
+def test_a_filter_for_tags_keeps_its_case() -> None:
+    """Capitals that are meant for tags don't exclude a repository with the same word."""
+    admission = Admission(filters=[re.compile("SNAPSHOT")])
+    assert admission.exclusion(Key.parse("reg.test", "app", "1-SNAPSHOT"))
+    assert not admission.exclusion(Key.parse("reg.test", "snapshot-controller", "1"))
