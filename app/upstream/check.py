@@ -35,6 +35,8 @@ _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION
 _NOWHERE = "end:"
 #: The time limit of a check that goes nowhere. It usually takes 20 ms.
 _CONTROL_S = 2.0
+#: containerd refuses longer names, and a check's host may be longer than the image's. The redirect has the whole name.
+_MAX_NAME_LENGTH = 255
 
 
 @dataclass(slots=True)
@@ -148,9 +150,10 @@ class RegistryCheck:
     def _run(self, errand: _Errand, repository: str, timeout_s: float) -> str | None:
         """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""
         digest = f"sha256:{secrets.token_hex(32)}"
+        name = f"{errand.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
         self._errands[digest] = errand
         try:
-            error = self.pull(f"{errand.registry}/{repository}@{digest}", timeout_s)
+            error = self.pull(f"{name}@{digest}", timeout_s)
         except StoreError as problem:
             log.debug("containerd can't check a registry", reason=str(problem))
             return None

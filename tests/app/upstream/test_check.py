@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from app.content.values import StoreUnavailable
-from app.oci.key import parse_image_name
+from app.oci.key import Key, parse_image_name
 from app.upstream.check import RegistryCheck
 from app.upstream.result import CheckResult
 
@@ -153,3 +153,15 @@ def test_a_header_for_all_registries(tmp_path: Path, field: str, text: str, resu
     (tmp_path / "_default").mkdir()
     (tmp_path / "_default/hosts.toml").write_text(text)
     assert Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "value"}).check(TAG, 1.0) is result
+
+
+def test_a_long_name_can_be_checked(tmp_path: Path) -> None:
+    """The name of a check is valid, also if that of the image has nearly the maximum length."""
+    names = []
+
+    def pull(image: str, _timeout_s: float) -> str:
+        names.append(image.partition("@")[0])
+        return ""
+
+    RegistryCheck(pull, lambda: tmp_path, lambda _token: False)(Key.parse("r.io", "a" * 234 + "/service", "v1"), 1.0)
+    assert names == ["check.rykte.invalid/" + "a" * 234]
