@@ -9,25 +9,29 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-def least_needed(table: Mapping[K, V], is_proven: Callable[[V], object]) -> K:
-    """Return the key that a full table gives up: the oldest one that is not proven, or else the oldest one.
+def least_needed(table: Mapping[K, V], need: Callable[[V], int]) -> K:
+    """Return the key that a full table gives up: the oldest one of those with the lowest `need`, which is 0 or more.
 
     The table has its oldest entry first. Its newer half is spared, so that new entries have time to prove themselves.
     """
-    older = islice(table.items(), len(table) // 2)
-    return next((key for key, value in older if not is_proven(value)), next(iter(table)))
+    oldest: dict[int, K] = {}
+    for key, value in islice(table.items(), max(1, len(table) // 2)):
+        oldest.setdefault(need(value), key)
+        if 0 in oldest:
+            break
+    return oldest[min(oldest)]
 
 
 class LimitedDict(OrderedDict[K, V]):
     """Holds at most `most` entries. A new one replaces the one that was set longest ago; see `least_needed`."""
 
-    def __init__(self, most: int, is_proven: Callable[[V], object] = lambda _value: False) -> None:
+    def __init__(self, most: int, need: Callable[[V], int] = lambda _value: 0) -> None:
         super().__init__()
         self._most = most
-        self._is_proven = is_proven
+        self._need = need
 
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._most:
-            del self[least_needed(self, self._is_proven)]
+            del self[least_needed(self, self._need)]

@@ -540,7 +540,7 @@ class Coordinator:
 
     def _drop_least_needed(self) -> None:
         """Drop a herd. Those with bytes of large content stay longest: a manifest can invent thousands of others."""
-        old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at and not each.is_small))
+        old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at > 0 and not each.is_small))
         self._rows -= len(old.rows)
 
     def _make_room(self, herd: _Herd) -> None:

@@ -63,7 +63,7 @@ class SpeedExchange:
         self._clock = clock
         self._speeds = Speeds(clock)
         self._intake = Intake()
-        self._learned: LimitedDict[str, _Learned] = LimitedDict(_MOST_REGISTRIES, lambda each: each.speed.alone)
+        self._learned: LimitedDict[str, _Learned] = LimitedDict(_MOST_REGISTRIES, lambda each: each.speed.alone > 0)
         self._greenlets = Group()
 
     def speed(self, registry: str) -> Speed:

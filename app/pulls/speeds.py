@@ -178,7 +178,7 @@ class Speeds:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MOST_REGISTRIES, lambda each: each.alone)
+        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MOST_REGISTRIES, lambda each: each.alone > 0)
         self._pauses = Pauses()
 
     def report(self, report: SpeedReport) -> Speed:

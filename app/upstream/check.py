@@ -75,8 +75,12 @@ class RegistryCheck:
             hosts = _route_of(key.registry, routes).hosts
             asks = [group.spawn(self._ask, host, key, routes, timeout_s) for host in hosts]
             for each in gevent.iwait(asks):
-                if (result := each.get()) and result in (CheckResult.WORKS, CheckResult.DENIES, CheckResult.ERRS):
+                if (result := each.get()) is CheckResult.WORKS:
                     return result
+                if result is CheckResult.DENIES or result is CheckResult.ERRS:
+                    # Another host may still give the digest. But one that hangs must not delay the verdict for long.
+                    others = gevent.joinall(asks, timeout=_CONTROL_S)
+                    return CheckResult.WORKS if any(it.get() is CheckResult.WORKS for it in others) else result
         finally:
             group.kill(block=False)
         results = [result for each in asks if (result := each.get())]

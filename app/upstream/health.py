@@ -85,6 +85,12 @@ class RegistryHealth:
         #: It has given an image, to this node or another. A pod can name any number of registries that have not.
         self.is_proven = False
 
+    @property
+    def need(self) -> int:
+        """How much a full table needs this entry: most if a tag that a node has is still without a digest."""
+        awaits_held = any(each.is_held and not each.is_answered for each in self.referrals.values())
+        return 2 if awaits_held else int(self.is_proven)
+
     # -- real pulls --
 
     def referred(self, tag: Key, now: float, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:

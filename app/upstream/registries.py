@@ -59,7 +59,7 @@ class Registries:
     rng: Random
     has_image_from: Callable[[str], bool] = lambda _registry: False
     _health: LimitedDict[str, RegistryHealth] = field(
-        default_factory=lambda: LimitedDict(_MOST, lambda each: each.is_proven), init=False
+        default_factory=lambda: LimitedDict(_MOST, lambda each: each.need), init=False
     )
     _watchers: dict[RegistryHealth, "gevent.Greenlet[..., None]"] = field(default_factory=dict, init=False)
     #: For `can_deliver`: the latest result about some content, and until when it counts.
@@ -236,7 +236,7 @@ class Registries:
 
     def _again_at(self, health: RegistryHealth, tag: Key) -> float:
         now = self.clock()
-        rivals = sum(each is not health and each.is_proven >= health.is_proven for each in self._watchers)
+        rivals = sum(each is not health and each.need >= health.need for each in self._watchers)
         if now - health.unanswered_at(now) >= MEMORY_S or rivals >= _MAX_FOLLOWED:
             return inf
         # All nodes see an outage at the same moment, and must not keep asking in step.

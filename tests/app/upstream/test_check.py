@@ -113,6 +113,7 @@ def test_without_cri(tmp_path: Path) -> None:
         ("404", "502", CheckResult.FAILS),
         ("502", "502", CheckResult.FAILS),
         ("200", "502", CheckResult.WORKS),
+        ("401", "200", CheckResult.WORKS),
         ("401", "502", CheckResult.DENIES),
         ("502", "401", CheckResult.DENIES),
         ("502", "404", CheckResult.LACKS),

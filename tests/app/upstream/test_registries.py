@@ -172,3 +172,13 @@ def test_a_slow_response_behind_a_login(upstream: FakeUpstream) -> None:
     gevent.sleep(PAUSE_S)
     gevent.idle()
     assert not upstream.problems
+
+
+def test_registries_that_work_push_no_failed_pull_out(upstream: FakeUpstream) -> None:
+    """A tenant's registry may work under any number of names."""
+    upstream.registries.referred(TAG, is_held=True)
+    for number in range(600):
+        upstream.registries.referred(parse_image_name(f"r{number}.test/app:v1"))
+        upstream.registries.came_back(Key(f"r{number}.test", "app", DIGEST), DIGEST)
+    upstream.clock.now += ANSWER_S
+    assert upstream.registries.has_failed_pull(TAG)
