@@ -108,6 +108,8 @@ class Reporter:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, Reported(registry))
+        if download.parent and not parent:  # a parent's silence says nothing about this node's way to the registry
+            self._grew_at = self._clock()
         download.registry, download.parent, download.leave = registry, parent, ""
         if not parent:
             ingest = self._store.ingest(digest)

@@ -141,6 +141,13 @@ def test_the_root_loses_the_registry(run: Run) -> None:
     assert outcome.seconds[0] < outcome.scenario.fastest_s + 20
 
 
+@pytest.mark.parametrize("host", [_OLD, _NEW], ids=[OLD, NEW])
+def test_a_silent_root_has_one_successor(run: Run, host: Host) -> None:
+    """The new root has got no byte for as long as the old one. That is no reason to give it up too."""
+    scenario = herd([host] * 4, Fault(Mishap.BLOCK, 1, 20), images=[Image("app", [8 * MB])], uplink=2 * MB)
+    assert sum(each.registry_bytes > MB for each in run(scenario).pulls[1:]) == 1
+
+
 def test_two_roots_are_cancelled(run: Run) -> None:
     """Cancelled pulls are not taken for refusals by the registry: the remaining hosts still share one download."""
     scenario = herd([_NEW] * 5, Fault(Mishap.CANCEL, 0.7, 8), Fault(Mishap.CANCEL, 2.2, 8))
