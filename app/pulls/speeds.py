@@ -2,7 +2,7 @@
 
 **A pace counts only as far as it has been seen lately.**
 
-- While several nodes download from the registry, the pace is what the fastest of them gets.
+- While several nodes download from the registry, or have just done so, the pace is what the fastest of them gets.
 - Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a pace only costs traffic,
   but too low a pace breaks the promise of the deadline.
 - A wrong guess would cost a copy for each node. So one late node tries the registry first, the *scout*. Another one
@@ -36,6 +36,8 @@ _WITNESSES = 3
 _FOLLOWERS = 3
 #: A scout keeps its place for this long, so that its run is steady by then.
 _SCOUT_S = STEADY_S + 1.0
+#: A steady run remains a witness for this long. Scouts go one after another, so the first may end before the last.
+_WITNESS_TTL_S = _WITNESSES * _SCOUT_S
 #: A scout with less than this share of the pace may have a bad link, or share a full uplink. So nobody follows it, and
 #: it makes room for another node after `_SCOUT_S`.
 MIN_SCOUT_SHARE = 0.25
@@ -115,6 +117,8 @@ class _Registry:
     runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
     scouts: LimitedDict[str, _Scout] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
+    #: The nodes that have last reported a steady run.
+    witnesses: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and the scouts' speeds.
     together: float = 0.0
     shared: float = 0.0
@@ -137,6 +141,8 @@ class _Registry:
         together = max(self.together, self.nodes.get(report.node, _Puller(until)).together)
         is_running = report.is_downloading and report.is_steady
         self.nodes[report.node] = _Puller(until, report.speed, together) if is_running else _Puller(until)
+        if is_running:
+            self.witnesses[report.node] = _Puller(until + _WITNESS_TTL_S, report.speed)
         if report.is_over:
             del self.nodes[report.node]
         key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.is_steady
@@ -165,11 +171,12 @@ class _Registry:
     def count(self, now: float) -> None:
         """Forget the nodes that no longer report, and find out what the others get."""
         self.counted_at = now
-        for table in self.nodes, self.scouts:
+        for table in self.nodes, self.scouts, self.witnesses:
             for node in [node for node, each in table.items() if each.until < now]:
                 del table[node]
         speeds = [each.speed for each in self.nodes.values() if each.speed]
-        self.together, self.shared = sum(speeds), max(speeds) if len(speeds) >= _WITNESSES else 0.0
+        seen = [each.speed for each in self.witnesses.values()]
+        self.together, self.shared = sum(speeds), max(speeds + seen) if speeds and len(seen) == _WITNESSES else 0.0
         self.scout_speeds = sorted(each.speed for each in self.scouts.values())
 
 

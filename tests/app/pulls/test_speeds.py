@@ -85,6 +85,17 @@ def test_nodes_that_download_together(board: Board, speeds: list[int], during: i
     assert (board.during.pace, later.pace) == pytest.approx((during * MB, after * MB), rel=0.05)
 
 
+@pytest.mark.parametrize(("nodes", "apart_s", "pace"), [("abc", 4, 3), ("aba", 4, 20), ("abc", 30, 20)])
+def test_nodes_that_download_one_after_another(board: Board, nodes: str, apart_s: float, pace: int) -> None:
+    """Three slow nodes within a short time lower the pace to that of the fastest, even if only the last one is left."""
+    board.download(20 * MB)
+    for node, speed in zip(nodes, (3 * MB, 2 * MB, MB), strict=True):
+        board.clock.now += apart_s
+        board.speeds.report(SpeedReport(node, "r", 1, 3 * speed, 3000, is_downloading=True))
+    board.clock.now += 0.5
+    assert board.speeds.report(SpeedReport("late", "r")).pace == pytest.approx(pace * MB, rel=0.01)
+
+
 @pytest.mark.parametrize(
     ("link", "uplink", "scouts"),
     [(20, 16, 4), (20, 10_000, 100), (6, 10_000, 100)],
