@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
 from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
+from app.source import PIECE_BYTES
 
 #: A failover is the main cause if it may have cost this share of the download.
 _FAILOVER_SHARE = 0.25
@@ -30,6 +31,8 @@ _MIN_COMPARED_S = 5.0
 _MAX_TAKEOVER_S = 2.0
 #: Two speeds are compared only if one is at most this share of the other.
 _MAX_SLOW_SHARE = 0.5
+#: A shorter gap, or a shorter transfer from one sender, may only show how the mirror samples the bytes.
+_MIN_SAMPLE_S = 1.0
 #: What a node has seen of a peer, by the reason of the failover. For other reasons, the peer has "failed".
 _FAILURES = {
     "closed": "{peer} broke off",
@@ -50,7 +53,19 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.took_s is None or not pull.parts:
         return None
-    return " ".join(filter(None, [_outage(pull), _failure(pull), *_Inquiry(pull, others).sentences()]))
+    is_refused = unsent(pull) and pull.took_s < _MIN_COMPARED_S  # then the time would only distract
+    times = [] if is_refused else _Inquiry(pull, others).sentences()
+    return " ".join(filter(None, [_outage(pull), _failure(pull), *times]))
+
+
+def unsent(pull: PullInfo) -> str:
+    """Return which blobs of a failed pull the registry has not begun to send, and the possible reasons. Or nothing."""
+    blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
+    if not (kinds := [each.kind for each in blobs if each.state == "failed" and not each.from_registry]):
+        return ""
+    if any(each.from_registry for each in blobs):
+        return f"the registry sent some blobs, but nothing of at least one {kinds[-1]}; it may lack or refuse that"
+    return "the registry sent no config or layer; its storage may be down, blocked by a firewall, or lack them"
 
 
 def _outage(pull: PullInfo) -> str:
@@ -65,6 +80,8 @@ def _outage(pull: PullInfo) -> str:
 def _failure(pull: PullInfo) -> str:
     if pull.state != "failed":
         return ""
+    if blobs := unsent(pull):
+        return f"The pull failed or was cancelled: {blobs}."
     parts = [each for each in pull.parts if each.state == "failed" and each.source]
     names = {"the registry" if each.source == "registry" else (each.peers or ["a peer"])[-1] for each in parts}
     waiting = f" while it waited for {join_names(list(names))}" if names else ""
@@ -85,7 +102,9 @@ class _Inquiry:
     def sentences(self) -> list[str]:
         pull = self._pull
         failover_s, failover = self._failover()
-        if pull.seconds >= max(pull.resolving_s, pull.unpacking_s or 0.0):
+        if pull.seconds - pull.unread_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s):
+            if receiver := self._slow_receiver():
+                return [receiver, self._hand_back()]
             if hand_back := self._hand_back():
                 return [failover, hand_back]
             if failover_s > _FAILOVER_SHARE * pull.seconds:
@@ -101,12 +120,34 @@ class _Inquiry:
             (pull.seconds - max(open_s, moving_s), lambda: "pauses in which the mirror saw no request of this pull"),
             (open_s - moving_s, self._waiting),
             (registry_s, self._from_registry),
-            (moving_s - registry_s, self._from_peers),
+            (moving_s - registry_s - pull.unread_s, self._from_peers),
+            (
+                pull.unread_s,
+                lambda: f"containerd on {join_names([pull.node])}, which read nothing: check it, and the node's disk",
+            ),
         ]
         seconds, text = max(steps, key=lambda step: step[0])
         return [f"{duration(seconds)} of {duration(pull.took_s or 0)} went to {text()}.", failover]
 
     # -- the steps --
+
+    def _slow_receiver(self) -> str:
+        """Return a sentence if several senders had the image, and all were much slower than for other nodes."""
+        pull, stretches = self._pull, _layer_stretches(self._pull)
+        by_sender: defaultdict[str, list[StretchInfo]] = defaultdict(list)
+        for each in stretches:
+            if each.source == "registry" or len(each.peers) == 1:
+                by_sender[_senders([each])].append(each)
+        sampled = [its for its in by_sender.values() if _moving_s(its) >= _MIN_SAMPLE_S]
+        if len(sampled) < 2 or _stalled_s(stretches) or self._suppliers((0, pull.seconds), 0.5):
+            return ""
+        if any(_intake(stretches, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
+            return ""
+        (best, other), node = self._fastest(None), join_names([pull.node])
+        return (
+            f"{node} got only {rate(_speed(stretches))} from all its senders ({_senders(stretches)}), while"
+            f" {join_names([other])} got {rate(best)}: check the network and the load of {node}."
+        )
 
     def _hand_back(self) -> str:
         parts = [part for part in self._pull.parts if part.why == "deadline"]
@@ -155,12 +196,17 @@ class _Inquiry:
         text = f"{size(count)} at {rate(speed)}" if speed else size(count)
         if not _solid_speed(stretches) or any(each.source == "peers" for each in stretches):
             return text
-        herd = chain([self._pull], *self._herd.values())
-        best, node = max((_solid_speed(_stretches(each, "registry")), each.node) for each in herd)
-        usual = self._usual_speed()
-        if max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
+        (best, node), usual = self._fastest("registry"), self._usual_speed()
+        if stalled_s := _stalled_s(stretches):  # another node may have been fast only before or after it
+            text = f"{text} (it stalled for {duration(stalled_s)})"
+        elif max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
             return f"{text}, although {join_names([node])} got {rate(best)} from it"
         return f"{text}, down from {rate(usual)} in earlier pulls" if speed <= _MAX_SLOW_SHARE * usual else text
+
+    def _fastest(self, source: str | None) -> tuple[float, str]:
+        """Return the highest speed at which a node has got the image from this source, and that node."""
+        herd = chain([self._pull], *self._herd.values())
+        return max((_solid_speed(_stretches(each, source)), each.node) for each in herd)
 
     def _usual_speed(self) -> float:
         """Return the median of what earlier pulls have got from the same registry, or 0."""
@@ -320,6 +366,22 @@ def _solid_speed(stretches: Sequence[StretchInfo]) -> float:
     """Return the speed, or 0 if the stretches are too small to compare it."""
     is_solid = _bytes(stretches) >= _MIN_COMPARED_BYTES or _moving_s(stretches) >= _MIN_COMPARED_S
     return _speed(stretches) if is_solid else 0.0
+
+
+def _intake(stretches: Sequence[StretchInfo], during: Sequence[StretchInfo]) -> float:
+    """Return the speed of all stretches together, from the first to the last byte of those in `during`."""
+    began_s, ended_s = min(each.began_s for each in during), max(each.ended_s for each in during)
+    shares = (_speed([it]) * max(0.0, min(ended_s, it.ended_s) - max(began_s, it.began_s)) for it in stretches)
+    return sum(shares) / (ended_s - began_s)
+
+
+def _stalled_s(stretches: Sequence[StretchInfo]) -> float:
+    """Return for how long all stretches stood still at once. 0 if that may only be because bytes are seen in pieces."""
+    before = ((each.began_s, each.began_s + each.gap[1]) for each in stretches)
+    after = ((each.began_s + sum(each.gap), each.ended_s) for each in stretches)
+    seconds = _moving_s(stretches) - _covered_s(chain(before, after))
+    unseen = PIECE_BYTES * sum(each.gap[0] > 0 for each in stretches)
+    return seconds if seconds >= _MIN_SAMPLE_S and unseen < _MAX_SLOW_SHARE * seconds * _speed(stretches) else 0.0
 
 
 def _moving_s(stretches: Iterable[StretchInfo]) -> float:

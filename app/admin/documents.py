@@ -299,7 +299,8 @@ class NodeList(Document, frozen=True):
 class StretchInfo(Document, frozen=True):
     """Bytes of a part from one source. Its times count from the pull's `began_at`, and are exact to 0.2 s.
 
-    `peers` are the nodes that have sent them.
+    `peers` are the nodes that have sent them. `gap` is the longest time without new bytes: its seconds, and how long
+    after `began_s` it began.
     """
 
     source: Literal["peers", "registry"]
@@ -307,6 +308,7 @@ class StretchInfo(Document, frozen=True):
     ended_s: Amount
     bytes: Count
     peers: list[str] = []
+    gap: tuple[Amount, Amount] = (0, 0)
 
 
 class Failover(Document, frozen=True):
@@ -363,6 +365,7 @@ class PullInfo(Document, frozen=True):
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
       registry last confirmed the digest, or null if that is unknown.
+    - `unread_s` is the part of `seconds` in which containerd read nothing, although the mirror had bytes for it.
     - `took_s` is the whole time. It is null if the mirror has not seen the beginning of the pull.
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
@@ -393,6 +396,7 @@ class PullInfo(Document, frozen=True):
     cause: str | None = None
     resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
     digest_age_s: Amount | None = None
+    unread_s: Amount = 0
 
 
 class RolloutInfo(Document, frozen=True):

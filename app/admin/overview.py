@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from app.admin.causes import cause
+from app.admin.causes import cause, unsent
 from app.admin.collector import Collected
 from app.admin.documents import (
     MOST,
@@ -80,6 +80,8 @@ def failures_of(collected: Sequence[Collected[StateReport]], image: str, since_a
     for node, pull in {each.node: each for each in sorted(pulls, key=lambda each: each.began_at)}.items():
         if pull.problem:
             nodes[pull.problem].append(node)
+        elif pull.state == "failed":
+            nodes[unsent(pull) or "it broke off or was cancelled, see `rykte pulls`"].append(node)
     for problem, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
         yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
 

@@ -51,6 +51,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         resolving_s=round(pull.resolve_s, 3),
         unpacking_s=unpacking_s,
         took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
+        unread_s=round(min(pull.unread_s, seconds), 3),
         problem=pull.problem,
         resolver=pull.resolution.resolver,
         digest_age_s=None if pull.resolution.age_s is None else _count(pull.resolution.age_s),
@@ -103,6 +104,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
                 ended_s=_since(pull, each.ended_at),
                 bytes=_count(each.received),
                 peers=sorted(each.peers),
+                gap=(round(each.gap[0], 1), round(each.gap[1], 1)),
             )
             for each in part.stretches
         ],

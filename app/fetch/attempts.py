@@ -139,6 +139,8 @@ class Attempts:
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
                 self.pulls.advance(pull, held.part, held.position())
+            if pull.silent_s and attempt.waits_for_containerd:
+                pull.unread_s += min(passed_s, 2 * _TICK_S)  # in a longer tick, the mirror itself stood still
         self.pulls.look()
         self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
         if self.max_slowdown < inf:

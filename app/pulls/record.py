@@ -72,6 +72,8 @@ class Stretch:
     ended_at: float
     received: int = 0
     peers: set[str] = field(default_factory=set)
+    #: The longest time without new bytes: its seconds, and how long after `began_at` it began.
+    gap: tuple[float, float] = (0.0, 0.0)
 
 
 @dataclass(eq=False, slots=True)
@@ -122,6 +124,7 @@ class Part:
             began_at = max(now - _SEEN_S, last.ended_at if last else self.requested_at or now)
             self.stretches.append(Stretch(self.origin, self.failovers, began_at, now))
         stretch = self.stretches[-1]
+        stretch.gap = max(stretch.gap, (now - stretch.ended_at, stretch.ended_at - stretch.began_at))
         stretch.ended_at, stretch.received = now, stretch.received + count
         # The first bytes after a failover may still be those of the peer that has failed.
         is_failed = last is not None and last is not stretch and last.peers.issuperset(self.peers[-1:])
@@ -166,6 +169,8 @@ class Pull:
     layers_at: float = inf
     #: For how long requests have waited at the mirror since the last byte arrived.
     silent_s: float = 0.0
+    #: For how long containerd has read nothing, although the mirror had bytes for it.
+    unread_s: float = 0.0
     #: The number of requests that wait for peers, or get a body from them.
     held: int = 0
     #: False for other clients. The mirror sees only what it sends them itself.

@@ -38,7 +38,7 @@ def download_hint(registry: str, *, is_manifest: bool) -> str:
     """Return the target of the redirect for content that the registry has not sent. No check downloads anything."""
     what = "manifest; the usual cause is a pull limit (429 Too Many Requests)"
     if not is_manifest:
-        what = "layer or config; it may be down, or a firewall may block its storage"
+        what = "layer or config; it may lack it or be down, or a firewall may block its storage"
     return _target(f"{registry} does not send this {what}")
 
 

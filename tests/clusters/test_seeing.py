@@ -193,7 +193,7 @@ def test_a_rollout_whose_root_is_killed(simulator: Simulator, for_s: float) -> N
 _PLANTED = None, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.BLOCK, Mishap.SLOW, Mishap.REBOOT, Mishap.RESTART
 #: The words that blame a node, or the way between two nodes.
 _BLAME = re.compile(
-    r"n\d (?:broke off|failed|sent wrong|took longest)"
+    r"n\d (?:broke off|failed|sent wrong|took longest|got only)|containerd on n\d"
     r"|n\d (?:could not connect to|stopped waiting for|got no response from|to) n\d"
 )
 

@@ -74,7 +74,8 @@ def test_no_sentence_without_the_beginning() -> None:
 def test_a_failed_pull() -> None:
     """The sentence names the source of the unfinished layer, and does not claim to know why the pull has ended."""
     pull = _pull([StretchInfo("registry", 0, 4, MB)])
-    pull = replace(pull, state="failed", parts=[replace(pull.parts[0], state="failed", source="registry")])
+    part = replace(pull.parts[0], state="failed", source="registry", from_registry=MB)
+    pull = replace(pull, state="failed", parts=[part])
     assert cause(pull, []).startswith("The pull failed or was cancelled while it waited for the registry.")
 
 
@@ -95,3 +96,33 @@ def test_a_registry_that_is_slow_for_one_node() -> None:
     earlier = replace(fast, began_at=50)
     assert cause(slow, [earlier]).endswith("at 1.0 MB/s, down from 8.0 MB/s in earlier pulls.")
     assert cause(slow, [earlier, fast]).endswith("at 1.0 MB/s, although n2 got 8.0 MB/s from it.")
+
+
+@pytest.mark.parametrize(("sent", "reason"), [(0, "blocked by a firewall"), (MB, "it may lack or refuse that")])
+def test_a_blob_that_the_registry_does_not_send(sent: int, reason: str) -> None:
+    """Its storage is suspected only if it has sent no other blob."""
+    part = PartInfo("", "layer", 0, 0, "failed", "registry")
+    pull = replace(_pull([_sent("n2", 0, 1, 1)]), state="failed", parts=[part, replace(part, from_registry=sent)])
+    assert reason in cause(pull, [])
+    assert "went to" not in cause(pull, [])
+
+
+def test_a_containerd_that_does_not_read() -> None:
+    """Its senders are not called slow."""
+    said = cause(replace(_pull([_sent("n2", 0, 11, 20)]), unread_s=8), [])
+    assert said.startswith("8.0s of 11.0s went to containerd on n1")
+
+
+@pytest.mark.parametrize(("megabytes", "has_stalled"), [(20, True), (2, False)])
+def test_a_registry_that_stalls(megabytes: int, has_stalled: bool) -> None:
+    """A node that was fast afterwards proves nothing. The gaps between the pieces of a slow download are no stall."""
+    pull = _pull([StretchInfo("registry", 0, 15, megabytes * MB, gap=(10, 2))])
+    said = cause(pull, [_pull([StretchInfo("registry", 13, 14, 8 * MB)], node="n2")])
+    assert ("stalled for 10.0s" in said, "although" in said) == (has_stalled, not has_stalled)
+
+
+@pytest.mark.parametrize(("second", "is_named"), [(_sent("n3", 10, 20, 10), True), (_sent("n3", 10, 12, 16), False)])
+def test_a_node_for_which_all_senders_are_slow(second: StretchInfo, is_named: bool) -> None:
+    """One fast sender clears the node."""
+    said = cause(_pull([_sent("n2", 0, 10, 10), second]), [_pull([_sent("n2", 0, 2, 20)], node="n3")])
+    assert ("check the network and the load of n1" in said) == is_named

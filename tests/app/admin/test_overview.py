@@ -178,3 +178,10 @@ def test_explain_knows_what_any_node_has_seen(fleet_of: FleetOf, number: int) ->
         assert told["summary"].startswith(f"The last pull on node-{number} failed: no secret. Its layers")
     assert told["resolver_text"].startswith("docker.io is down")
     assert "failed" not in get(fleet, "explain", image="web:2")["summary"]
+
+
+def test_explain_names_a_download_that_has_failed(fleet_of: FleetOf) -> None:
+    """Such a pull has got a digest, and so has no `problem`."""
+    fleet = fleet_of(2)
+    change(fleet, 1, finished=[replace(fake_pull("any", WEB, 1), state="failed")])
+    assert "on node-1 failed: it broke off" in get(fleet, "explain", image="web:1")["summary"]
