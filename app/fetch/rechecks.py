@@ -75,6 +75,8 @@ class Rechecks:
                 break
         log.warning("containerd did not accept a layer from peers", digest=str(digest), peers=sorted(holders))
         self.history.rejected(digest)
+        for name in holders:  # their other layers may be wrong too
+            self.peers.health.may_have_given_wrong_bytes(name)
         self._send(digest, holders)
 
     def _send(self, digest: Digest, holders: frozenset[str]) -> None:

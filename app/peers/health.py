@@ -233,6 +233,10 @@ class PeerHealth:
         self.failed(name)
         self._record(name).suspect_until = self._clock() + _WRONG_BYTES_S
 
+    def may_have_given_wrong_bytes(self, name: str) -> None:
+        """Put the peer on probation. It is not excluded, since another sender or this node's disk may be the cause."""
+        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_S
+
     def gave_wrong_bytes(self, name: str, digest: Digest) -> None:
         self._record(name).suspect_until = self._excluded[name, digest] = self._clock() + _WRONG_BYTES_S
 

@@ -37,7 +37,7 @@ def herd(
     return Scenario(hosts, images, pulls, faults, uplink)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [*range(24), 374])  # 374: a holder sends several wrong layers
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults."""
     problems = simulator.problems(simulator.run(scenario_of(seed)))
