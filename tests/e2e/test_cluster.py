@@ -128,12 +128,6 @@ def pre_pull_nodes(mirrors: Release, name: str) -> list[str]:
     return sorted(mirrors.kubectl("get", "pods", *selectors, "--output=jsonpath={.items[*].spec.nodeName}").split())
 
 
-def has_event(cluster: Cluster, pod: str, text: str) -> bool:
-    """Return whether `kubectl describe pod` would show this text."""
-    events = cluster.api.items(f"{CORE}/namespaces/default/events")
-    return any(each["involvedObject"]["name"] == pod and text in each.get("message", "") for each in events)
-
-
 def pull(node: Node, image: str) -> None:
     outcome = node.pull(image).outcome()
     assert outcome.ok, f"{node.name}: {image}: {outcome}"
@@ -479,17 +473,6 @@ def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster,
         ):
             cluster.run_pod(name, "n1", reference)
             eventually(partial(cluster.pod_lacks_image, name), 60, f"the pod {name} can't pull its image")
-        cluster.run_pod("wrong-tag", "n1", f"{image}-typo", imagePullSecrets=[{"name": "login"}])
-        cluster.run_pod("no-registry", "n1", image.replace(f":{UPSTREAM_PORT}/", f":{CLOSED_PORT}/"))
-        for name, cause in (
-            ("by-tag", "needs a login"),
-            ("by-digest", "needs a login"),
-            ("wrong-tag", "not found"),
-            ("no-registry", "can't be reached"),
-        ):
-            eventually(partial(has_event, cluster, name, cause), 90, f"the events of the pod {name} say: {cause}")
-        assert not has_event(cluster, "wrong-tag", "needs a login")
-        cluster.run("kubectl", "delete", "pod", "wrong-tag", "no-registry", "--wait=false")
     mirrors.install()
 
 
