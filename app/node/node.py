@@ -89,7 +89,7 @@ _LISTING_TIMEOUT_S = 2.0
 #: content of peers. It can get such requests at once, for example in a rolling update with `maxSurge`.
 _PEERS_TIMEOUT_S = 1.0
 #: Clients of the registry port can request an examination by the doctor. For this long, all get the same result.
-_MAX_DIAGNOSIS_AGE_S = 5.0
+MAX_DIAGNOSIS_AGE_S = 5.0
 #: Maximum time to leave the gossip. It takes 0.15 s if the network is fine.
 _LEAVE_TIMEOUT_S = 1.5
 
@@ -402,7 +402,7 @@ class Node:
             self._tag_rule,
             self._requested,
         )
-        examine = partial(self._examine, _MAX_DIAGNOSIS_AGE_S)
+        examine = partial(self._examine, MAX_DIAGNOSIS_AGE_S)
         app = create_app(content, metrics=self.metrics, node_name=config.node_name, examine=examine)
         services: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (lambda what, body, _sender: self.directory.answer(what, body), MAX_REQUEST_BYTES),

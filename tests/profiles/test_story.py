@@ -11,6 +11,7 @@ import pytest
 
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import FAULTS, Severity
+from app.node.node import MAX_DIAGNOSIS_AGE_S
 from app.oci.key import Digest
 from tests.profiles.installation import COMPANY, PUBLIC, Installation, environment
 from tests.profiles.profile import PROFILES
@@ -56,6 +57,7 @@ def test_story(cluster: Installation) -> None:
     if _DROPPED in limits:
         fill_the_disk(cluster, first)
         eventually(lambda: first.rykte.api("status")["store"]["dropped_layers"], 20, "layers are dropped")
+        time.sleep(MAX_DIAGNOSIS_AGE_S)  # until then, the node repeats its last diagnosis
         assert_helm_test(cluster, limits)
 
     assert all(process.is_running() for process in cluster.containers.values())
