@@ -28,6 +28,9 @@ PULLS := tests/real/test_pull.py tests/real/test_check.py
 LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
 E2E := $(wildcard tests/e2e/test_*.py)
 PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles/*.toml))
+# The benchmarks that have no target of their own.
+BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
+  retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
 LONGEST := tests/e2e/test_cluster.py tests/app $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
@@ -50,13 +53,13 @@ help: ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  \1\t\2/p' Makefile | expand -t 18
 
 run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls on the page; ARGS=--once stops after the first pull
-	@$(BIN)/python -m bench.demo $(ARGS)
+	@$(BIN)/python -m demo.loopback $(ARGS)
 
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'
-	@$(BIN)/python -m bench.demo_lab $(ARGS)
+	@$(BIN)/python -m demo.lab $(ARGS)
 
 screenshots: setup ## take the picture of the page in docs/images from a real run
-	@$(BIN)/python -m bench.demo_screenshots $(ARGS)
+	@$(BIN)/python -m demo.screenshots $(ARGS)
 
 setup: $(VENV)/.test ## install everything that the tests need
 	@tests/setup/parts.sh
@@ -173,8 +176,7 @@ ifdef TAG
 endif
 
 bench: setup ## repeat the measurements in docs/reference/figures.md
-	@for script in $$(grep -l '__main__' bench/*.py | grep -v -e /demo -e /data -e /herd); do \
-	  $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$(basename $$script .py)" || exit 1; done
+	@for script in $(BENCH); do $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$script" || exit 1; done
 	@$(MAKE) --no-print-directory bench-data
 
 bench-herd: setup ## measure many nodes that pull a new image at once; ARGS selects cases, all together take many hours
@@ -196,7 +198,7 @@ bench-peers: setup $(VENV)/.plots ## compare Rykte with no mirror, a cache, and 
 bench-data: setup ## compare the speed of downloads with Go and nginx; ARGS=--short for a quick run
 	@tests/setup/parts.sh nginx-light
 	@tests/setup/programs.sh gomirror
-	@$(BIN)/python -m bench.data $(ARGS)
+	@$(BIN)/python -m bench.dataplane $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## fuzz every decoder for DURATION=180 seconds; TARGETS="stream core" selects some
 	@for target in $(or $(TARGETS),$$($(BIN)/python -m tests.fuzz.guided)); do \
@@ -225,7 +227,7 @@ proto: $(VENV)/.test ## generate the protobuf code from proto/
 
 clean: ## delete the virtual environment and all caches in this directory
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .cache/fuzz *.egg-info
-	find app gossip tests bench -name __pycache__ -prune -exec rm -rf {} +
+	find app gossip tests bench demo -name __pycache__ -prune -exec rm -rf {} +
 
 # The script also installs python3-venv on Debian.
 $(BIN)/python:

@@ -1,1 +1,1 @@
-"""The demonstration (`make run`), and the benchmarks behind docs/reference/figures.md."""
+"""The benchmarks, grouped by what they measure. Each one backs a figure in the docs, which names its command."""

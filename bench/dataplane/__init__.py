@@ -1,1 +1,1 @@
-"""The parts of `bench.data`: the servers, a client that uses little CPU time, and the evaluation."""
+"""Measures the speed of downloads: beside Go and nginx (`make bench-data`), and from several holders at once."""

@@ -1,4 +1,4 @@
-"""The client of `bench.data`. It is a separate process, so that its CPU time is not counted for the server.
+"""The client of `bench.dataplane`. It is a separate process, so that its CPU time is not counted for the server.
 
 Bodies are never copied into this process: on a TCP socket, `MSG_TRUNC` makes the kernel discard the received data
 (tcp(7)). Each kind of load is a function with plain arguments and results. `python -m bench.dataplane.load KIND JSON`

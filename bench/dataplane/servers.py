@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.nodes import LoopbackNode, free_port, wait_for
 from tests.images import TestImage, write_layout
+from tests.real.loopback import LoopbackNode, free_port, wait_for
 from tests.real.programs import program
 
 HOST = "127.0.0.1"

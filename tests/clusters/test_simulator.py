@@ -1,8 +1,8 @@
-"""The simulator works as a program: `python -m bench.cluster`."""
+"""The simulator works as a program: `python -m bench.gossip.cluster`."""
 
 import pytest
 
-from bench.cluster import Run, main
+from bench.gossip.cluster import Run, main
 
 
 def figures(seed: int) -> list[str]:

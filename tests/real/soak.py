@@ -19,13 +19,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.demo_lab import forwarded
 from tests.real.browser import Browser
 from tests.real.lab.containerd import Release, known_releases
 from tests.real.lab.cri import Call, Outcome
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
+from tests.real.lab.port_forward import forwarded
 from tests.real.lab.rykte import METRICS_PORT
 from tests.real.lab.waiting import eventually
 

@@ -14,7 +14,6 @@ from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_
 from app.access.key_file import read_http_keys
 from app.commands.keygen import new_key
 from app.directory.antientropy import KINDS
-from bench.nodes import LoopbackNode
 from tests.images import TestImage, build_image, write_layout
 from tests.real import impostor
 from tests.real.lab import leftovers
@@ -25,6 +24,7 @@ from tests.real.lab.process import Process
 from tests.real.lab.runname import RunName
 from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 
 NAME = "registry.example/app:1"
 IMAGE, OTHER = build_image([b"right"]), build_image([b"of the stranger"])

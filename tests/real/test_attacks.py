@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from app.commands.keygen import new_key
-from bench.nodes import LoopbackNode
 from tests.images import build_image, write_layout
 from tests.real.attack import ATTACKS
 from tests.real.lab import leftovers
@@ -20,6 +19,7 @@ from tests.real.lab.process import Process
 from tests.real.lab.runname import RunName
 from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 
 #: The second layer is larger than the buffers of a connection, so that a client that reads nothing keeps the mirror
 #: busy.

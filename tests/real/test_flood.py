@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from bench.nodes import LoopbackNode
 from gossip.wire.keyring import ClusterKey
 from tests.gossip.wire.encryption import SECRETS
 from tests.images import build_image, write_layout
@@ -18,6 +17,7 @@ from tests.real.lab.network import Namespace, Switch
 from tests.real.lab.process import Process
 from tests.real.lab.runname import RunName
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 
 IMAGE = build_image([b"one", b"two"])
 PACKETS_PER_S = 10_000

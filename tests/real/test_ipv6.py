@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 import requests
 
-from bench.nodes import LoopbackNode
 from gossip.wire.keyring import ClusterKey
 from tests.gossip.wire.encryption import SECRETS
 from tests.images import build_image, write_layout
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 
 NAME = "registry.example/team/app:1.0"
 IMAGE = build_image([b"one", b"two"])

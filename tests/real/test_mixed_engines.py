@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.client import pull
-from bench.nodes import LoopbackNode
 from tests.gossip.loopback import PORT, fresh_host
 from tests.images import TestImage, build_image, write_layout
+from tests.real.client import pull
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 from tests.real.serf_agent import SerfAgent
 
 #: An agent reports members up to 3 s late, and finds a dead one after about 5 s.

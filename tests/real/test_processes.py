@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.client import pull
-from bench.nodes import LoopbackNode
 from tests.gossip.loopback import fresh_host
 from tests.images import build_image, write_layout
+from tests.real.client import pull
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 from tests.real.serf_agent import SerfAgent
 
 IMAGE = "registry.test/team/app:1.0"

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from bench.nodes import LoopbackNode
 from gossip.membership import MemberState
 from gossip.wire.keyring import ClusterKey, Keyring
 from tests.gossip.loopback import PORT, fresh_host, wait
 from tests.gossip.wire.encryption import KEYS
 from tests.images import write_layout
+from tests.real.loopback import LoopbackNode
 from tests.real.serf_agent import SerfAgent
 from tests.real.serf_cluster import Cluster, RykteNode
 

@@ -17,7 +17,6 @@ import pytest
 import requests
 
 from app import __version__
-from bench.nodes import LoopbackNode
 from release.build import ARCHITECTURES, ROOT
 from tests.images import write_layout
 from tests.kubernetes.cluster import Cluster
@@ -27,6 +26,7 @@ from tests.real.lab.command import CommandFailed, run
 from tests.real.lab.upstream import LOGIN
 from tests.real.lab.upstream import NAME as HOST
 from tests.real.lab.waiting import eventually
+from tests.real.loopback import LoopbackNode
 
 pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles all layers
 

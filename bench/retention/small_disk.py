@@ -4,8 +4,9 @@ Method: one node has containerd's settings of EKS, the kubelet's default limits,
 five pods whose images can't be compressed, two of them at once, and one whose image is mostly zeros. Then another
 program writes to the disk until 18 % is free. This runs first without the chart, and then with it.
 
-Run it as root, after `make e2e`: `python -m bench.small_disk`. The exit code is 1 if a pod does not run, the disk
-gets full, or the kubelet reports a fault. With `--min-free-disk 0`, it shows what the reserve prevents.
+Run it as root, after `make e2e`: `python -m bench.retention.small_disk`.
+The exit code is 1 if a pod does not run, the disk gets full, or the kubelet reports a fault.
+With `--min-free-disk 0`, it shows what the reserve prevents.
 """
 
 # ruff: noqa: E402 - the lab's gRPC client needs the patch before its imports

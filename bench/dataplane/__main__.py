@@ -1,7 +1,7 @@
 """Compares the speed of downloads with Go and nginx.
 
 Method: two nodes of Rykte run on loopback with layout stores, and one of them has the content. The other servers are a
-Go file server with the same files, a Go reverse proxy to the same node (bench/go/gomirror), and nginx with sendfile.
+Go file server with the same files, a Go reverse proxy to the same node (`gomirror`), and nginx with sendfile.
 All content is verified and in the page cache before the measurement. The servers are measured in turn, and each round
 starts with another one. Figures are medians over the rounds with quartiles, and ratios are calculated within each
 round. CPU time is that of all processes of a server, including the kernel's work for its sockets. The client's CPU time
@@ -188,7 +188,7 @@ def measure(bench: Bench) -> Iterator[Bar]:
 
 def main() -> None:
     """Run the benchmark. Print the tables, and at the end each figure with its limit."""
-    parser = argparse.ArgumentParser(prog="python -m bench.data", description=__doc__.partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m bench.dataplane", description=__doc__.partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--megabytes", type=int, default=500)
     parser.add_argument("--short", action="store_true", help="3 rounds of 200 MB: fast, but less exact")

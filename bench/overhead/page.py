@@ -5,7 +5,7 @@
 * `pull`: real containerds pull 300 MB from a peer over 200 Mbit/s, with the page open and closed in turn. The figure is
   the CPU time of the mirror that pulls and serves the page.
 
-Run it on an idle machine, as root, after `make setup`: `python -m bench.seeing [--only large|pull]`.
+Run it on an idle machine, as root, after `make setup`: `python -m bench.overhead.page [--only large|pull]`.
 """
 
 # ruff: noqa: E402 - gevent first
@@ -24,17 +24,17 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from app.admin.collector import PREFIX
-from bench.crowd import Crowd
 from bench.dataplane.measure import resident_megabytes
-from bench.demo_lab import forwarded
-from bench.nodes import LoopbackNode, wait_for
+from bench.overhead.crowd import Crowd
 from tests.app.admin.fakes import fake_cluster
 from tests.images import write_layout
 from tests.real.browser import Browser
 from tests.real.lab.containerd import releases
 from tests.real.lab.image import Image
 from tests.real.lab.lab import Lab
+from tests.real.lab.port_forward import forwarded
 from tests.real.lab.rykte import METRICS_PORT
+from tests.real.loopback import LoopbackNode, wait_for
 
 _COMMANDS = ("status --cluster", "pulls --cluster", "images --cluster")
 #: The views of the page, each with a text that shows that its data are there.

@@ -5,55 +5,26 @@ watch. The page of the first node is forwarded to 127.0.0.1, as `kubectl port-fo
 """
 
 import argparse
-import select
 import signal
-import socket
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
-from socketserver import BaseRequestHandler, ThreadingTCPServer
-from threading import Thread
 
-from bench.demo import PAUSE_S, say
-from bench.nodes import free_port
+from demo.loopback import PAUSE_S, say
 from tests.real.lab.containerd import releases
 from tests.real.lab.cri import Call
 from tests.real.lab.image import Image
 from tests.real.lab.lab import Lab
-from tests.real.lab.network import Namespace
 from tests.real.lab.node import Node, PullFailed
-from tests.real.lab.rykte import METRICS_PORT
+from tests.real.lab.port_forward import forwarded
 from tests.real.lab.waiting import eventually
 
 #: The layers of each image, in MB.
 LAYERS = (28, 9, 41, 3, 17, 12)
 #: The links, in Mbit/s. Peers are faster than the registry, as in a real cluster.
 REGISTRY_LINK, NODE_LINK = 48, 96
-
-
-@contextmanager
-def forwarded(namespace: Namespace, port: int) -> Iterator[str]:
-    """Forward a port of 127.0.0.1 to the metrics port in the namespace. Yield the URL."""
-
-    class Forwarder(BaseRequestHandler):
-        def handle(self) -> None:
-            with suppress(OSError), namespace.connect(METRICS_PORT) as inner:
-                other: dict[socket.socket, socket.socket] = {inner: self.request, self.request: inner}
-                while chunk := (ready := select.select(list(other), [], [])[0][0]).recv(1 << 16):
-                    other[ready].sendall(chunk)
-
-    class Server(ThreadingTCPServer):
-        allow_reuse_address = daemon_threads = True
-        request_queue_size = 64
-
-    with Server(("127.0.0.1", free_port("127.0.0.1", port)), Forwarder) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_address[1]}/"
-        finally:
-            server.shutdown()
 
 
 @contextmanager

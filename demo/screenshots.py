@@ -5,8 +5,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from bench.demo import say
-from bench.demo_lab import cluster, finish, roll_out
+from demo.lab import cluster, finish, roll_out
+from demo.loopback import say
 from tests.real.browser import Browser
 from tests.real.lab.waiting import eventually
 

@@ -5,7 +5,7 @@ Method: real containerds run in network namespaces. Two nodes pull images in tur
 three layers of 100 kB. The other nodes only run mirrors, and are the coordinators of most images. All figures are
 medians in ms. `index` to `layers` is the time until the mirror has responded to containerd (for layers: the slowest).
 
-Usage: python -m bench.cold [--pairs 60]; needs root and `make setup`.
+Usage: python -m bench.overhead.cold [--pairs 60]; needs root and `make setup`.
 """
 
 import argparse

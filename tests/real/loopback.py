@@ -1,4 +1,4 @@
-"""Runs Rykte processes on loopback with layout stores, for the demonstration and the benchmarks."""
+"""Runs Rykte processes on loopback with layout stores, for tests, the demonstration and the benchmarks."""
 
 import os
 import signal

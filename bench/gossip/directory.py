@@ -20,7 +20,7 @@ living members that were marked as failed; and the seconds from the last key unt
 With more than 500 nodes, only a sample of 20 has a directory, because memory grows with the square of the number of
 directories. The other nodes only announce their new keys. The times are then until all 20 nodes know a key.
 
-Usage: python -m bench.directory [--loss SHARE] [--other] [SIZE ...]
+Usage: python -m bench.gossip.directory [--loss SHARE] [--other] [SIZE ...]
 """
 
 import argparse

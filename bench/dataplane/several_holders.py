@@ -4,7 +4,7 @@ Method: real containerds run in network namespaces. The layer has 96 MB, and tc 
 Mbit/s. The pulling node has no limit. In the last row, one holder has 50 Mbit/s and two have 200. Figures are medians
 of `--rounds` pulls, each with a new image. The row with one holder is the baseline.
 
-Usage: python -m bench.several_holders [--rounds 3]; needs root and `make setup`.
+Usage: python -m bench.dataplane.several_holders [--rounds 3]; needs root and `make setup`.
 """
 
 import argparse

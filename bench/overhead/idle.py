@@ -6,7 +6,7 @@ time of each thread comes from /proc. `web hub` contains the directory, the stor
 `others` gevent's helper threads and the master process. The CPU time of the directory is the difference between the two
 measurements of the web hub. With `--engine serf`, the node uses a Serf agent.
 
-Run it: `python -m bench.idle`.
+Run it: `python -m bench.overhead.idle`.
 """
 
 # ruff: noqa: E402 - gevent first
@@ -20,10 +20,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from bench.crowd import Crowd
 from bench.dataplane.measure import resident_megabytes
-from bench.nodes import LoopbackNode, cpu_seconds, wait_for
+from bench.overhead.crowd import Crowd
 from tests.images import TestImage, build_image, write_layout
+from tests.real.loopback import LoopbackNode, cpu_seconds, wait_for
 from tests.real.serf_agent import SerfAgent
 
 _IMAGE_EVERY_S = 600.0
@@ -106,7 +106,7 @@ def in_crowd(node: LoopbackNode, images: dict[str, TestImage], size: int, engine
 
 def main() -> None:
     """Run the benchmark and print the figures."""
-    parser = argparse.ArgumentParser(prog="python -m bench.idle", description=__doc__.partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m bench.overhead.idle", description=__doc__.partition("\n")[0])
     parser.add_argument("--size", type=int, default=500)
     parser.add_argument("--images", type=int, default=12)
     parser.add_argument("--seconds", type=int, default=180)

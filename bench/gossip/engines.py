@@ -14,7 +14,7 @@ A cluster of `--simulated` nodes (500) is too large for one machine, so its time
 uses memberlist's timing, without the additional 1 to 3 s for which an agent delays events about members. `python -m
 bench.idle` measures the resource usage of one node in such a cluster.
 
-Run it on an idle machine: `python -m bench.engines`.
+Run it on an idle machine: `python -m bench.gossip.engines`.
 """
 
 import argparse
@@ -29,12 +29,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.dataplane.measure import resident_megabytes
-from bench.nodes import LoopbackNode, cpu_seconds, wait_for
 from gossip.membership import Member, MemberState
 from gossip.swim.settings import LAN, Settings
 from tests.clusters.acquainted import acquaint
 from tests.gossip.simulate import Simulation
 from tests.images import build_image, write_layout
+from tests.real.loopback import LoopbackNode, cpu_seconds, wait_for
 from tests.real.serf_agent import SerfAgent
 
 _GOSSIP_PORT = 7946
@@ -212,7 +212,7 @@ def _shares(seconds: Iterable[float]) -> str:
 
 def main() -> None:
     """Run the benchmark and print the figures."""
-    parser = argparse.ArgumentParser(prog="python -m bench.engines", description=__doc__.partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m bench.gossip.engines", description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--changes", type=int, default=20)
     parser.add_argument("--agents", type=int, default=0)

@@ -9,7 +9,7 @@ Method: two nodes with real containerds that discard layers pull images from a r
 - *Lost in repeated pulls*: each pull is cancelled after its first layer, and repeated at once, while the collector
   deletes what the first attempt has left.
 
-Run it on an idle machine, as root and after `make setup`: `python -m bench.keeping [--containerd LABEL]…`.
+Run it on an idle machine, as root and after `make setup`: `python -m bench.retention.cost [--containerd LABEL]…`.
 The exit code is 1 if a layer was lost.
 """
 
@@ -119,7 +119,7 @@ def lost_in_repeated_pulls(lab: Lab, pulls: int) -> int:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.keeping", description=__doc__.partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m bench.retention.cost", description=__doc__.partition("\n")[0])
     parser.add_argument("--containerd", action="append", choices=known_releases(), help="default: 1.6 and 2")
     parser.add_argument("--pulls", type=int, default=100, help="number of pulls for each figure")
     options = parser.parse_args()

@@ -14,7 +14,7 @@ moment, and `formed` is the time until all know each other. Measurements start a
   false    living members that any node marked as failed
   CPU, MB  CPU time of the whole run, and peak memory of this process
 
-Usage: python -m bench.cluster [--nodes N ...] [--loss SHARE] [--seed N] [--storm] [--kills N]
+Usage: python -m bench.gossip.cluster [--nodes N ...] [--loss SHARE] [--seed N] [--storm] [--kills N]
 """
 
 import argparse
@@ -191,7 +191,7 @@ class Run:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the simulations and print the table."""
-    parser = argparse.ArgumentParser(prog="python -m bench.cluster", description="Measure simulated clusters.")
+    parser = argparse.ArgumentParser(prog="python -m bench.gossip.cluster", description="Measure simulated clusters.")
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100], metavar="N", help="sizes (default: 10 100)")
     parser.add_argument("--loss", type=float, default=0.0, help="share of the datagrams that are lost (default: 0)")
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same run (default: 1)")

@@ -1,0 +1,1 @@
+"""Measures what it costs to keep the layers that containerd discards."""

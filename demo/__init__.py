@@ -1,0 +1,1 @@
+"""The demonstrations: `make run`, `make demo`, and the picture of `make screenshots`."""
