@@ -16,7 +16,7 @@ from app import __version__
 PLUGIN = "kubectl rykte"
 #: The commands with what `rykte --help` says of them. Each has a module of its name in `app/commands`.
 _FOR_CLUSTERS = {
-    "status": "Show whether the nodes are well, and how much traffic they save.",
+    "status": "Show whether the nodes are healthy, and how much traffic they save.",
     "pulls": "Show the running and the latest pulls, or why one of them was slow.",
     "images": "List the images, and how many nodes have each.",
     "explain": "Show whether an image would come from peers, and if not, why.",

@@ -4,7 +4,7 @@ A limit on its bytes is not enough: `{},` has three bytes, but takes 72 when it 
 """
 
 #: A decoded value takes up to 250 bytes. The list of 5,000 images has 35,000 values.
-MOST_VALUES = 100_000
+MAX_VALUES = 100_000
 
 
 def count_values(text: bytes) -> int:

@@ -23,11 +23,11 @@ def least_needed(table: Mapping[K, V], need: Callable[[V], int]) -> K:
 
 
 class LimitedDict(OrderedDict[K, V]):
-    """Holds at most `most` entries. A new one replaces the one that was set longest ago; see `least_needed`."""
+    """Holds at most `maximum` entries. A new one replaces the one that was set longest ago; see `least_needed`."""
 
-    def __init__(self, most: int, need: Callable[[V], int] = lambda _value: 0) -> None:
+    def __init__(self, maximum: int, need: Callable[[V], int] = lambda _value: 0) -> None:
         super().__init__()
-        self._most = most
+        self._most = maximum
         self._need = need
 
     def __setitem__(self, key: K, value: V) -> None:

@@ -220,8 +220,8 @@ class SocketLoop:
         counts = Counter(each.client for each in self._streams.values() if each.client)
         if counts.total() < self._settings.stream_limit:
             return True
-        ((busiest, most),) = counts.most_common(1)
-        if counts[client] + 1 >= most:
+        ((busiest, maximum),) = counts.most_common(1)
+        if counts[client] + 1 >= maximum:
             return False
         oldest = next(each for each in self._streams.values() if each.client == busiest)
         self._fail(oldest.number, ConnectionAbortedError("too many streams"))

@@ -20,7 +20,7 @@ from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.key import Digest
 from app.registry.content import ContentHandler
-from app.registry.record import Recorder
+from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.server.master import serve
 from app.server.worker import StartError
@@ -61,7 +61,7 @@ class FakeService:
         self._ready = False
         content = ContentHandler(
             [LocalSource(store, Verifier(store, metrics))],
-            Recorder(metrics, ["docker.io"]),
+            RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
             lambda _key, _is_manifest: None,
             Uploads(metrics),

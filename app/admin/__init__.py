@@ -4,6 +4,6 @@
 - Each node makes reports about itself (`reports.py`, `progress.py`). The node that is asked collects those of its peers
   while somebody looks (`collector.py`), and merges them (`overview.py`). `bounds.py` limits their size.
 - `causes.py` says where the time of a pull has gone, in the words of `units.py`. `rollouts.py` does so for a rollout.
-- `logbooks.py` gives the figures and latest pulls to neighbours, so that they outlive the mirror.
+- `pull_history.py` gives the figures and latest pulls to neighbours, so that they outlive the mirror.
 - `status.py` and `explain.py` answer from what this node knows, and from a few requests for content.
 """

@@ -10,7 +10,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin import overview
-from app.admin.collector import Cluster, Collected, Collector, Post
+from app.admin.collector import Cluster, CollectedReport, Collector, PostToPeer
 from app.admin.documents import (
     Document,
     ExaminationInfo,
@@ -25,7 +25,7 @@ from app.admin.documents import (
     Status,
 )
 from app.admin.explain import Explainer
-from app.admin.reports import Holdings, StateReport
+from app.admin.reports import ImagesReport, StateReport
 from app.admin.status import NodeStatus
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.messages import BadMessage
@@ -79,8 +79,8 @@ class OneImage(Scope, frozen=True, kw_only=True):
 class OwnReports(Protocol):
     """See `Reports`."""
 
-    def report(self, most_finished: int, for_peer: bool, /) -> StateReport: ...
-    def holdings(self, most_finished: int, for_peer: bool, /) -> Holdings: ...
+    def report(self, max_finished: int, for_peer: bool, /) -> StateReport: ...
+    def holdings(self, max_finished: int, for_peer: bool, /) -> ImagesReport: ...
 
 
 @dataclass(kw_only=True, eq=False)
@@ -91,7 +91,7 @@ class Api:
     examine: Callable[[], Mapping[str, Any]]
     own: OwnReports
     cluster: Cluster
-    post: Post
+    post: PostToPeer
     explainer: Explainer
     clock: Callable[[], float] = time.monotonic
     wall_clock: Callable[[], float] = time.time
@@ -101,7 +101,7 @@ class Api:
         self._reports = Collector(
             "state", StateReport, self.own.report, *others, 0.5, lambda report: bool(report.running)
         )
-        self._holdings = Collector("images", Holdings, self.own.holdings, *others, 2.0)
+        self._holdings = Collector("images", ImagesReport, self.own.holdings, *others, 2.0)
         self._examinations = Collector(
             "doctor", ExaminationInfo, lambda *_: self.doctor(Parameters()), *others, 2.0, timeout_s=_EXAMINATION_S
         )
@@ -139,7 +139,7 @@ class Api:
         """The rollout that a pull belongs to."""
         return self._find(overview.find_rollout, asked)
 
-    def _find(self, find: Callable[[Sequence[Collected[StateReport]], str], T | None], asked: OnePull) -> T:
+    def _find(self, find: Callable[[Sequence[CollectedReport[StateReport]], str], T | None], asked: OnePull) -> T:
         # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
         if found := find(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
             return found
@@ -202,7 +202,7 @@ def types_of(operation: Callable[[Api, Any], Document]) -> tuple[type[Parameters
     return parameters, response
 
 
-def _collect(collector: Collector[T], asked: Scope) -> list[Collected[T]]:
+def _collect(collector: Collector[T], asked: Scope) -> list[CollectedReport[T]]:
     _check_started(collector)
     return collector.collect(asked.wait) if asked.scope == "cluster" else [collector.own()]
 

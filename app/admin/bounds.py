@@ -10,24 +10,24 @@ import msgspec
 from msgspec.structs import force_setattr, replace
 
 from app.admin.documents import Document, PullInfo, to_json
-from app.json_size import MOST_VALUES, count_values
+from app.json_size import MAX_VALUES, count_values
 
 #: A longer text of a peer is cut. The doctor's longest sentences have about 400 characters.
-MOST_CHARACTERS = 2000
+MAX_CHARACTERS = 2000
 #: The list of 5,000 nodes has about 2 MB, and as much again for a finding on each.
-MOST_RESPONSE_BYTES = 12_000_000
+MAX_RESPONSE_BYTES = 12_000_000
 
 T = TypeVar("T", bound=Document)
 
 
 class TooLarge(ValueError):
-    """A document has more than `MOST_VALUES` values."""
+    """A document has more than `MAX_VALUES` values."""
 
 
 def read_document(body: bytes, kind: type[T]) -> T:
     """Decode a peer's document, and cut its long texts. Raises `TooLarge`, `ValueError` or `RecursionError`."""
-    if count_values(body) > MOST_VALUES:
-        raise TooLarge(f"it has more than {MOST_VALUES} values")
+    if count_values(body) > MAX_VALUES:
+        raise TooLarge(f"it has more than {MAX_VALUES} values")
     document: T = _cut(msgspec.json.decode(body, type=kind))
     return document
 
@@ -35,7 +35,7 @@ def read_document(body: bytes, kind: type[T]) -> T:
 def _cut(value: Any) -> Any:
     """Return the value without long texts. Changes documents in place, so nobody else may have them yet."""
     if isinstance(value, str):
-        return value if len(value) <= MOST_CHARACTERS else f"{value[: MOST_CHARACTERS - 3]}..."
+        return value if len(value) <= MAX_CHARACTERS else f"{value[: MAX_CHARACTERS - 3]}..."
     if isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
             force_setattr(value, name, _cut(getattr(value, name)))
@@ -46,20 +46,20 @@ def _cut(value: Any) -> Any:
     return value
 
 
-def fit_entries(entries: Sequence[T], most_bytes: int, shorten: Callable[[T], T]) -> list[T]:
-    """Return a list that has at most `most_bytes` as JSON, and few enough values for `read_document`.
+def fit_entries(entries: Sequence[T], max_bytes: int, shorten: Callable[[T], T]) -> list[T]:
+    """Return a list that has at most `max_bytes` as JSON, and few enough values for `read_document`.
 
     The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
     goes first.
     """
-    value_bytes = most_bytes / (0.8 * MOST_VALUES)  # a fifth of the values is left for the rest of the document
+    value_bytes = max_bytes / (0.8 * MAX_VALUES)  # a fifth of the values is left for the rest of the document
 
     def size(entry: T) -> float:
         text = to_json(entry) + b","
         return max(len(text), value_bytes * count_values(text))
 
     kept, sizes = dict(enumerate(entries)), list(map(size, entries))
-    excess = sum(sizes) - most_bytes
+    excess = sum(sizes) - max_bytes
     waiting = sorted(kept, key=sizes.__getitem__)
     while excess > 0 and waiting:
         at = waiting.pop()
@@ -73,13 +73,13 @@ def fit_entries(entries: Sequence[T], most_bytes: int, shorten: Callable[[T], T]
     return list(kept.values())
 
 
-def fit_pulls(pulls: Sequence[PullInfo], most_bytes: int) -> list[PullInfo]:
+def fit_pulls(pulls: Sequence[PullInfo], max_bytes: int) -> list[PullInfo]:
     """See `fit_entries`. The largest pulls lose their parts, and keep their sums."""
-    return fit_entries(pulls, most_bytes, lambda pull: replace(pull, parts=[]))
+    return fit_entries(pulls, max_bytes, lambda pull: replace(pull, parts=[]))
 
 
-def fit_response(response: T, most_bytes: int = MOST_RESPONSE_BYTES) -> tuple[T, int]:
-    """Leave out the largest entries of the response's lists, until these have at most `most_bytes` as JSON.
+def fit_response(response: T, max_bytes: int = MAX_RESPONSE_BYTES) -> tuple[T, int]:
+    """Leave out the largest entries of the response's lists, until these have at most `max_bytes` as JSON.
 
     Returns the response, and the number of entries that were left out. The largest go first, so that a few nodes with
     huge reports can't push out all others.
@@ -87,7 +87,7 @@ def fit_response(response: T, most_bytes: int = MOST_RESPONSE_BYTES) -> tuple[T,
     lists = {name: value for name in response.__struct_fields__ if isinstance(value := getattr(response, name), list)}
     # One entry at a time, since entries can share texts, and so be much larger as JSON than in memory.
     sizes = [(len(to_json(each)) + 1, name, at) for name, entries in lists.items() for at, each in enumerate(entries)]
-    excess, dropped = sum(size for size, _, _ in sizes) - most_bytes, set()
+    excess, dropped = sum(size for size, _, _ in sizes) - max_bytes, set()
     if excess <= 0:
         return response, 0
     sizes.sort()

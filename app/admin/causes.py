@@ -14,7 +14,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
 from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
 from app.source import PIECE_BYTES
@@ -110,7 +110,7 @@ class _Inquiry:
             if failover_s > _FAILOVER_SHARE * pull.seconds:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
-        moving_s, registry_s = _moving_s(_stretches(pull)), _moving_s(_stretches(pull, "registry"))
+        moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
         steps: list[tuple[float, Callable[[], str]]] = [
             (pull.resolving_s, lambda: "the tag" + ", which the registry resolves" * (pull.resolver == "registry")),
             (
@@ -133,29 +133,29 @@ class _Inquiry:
 
     def _slow_receiver(self) -> str:
         """Return a sentence if several senders had the image, and all were much slower than for other nodes."""
-        pull, stretches = self._pull, _layer_stretches(self._pull)
-        by_sender: defaultdict[str, list[StretchInfo]] = defaultdict(list)
-        for each in stretches:
+        pull, segments = self._pull, _layer_segments(self._pull)
+        by_sender: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
+        for each in segments:
             if each.source == "registry" or len(each.peers) == 1:
                 by_sender[_senders([each])].append(each)
         sampled = [its for its in by_sender.values() if _moving_s(its) >= _MIN_SAMPLE_S]
-        if len(sampled) < 2 or _stalled_s(stretches) or self._suppliers((0, pull.seconds), 0.5):
+        if len(sampled) < 2 or _stalled_s(segments) or self._suppliers((0, pull.seconds), 0.5):
             return ""
-        if any(_intake(stretches, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
+        if any(_peak_rate(segments, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
             return ""
         (best, other), node = self._fastest(None), join_names([pull.node])
         return (
-            f"{node} got only {rate(_speed(stretches))} from all its senders ({_senders(stretches)}), while"
+            f"{node} got only {rate(_speed(segments))} from all its senders ({_senders(segments)}), while"
             f" {join_names([other])} got {rate(best)}: check the network and the load of {node}."
         )
 
     def _hand_back(self) -> str:
-        parts = [part for part in self._pull.parts if part.why == "deadline"]
-        if not (rest := [each for part in parts for each in part.stretches[-1:] if each.source == "registry"]):
+        parts = [part for part in self._pull.parts if part.fallback_reason == "deadline"]
+        if not (rest := [each for part in parts for each in part.segments[-1:] if each.source == "registry"]):
             return ""
         at_s = min(each.began_s for each in rest)
-        rest = [each for each in _stretches(self._pull, "registry") if each.ended_s >= at_s]
-        sent = [each for each in _stretches(self._pull, "peers") if each.began_s < at_s]
+        rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
+        sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
         before = f"{_senders(sent)} had sent only {size(_bytes(sent))}" if sent else "no peer had delivered"
         return (
             f"After {duration(at_s)}, {before}{self._origin((0, at_s))}. So the mirror left the rest to the registry,"
@@ -165,8 +165,8 @@ class _Inquiry:
     def _waiting(self) -> str:
         pull = self._pull
         requested = [each for each in pull.parts if each.requested_s is not None] or pull.parts
-        part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.stretches))
-        source = f" from {_senders(part.stretches)}" if part.stretches else ""
+        part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.segments))
+        source = f" from {_senders(part.segments)}" if part.segments else ""
         if part.source == "registry":
             source = f" that was left to the registry{_reason(part)}"
         origin = self._origin((part.requested_s or 0.0, _end_s(pull, part)))
@@ -174,30 +174,30 @@ class _Inquiry:
 
     def _from_registry(self) -> str:
         largest = max(self._pull.parts, key=lambda part: part.from_registry)
-        return f"the download: the registry sent {self._amount(_stretches(self._pull, 'registry'))}{_reason(largest)}"
+        return f"the download: the registry sent {self._amount(_segments(self._pull, 'registry'))}{_reason(largest)}"
 
     def _from_peers(self) -> str:
-        stretches = _stretches(self._pull, "peers")
+        segments = _segments(self._pull, "peers")
         # The sender of a manifest or config would look like one of the causes.
-        stretches = [each for each in _layer_stretches(self._pull) if each.source == "peers"] or stretches
+        segments = [each for each in _layer_segments(self._pull) if each.source == "peers"] or segments
         times: Counter[str] = Counter()
-        for each in stretches:
+        for each in segments:
             times.update(dict.fromkeys(each.peers, round(1000 * (each.ended_s - each.began_s))))
         main = [name for name, ms in times.most_common(1) if ms >= _MAIN_SHARE * times.total()]
-        alone, rest = [it for it in stretches if it.peers == main], [it for it in stretches if it.peers != main]
+        alone, rest = [it for it in segments if it.peers == main], [it for it in segments if it.peers != main]
         is_slow = main and 0 < _speed(alone) <= _MAX_SLOW_SHARE * _solid_speed(rest)
         longest = f"; {main[0]} took longest, with {self._amount(alone)}" if is_slow else ""
-        period = min((it.began_s for it in stretches), default=0), max((it.ended_s for it in stretches), default=0)
-        return f"the download: {_senders(stretches)} sent {self._amount(stretches)}{self._origin(period) or longest}"
+        period = min((it.began_s for it in segments), default=0), max((it.ended_s for it in segments), default=0)
+        return f"the download: {_senders(segments)} sent {self._amount(segments)}{self._origin(period) or longest}"
 
-    def _amount(self, stretches: Sequence[StretchInfo]) -> str:
-        """Return the bytes of the stretches, and their speed together. A slow registry is compared with other pulls."""
-        count, speed = _bytes(stretches), _speed(stretches)
+    def _amount(self, segments: Sequence[SegmentInfo]) -> str:
+        """Return the bytes of the segments, and their speed together. A slow registry is compared with other pulls."""
+        count, speed = _bytes(segments), _speed(segments)
         text = f"{size(count)} at {rate(speed)}" if speed else size(count)
-        if not _solid_speed(stretches) or any(each.source == "peers" for each in stretches):
+        if not _solid_speed(segments) or any(each.source == "peers" for each in segments):
             return text
         (best, node), usual = self._fastest("registry"), self._usual_speed()
-        if stalled_s := _stalled_s(stretches):  # another node may have been fast only before or after it
+        if stalled_s := _stalled_s(segments):  # another node may have been fast only before or after it
             text = f"{text} (it stalled for {duration(stalled_s)})"
         elif max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
             return f"{text}, although {join_names([node])} got {rate(best)} from it"
@@ -206,13 +206,13 @@ class _Inquiry:
     def _fastest(self, source: str | None) -> tuple[float, str]:
         """Return the highest speed at which a node has got the image from this source, and that node."""
         herd = chain([self._pull], *self._herd.values())
-        return max((_solid_speed(_stretches(each, source)), each.node) for each in herd)
+        return max((_solid_speed(_segments(each, source)), each.node) for each in herd)
 
     def _usual_speed(self) -> float:
         """Return the median of what earlier pulls have got from the same registry, or 0."""
         earlier = (each for each in self._others if each.began_at + each.seconds < self._pull.began_at)
         timed = (each for each in earlier if each.took_s and _registry(each) == _registry(self._pull))
-        return median([speed for each in timed if (speed := _solid_speed(_stretches(each, "registry")))] or [0.0])
+        return median([speed for each in timed if (speed := _solid_speed(_segments(each, "registry")))] or [0.0])
 
     # -- the suppliers --
 
@@ -227,9 +227,14 @@ class _Inquiry:
         """
         min_s, found = min_share * (period[1] - period[0]), []
         left = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
-        wanted = {part.digest for part in self._pull.parts if part.why != "first" and part.state != "present"}
+        wanted = {
+            part.digest for part in self._pull.parts if part.fallback_reason != "first" and part.state != "present"
+        }
         parts = ((node, part) for node, its in left.items() for each in its for part in each.parts)
-        names = [*_peers(self._pull), *(node for node, part in parts if part.why == "first" and part.digest in wanted)]
+        names = [
+            *_peers(self._pull),
+            *(node for node, part in parts if part.fallback_reason == "first" and part.digest in wanted),
+        ]
         while names:
             for each in left.pop(names.pop(), ()):
                 found.append(each)
@@ -248,13 +253,13 @@ class _Inquiry:
         if inflow := [each for node in receivers for each in inflows[node]]:
             sent = f"{_senders(inflow)} sent {join_names(receivers)} {self._amount(inflow)}"
             return f". The image was still on its way: {sent}"
-        roots = {each.node for each in suppliers if any(part.why == "first" for part in each.parts)}
+        roots = {each.node for each in suppliers if any(part.fallback_reason == "first" for part in each.parts)}
         return f". Meanwhile, {join_names(list(roots or nodes))} waited for {'the registry' if roots else 'it too'}"
 
-    def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[StretchInfo]:
+    def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[SegmentInfo]:
         """Yield what a supplier was getting in the period, but not from the nodes `inside`."""
         shift_s = supplier.began_at - self._pull.began_at
-        for each in _layer_stretches(supplier):
+        for each in _layer_segments(supplier):
             peers, began_s, ended_s = sorted(set(each.peers) - inside), each.began_s + shift_s, each.ended_s + shift_s
             if (peers or each.source == "registry") and began_s < period[1] and ended_s > period[0]:
                 yield replace(each, peers=peers, began_s=began_s, ended_s=ended_s)
@@ -295,7 +300,7 @@ def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
     if reason == "replaced":
         losses = (each for part in pull.parts for each in part.latest_failovers)
         is_new = any(each.reason == reason and abs(each.at_s - at_s) < _MAX_TAKEOVER_S for each in losses)
-        return is_new or any(each.began_s < at_s < each.ended_s for each in _stretches(pull, "registry"))
+        return is_new or any(each.began_s < at_s < each.ended_s for each in _segments(pull, "registry"))
     lacked = any(part.digest == digest and 0 < at_s < _end_s(pull, part) for part in pull.parts)
     return lacked and pull.took_s is not None and reason in ("stalled", "closed")
 
@@ -307,15 +312,15 @@ def _seen(pull: PullInfo, failover: Failover) -> str:
 
 def _cost_s(pull: PullInfo, part: PartInfo, failover: Failover) -> float:
     """Return the rest of the part's time. If the peer had sent nothing, return only the wait for that peer."""
-    before = [each for each in part.stretches if each.ended_s <= failover.at_s]
+    before = [each for each in part.segments if each.ended_s <= failover.at_s]
     return _end_s(pull, part) - before[-1].ended_s if before else failover.at_s - (part.requested_s or 0.0)
 
 
 def _sequel(part: PartInfo, failover: Failover) -> str:
     """Return who has sent the rest. It has no speed, since the first bytes after a pause are seen in one piece."""
-    if not (rest := [each for each in part.stretches if each.ended_s > failover.at_s]):
+    if not (rest := [each for each in part.segments if each.ended_s > failover.at_s]):
         return ""
-    seconds, other = rest[-1].ended_s - failover.at_s, "other " * (len(rest) < len(part.stretches))
+    seconds, other = rest[-1].ended_s - failover.at_s, "other " * (len(rest) < len(part.segments))
     which = f"the {part.kind}'s {other}" if part.state == "complete" else "another "
     pause_s = seconds - _moving_s(rest)
     waiting = f", with {duration(pause_s)} of waiting" if pause_s >= 1 else ""
@@ -327,65 +332,65 @@ def _registry(pull: PullInfo) -> str:
 
 
 def _reason(part: PartInfo) -> str:
-    return f" ({part.why_text})" if part.why_text else ""
+    return f" ({part.fallback_text})" if part.fallback_text else ""
 
 
 def _end_s(pull: PullInfo, part: PartInfo) -> float:
     if part.state not in ("complete", "present"):
         return pull.seconds
-    return part.stretches[-1].ended_s if part.stretches else part.requested_s or 0.0
+    return part.segments[-1].ended_s if part.segments else part.requested_s or 0.0
 
 
-def _stretches(pull: PullInfo, source: str | None = None) -> list[StretchInfo]:
-    return [each for part in pull.parts for each in part.stretches if source in (None, each.source)]
+def _segments(pull: PullInfo, source: str | None = None) -> list[SegmentInfo]:
+    return [each for part in pull.parts for each in part.segments if source in (None, each.source)]
 
 
-def _layer_stretches(pull: PullInfo) -> list[StretchInfo]:
-    return [each for part in pull.parts if part.kind == "layer" for each in part.stretches]
+def _layer_segments(pull: PullInfo) -> list[SegmentInfo]:
+    return [each for part in pull.parts if part.kind == "layer" for each in part.segments]
 
 
 def _peers(pull: PullInfo) -> list[str]:
-    return [name for each in _layer_stretches(pull) for name in each.peers]
+    return [name for each in _layer_segments(pull) for name in each.peers]
 
 
-def _senders(stretches: Iterable[StretchInfo]) -> str:
-    names = {name for each in stretches for name in (each.peers if each.source == "peers" else ["the registry"])}
+def _senders(segments: Iterable[SegmentInfo]) -> str:
+    names = {name for each in segments for name in (each.peers if each.source == "peers" else ["the registry"])}
     return join_names(list(names)) or "a peer"
 
 
-def _bytes(stretches: Iterable[StretchInfo]) -> int:
-    return sum(each.bytes for each in stretches)
+def _bytes(segments: Iterable[SegmentInfo]) -> int:
+    return sum(each.bytes for each in segments)
 
 
-def _speed(stretches: Sequence[StretchInfo]) -> float:
-    seconds = _moving_s(stretches)
-    return _bytes(stretches) / seconds if seconds else 0.0
+def _speed(segments: Sequence[SegmentInfo]) -> float:
+    seconds = _moving_s(segments)
+    return _bytes(segments) / seconds if seconds else 0.0
 
 
-def _solid_speed(stretches: Sequence[StretchInfo]) -> float:
-    """Return the speed, or 0 if the stretches are too small to compare it."""
-    is_solid = _bytes(stretches) >= _MIN_COMPARED_BYTES or _moving_s(stretches) >= _MIN_COMPARED_S
-    return _speed(stretches) if is_solid else 0.0
+def _solid_speed(segments: Sequence[SegmentInfo]) -> float:
+    """Return the speed, or 0 if the segments are too small to compare it."""
+    is_solid = _bytes(segments) >= _MIN_COMPARED_BYTES or _moving_s(segments) >= _MIN_COMPARED_S
+    return _speed(segments) if is_solid else 0.0
 
 
-def _intake(stretches: Sequence[StretchInfo], during: Sequence[StretchInfo]) -> float:
-    """Return the speed of all stretches together, from the first to the last byte of those in `during`."""
+def _peak_rate(segments: Sequence[SegmentInfo], during: Sequence[SegmentInfo]) -> float:
+    """Return the speed of all segments together, from the first to the last byte of those in `during`."""
     began_s, ended_s = min(each.began_s for each in during), max(each.ended_s for each in during)
-    shares = (_speed([it]) * max(0.0, min(ended_s, it.ended_s) - max(began_s, it.began_s)) for it in stretches)
+    shares = (_speed([it]) * max(0.0, min(ended_s, it.ended_s) - max(began_s, it.began_s)) for it in segments)
     return sum(shares) / (ended_s - began_s)
 
 
-def _stalled_s(stretches: Sequence[StretchInfo]) -> float:
-    """Return for how long all stretches stood still at once. 0 if that may only be because bytes are seen in pieces."""
-    before = ((each.began_s, each.began_s + each.gap[1]) for each in stretches)
-    after = ((each.began_s + sum(each.gap), each.ended_s) for each in stretches)
-    seconds = _moving_s(stretches) - _covered_s(chain(before, after))
-    unseen = PIECE_BYTES * sum(each.gap[0] > 0 for each in stretches)
-    return seconds if seconds >= _MIN_SAMPLE_S and unseen < _MAX_SLOW_SHARE * seconds * _speed(stretches) else 0.0
+def _stalled_s(segments: Sequence[SegmentInfo]) -> float:
+    """Return for how long all segments stood still at once. 0 if that may only be because bytes are seen in pieces."""
+    before = ((each.began_s, each.began_s + each.gap[1]) for each in segments)
+    after = ((each.began_s + sum(each.gap), each.ended_s) for each in segments)
+    seconds = _moving_s(segments) - _covered_s(chain(before, after))
+    unseen = PIECE_BYTES * sum(each.gap[0] > 0 for each in segments)
+    return seconds if seconds >= _MIN_SAMPLE_S and unseen < _MAX_SLOW_SHARE * seconds * _speed(segments) else 0.0
 
 
-def _moving_s(stretches: Iterable[StretchInfo]) -> float:
-    return _covered_s((each.began_s, each.ended_s) for each in stretches)
+def _moving_s(segments: Iterable[SegmentInfo]) -> float:
+    return _covered_s((each.began_s, each.ended_s) for each in segments)
 
 
 def _covered_s(periods: Iterable[_Period]) -> float:

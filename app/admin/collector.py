@@ -31,13 +31,13 @@ PREFIX = "/_rykte/v1/reports"
 _AT_ONCE, _PER_S = 64, 200
 _TIMEOUT_S = 2.0
 #: The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for an invalid report.
-MOST_REPORT_BYTES = 2 * 1024 * 1024
+MAX_REPORT_BYTES = 2 * 1024 * 1024
 #: Memory for the reports of all peers: about 240,000 copies of images. If it is full, the largest reports are dropped.
-_MOST_KEPT_BYTES = 100_000_000
+_MAX_KEPT_BYTES = 100_000_000
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
 _DROPPED_S = 60.0
-#: A look does not wait for a node that was silent this recently. An older silence says nothing about the present.
-_SILENT_S = 5.0
+#: A look does not wait for a node that was unreachable this recently. An older silence says nothing about the present.
+_UNREACHABLE_TTL_S = 5.0
 #: All nodes together report this many finished pulls, but each at least one.
 _FINISHED = 500
 #: If nobody has looked for this long, the reports are dropped.
@@ -50,10 +50,10 @@ class ReportRequest(PeerMessage, frozen=True):
     """Asks for a report. If its hash is `known`, the response is empty."""
 
     known: Name = ""
-    most_finished: Count = 0
+    max_finished: Count = 0
 
 
-class Post(Protocol):
+class PostToPeer(Protocol):
     """See `Peers.post`."""
 
     def __call__(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float, /) -> bytes: ...
@@ -69,7 +69,7 @@ class Cluster(Protocol):
 
 
 @dataclass(eq=False, slots=True)
-class Collected(Generic[T]):
+class CollectedReport(Generic[T]):
     """What is known about one node. If there is no `report`, `state` and `problem` say why."""
 
     member: Member
@@ -95,16 +95,16 @@ class Collector(Generic[T]):
     kind: type[T]
     make: Callable[[int, bool], T]
     cluster: Cluster
-    post: Post
+    post: PostToPeer
     clock: Callable[[], float]
     fresh_s: float
     is_busy: Callable[[T], bool] = lambda _report: False
-    most_kept_bytes: int = _MOST_KEPT_BYTES
+    max_kept_bytes: int = _MAX_KEPT_BYTES
     timeout_s: float = _TIMEOUT_S
     _kept_bytes: int = field(default=0, init=False)  # may be too high, but never too low
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
-    _peers: dict[str, Collected[T]] = field(default_factory=dict, init=False)
-    _queue: deque[Collected[T]] = field(default_factory=deque, init=False)
+    _peers: dict[str, CollectedReport[T]] = field(default_factory=dict, init=False)
+    _queue: deque[CollectedReport[T]] = field(default_factory=deque, init=False)
     _workers: Group = field(default_factory=Group, init=False)
     _dropping: "Greenlet[..., None] | None" = field(default=None, init=False)
 
@@ -112,23 +112,23 @@ class Collector(Generic[T]):
         """Respond to a peer's `ReportRequest`. Raises `BadMessage`."""
         ask: ReportRequest = parse_message(body, ReportRequest)
         with self._answering:  # `make` may let other requests run, and each would hold a half-made report
-            report = to_json(self.make(ask.most_finished, True))
+            report = to_json(self.make(ask.max_finished, True))
         return b"" if _hash(report) == ask.known else report
 
-    def own(self) -> Collected[T]:
-        return Collected(self.cluster.local(), self.make(_FINISHED, False))
+    def own(self) -> CollectedReport[T]:
+        return CollectedReport(self.cluster.local(), self.make(_FINISHED, False))
 
-    def collect(self, wait_s: float) -> list[Collected[T]]:
-        """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for those that were silent."""
+    def collect(self, wait_s: float) -> list[CollectedReport[T]]:
+        """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones."""
         peers = self._update_peers()
         now = self.clock()
         self._ask_those_due(peers, now)
         for each in peers:
-            if each.asking is not None and each.state is not NodeState.SILENT and self.clock() < now + wait_s:
+            if each.asking is not None and each.state is not NodeState.UNREACHABLE and self.clock() < now + wait_s:
                 each.asking.wait(now + wait_s - self.clock())
         return [self.own(), *peers]
 
-    def _ask_those_due(self, peers: list[Collected[T]], now: float) -> None:
+    def _ask_those_due(self, peers: list[CollectedReport[T]], now: float) -> None:
         """Queue a request for each peer whose turn has come. Busy ones come first, and more often."""
         busy = {each for each in peers if each.report is not None and self.is_busy(each.report)}
         for each in peers:
@@ -136,7 +136,7 @@ class Collector(Generic[T]):
             is_due = now - each.asked_at > max(self.fresh_s, turn_s) and now - each.dropped_at > _DROPPED_S
             if each.member.state.takes_part and each.asking is None and is_due:
                 each.asking = Event()
-                if each.state is NodeState.SILENT and now - each.asked_at > max(_SILENT_S, 2 * turn_s):
+                if each.state is NodeState.UNREACHABLE and now - each.asked_at > max(_UNREACHABLE_TTL_S, 2 * turn_s):
                     _set_missing(each, NodeState.PENDING, None)
                 (self._queue.appendleft if each in busy else self._queue.append)(each)
         working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
@@ -149,12 +149,12 @@ class Collector(Generic[T]):
         if self._dropping is not None:
             self._dropping.kill()
 
-    def _update_peers(self) -> list[Collected[T]]:
+    def _update_peers(self) -> list[CollectedReport[T]]:
         if self._dropping is not None:
             self._dropping.kill(block=False)
         self._dropping = gevent.spawn_later(_KEEP_S, self._drop)
         members = _other_mirrors(self.cluster.members(), self.cluster.local())
-        self._peers = {each.name: self._peers.get(each.name) or Collected(each) for each in members}
+        self._peers = {each.name: self._peers.get(each.name) or CollectedReport(each) for each in members}
         for member in members:
             entry = self._peers[member.name]
             entry.member = member
@@ -177,19 +177,19 @@ class Collector(Generic[T]):
                 if asking is not None:
                     asking.set()
 
-    def _ask(self, entry: Collected[T]) -> None:
+    def _ask(self, entry: CollectedReport[T]) -> None:
         ask = ReportRequest(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
         try:
-            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MOST_REPORT_BYTES, self.timeout_s)
+            body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MAX_REPORT_BYTES, self.timeout_s)
             if body or not ask.known:
                 entry.report, entry.known = read_document(body, self.kind), _hash(body)
-                entry.state, entry.problem, entry.memory_bytes = NodeState.WELL, None, _memory_bytes(body)
+                entry.state, entry.problem, entry.memory_bytes = NodeState.HEALTHY, None, _memory_bytes(body)
                 self._make_room(entry.memory_bytes)
         except PeerError as error:
             if isinstance(error, Declined) and error.status < 500:
                 _set_missing(entry, NodeState.OTHER_VERSION, "it is of an older version, which sends no reports")
             else:
-                _set_missing(entry, NodeState.SILENT, str(error).partition(": ")[2])
+                _set_missing(entry, NodeState.UNREACHABLE, str(error).partition(": ")[2])
         except TooLarge:
             self._drop_report(entry)
         except (ValueError, RecursionError) as error:
@@ -197,15 +197,15 @@ class Collector(Generic[T]):
 
     def _make_room(self, added_bytes: int) -> None:
         self._kept_bytes += added_bytes
-        if self._kept_bytes > self.most_kept_bytes:
+        if self._kept_bytes > self.max_kept_bytes:
             kept = [each for each in self._peers.values() if each.report is not None]
             kept.sort(key=lambda each: each.memory_bytes)
             self._kept_bytes = sum(each.memory_bytes for each in kept)
-            while self._kept_bytes > self.most_kept_bytes:
+            while self._kept_bytes > self.max_kept_bytes:
                 self._kept_bytes -= (largest := kept.pop()).memory_bytes
                 self._drop_report(largest)
 
-    def _drop_report(self, entry: Collected[T]) -> None:
+    def _drop_report(self, entry: CollectedReport[T]) -> None:
         entry.dropped_at = self.clock()
         _set_missing(entry, NodeState.WARNING, "its report is too large for this cluster: ask it directly")
 
@@ -215,7 +215,7 @@ def _memory_bytes(body: bytes) -> int:
     return len(body) * (1 if body.isascii() and b"\\u" not in body else 4) + 32 * count_values(body)
 
 
-def _set_missing(entry: Collected[T], state: NodeState, problem: str | None) -> None:
+def _set_missing(entry: CollectedReport[T], state: NodeState, problem: str | None) -> None:
     entry.report, entry.known, entry.state, entry.problem = None, "", state, problem
 
 

@@ -15,12 +15,12 @@ from typing import Annotated, Literal, Self, TypeAlias
 import msgspec
 
 #: The largest number that JavaScript holds exactly.
-MOST = 2**53 - 1
+MAX_SAFE_INTEGER = 2**53 - 1
 #: The header of a response that was too large. It has the number of entries that were left out of its lists.
 LEFT_OUT = "Rykte-Left-Out"
 
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MOST)]
-Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MOST)]
+Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_SAFE_INTEGER)]
+Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_SAFE_INTEGER)]
 
 
 class Document(msgspec.Struct, frozen=True, gc=False):
@@ -64,7 +64,9 @@ class Traffic(Document, frozen=True):
     @classmethod
     def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int, zone_unknown: int = 0) -> Self:
         share = from_peers / (from_peers + from_registries) if from_peers or from_registries else None
-        counts = [min(each, MOST) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)]
+        counts = [
+            min(each, MAX_SAFE_INTEGER) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)
+        ]
         return cls(counts[0], counts[1], counts[2], counts[3], counts[4], share)
 
     @property
@@ -200,7 +202,7 @@ class ExaminationInfo(Document, frozen=True):
 
 
 class ExaminationList(Document, frozen=True):
-    """What the doctors of the nodes find now. A node without a response has the finding `node-silent`."""
+    """What the doctors of the nodes find now. A node without a response has the finding `node-unreachable`."""
 
     nodes: list[ExaminationInfo]
 
@@ -211,19 +213,19 @@ class ExaminationList(Document, frozen=True):
 class NodeState(StrEnum):
     """The state of a node, from the worst to the best.
 
-    `failed`: the gossip has lost it. `silent`: it does not respond. `faulty`: it is not ready, or a doctor has found
-    an error of it. `warning`: that is something less serious, or its report is too large. `other_version`: it
+    `failed`: the gossip has lost it. `unreachable`: it does not respond. `unhealthy`: it is not ready, or a doctor has
+    found an error of it. `warning`: that is something less serious, or its report is too large. `other_version`: it
     responds, but not with a report that this mirror can read. `pending`: it has not been asked yet, or its response is
     on its way.
     """
 
     FAILED = "failed"
-    SILENT = "silent"
-    FAULTY = "faulty"
+    UNREACHABLE = "unreachable"
+    UNHEALTHY = "unhealthy"
     WARNING = "warning"
     OTHER_VERSION = "other_version"
     PENDING = "pending"
-    WELL = "well"
+    HEALTHY = "healthy"
 
 
 class NodeInfo(Document, frozen=True):
@@ -296,7 +298,7 @@ class NodeList(Document, frozen=True):
 # -- pulls --
 
 
-class StretchInfo(Document, frozen=True):
+class SegmentInfo(Document, frozen=True):
     """Bytes of a part from one source. Its times count from the pull's `began_at`, and are exact to 0.2 s.
 
     `peers` are the nodes that have sent them. `gap` is the longest time without new bytes: its seconds, and how long
@@ -330,9 +332,9 @@ class PartInfo(Document, frozen=True):
       `from_peers` and `from_registry` together.
     - `state` is `present` if containerd did not need to download the part, and `failed` if the pull has ended without.
     - `source` is where the latest bytes came from. `peers` are the nodes that have sent bytes, the latest last.
-    - `why` says why it came from the registry, if it did: as a name, and in `why_text` as a sentence.
+    - `fallback_reason` says why it came from the registry, if it did: as a name, and in `fallback_text` as a sentence.
     - `wait_s` is the time from containerd's request to the first byte. `bytes_per_s` is the mean speed, with the wait.
-    - `requested_s` is the time of that request, from the pull's `began_at`. `stretches` are in the order of time.
+    - `requested_s` is the time of that request, from the pull's `began_at`. `segments` are in the order of time.
     - `failovers` counts how often a peer was given up. `latest_failovers` has the details.
     """
 
@@ -346,12 +348,12 @@ class PartInfo(Document, frozen=True):
     from_registry: Count = 0
     peers: list[str] = []
     failovers: Count = 0
-    why: str | None = None
-    why_text: str | None = None
+    fallback_reason: str | None = None
+    fallback_text: str | None = None
     wait_s: Amount | None = None
     bytes_per_s: Amount | None = None
     requested_s: Amount | None = None
-    stretches: Annotated[list[StretchInfo], msgspec.Meta(max_length=16)] = []
+    segments: Annotated[list[SegmentInfo], msgspec.Meta(max_length=16)] = []
     latest_failovers: Annotated[list[Failover], msgspec.Meta(max_length=16)] = []
 
 
@@ -370,7 +372,7 @@ class PullInfo(Document, frozen=True):
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
-    - `parts` is also empty for the largest pulls of a report or logbook that would be too large.
+    - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 
     id: str

@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 from gevent.pool import Pool
 from msgspec.structs import replace
 
-from app.admin.documents import MOST, ExplainedPart, Explanation, Holder, cut_digests
+from app.admin.documents import MAX_SAFE_INTEGER, ExplainedPart, Explanation, Holder, cut_digests
 from app.admin.status import NodeStatus, findings_of
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
@@ -22,15 +22,15 @@ from app.peers.errors import PeerError
 from app.peers.probe import Hit, read_answer, request_of
 from app.peers.tags import node_name
 from app.source import Kind, Query
-from app.upstream.rule import Choice
+from app.upstream.rule import TagRoute
 from gossip.membership import Member
 
 #: So many requests run at once, since a dead member takes a second.
 _AT_ONCE = 16
 #: Of the peers whose filters match, so many are asked for the image, and so many for each of its parts.
-_MOST_HOLDERS, _MOST_ASKED = 64, 8
+_MAX_HOLDERS, _MAX_ASKED = 64, 8
 #: Real images have at most 127 layers.
-_MOST_PARTS = 256
+_MAX_PARTS = 256
 _TIMEOUT_S = 1.0
 _SOURCES = ("local", "peers", "registry")
 
@@ -47,7 +47,7 @@ class Explainer:
     node: NodeStatus
     peers: Peers
     confirm: Callable[[Member, Key], Digest | None]
-    predict: Callable[[Key, bool, bool], tuple[Choice, str]]
+    predict: Callable[[Key, bool, bool], tuple[TagRoute, str]]
     obstacles: Callable[[str], Diagnosis]
     is_for_new_node: bool = False
     outages: Collection[str] = ()
@@ -81,7 +81,7 @@ class Explainer:
             choice, why = self.predict(
                 key, told.digest is not None and told.hidden is None, key.registry in self.outages
             )
-            told = replace(told, resolver="registry" if choice is Choice.REGISTRY else "cluster", resolver_text=why)
+            told = replace(told, resolver="registry" if choice is TagRoute.REGISTRY else "cluster", resolver_text=why)
         is_hidden = self.is_for_new_node and told.hidden
         found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
         if found is None:
@@ -144,7 +144,7 @@ class Explainer:
 
     def _ask_holders(self, key: Key, is_image: bool) -> _Answers:
         """Return this node if it has the key, and the peers whose filters match, each with the digest that it gives."""
-        candidates = self._candidates(key, is_image)[:_MOST_HOLDERS]
+        candidates = self._candidates(key, is_image)[:_MAX_HOLDERS]
         answers = Pool(_AT_ONCE).map(lambda member: (member, self.confirm(member, key)), candidates)
         with suppress(StoreError):
             own = self._store.resolve(key).target if isinstance(key.reference, Tag) else self._store.stat(key.reference)
@@ -165,7 +165,7 @@ class Explainer:
         found = next(manifests_for(digest, own_platform(), partial(self._read_manifest, key)), None)
         if found is None:
             return None
-        children = list(dict.fromkeys(found[1].children))[:_MOST_PARTS]
+        children = list(dict.fromkeys(found[1].children))[:_MAX_PARTS]
         return Pool(_AT_ONCE).map(lambda child: (child.digest, self._part(key, child, child is children[0])), children)
 
     def _read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
@@ -174,7 +174,7 @@ class Explainer:
                 return manifest
         key = Key(image.registry, image.repository, digest)
         request = request_of(Query(Kind.MANIFEST, key))
-        for member in self._candidates(key, is_manifest=True)[:_MOST_ASKED]:
+        for member in self._candidates(key, is_manifest=True)[:_MAX_ASKED]:
             with suppress(PeerError), closing(self.peers.get(member, *request, _TIMEOUT_S)) as stream:
                 content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _TIMEOUT_S)
                 if Digest.of(content, digest.algorithm) == digest:
@@ -186,16 +186,16 @@ class Explainer:
         candidates = self._candidates(key, is_manifest=False)
         source: Literal["local", "peers", "registry"] = "local"
         if part.digest not in self._store.contents:
-            asked = enumerate(candidates[:_MOST_ASKED])
+            asked = enumerate(candidates[:_MAX_ASKED])
             first = next((number for number, member in asked if self._has(member, key)), len(candidates))
             candidates = candidates[first:]
             source = "peers" if candidates else "registry"
         elif self.is_for_new_node:
             source, candidates = "peers", sorted([self.node.membership.local(), *candidates], key=node_name)
-        holders = [node_name(member) for member in candidates[:_MOST_ASKED]]
+        holders = [node_name(member) for member in candidates[:_MAX_ASKED]]
         kind: Literal["config", "layer"] = "config" if is_config else "layer"
         return ExplainedPart(
-            cut_digests(str(part.digest)), kind, min(part.size, MOST), source, len(candidates), holders
+            cut_digests(str(part.digest)), kind, min(part.size, MAX_SAFE_INTEGER), source, len(candidates), holders
         )
 
     def _has(self, member: Member, key: Key) -> bool:

@@ -8,13 +8,13 @@ import msgspec
 from app import __version__
 from app.admin import documents
 from app.admin.api import OPERATIONS, types_of
-from app.admin.bounds import MOST_RESPONSE_BYTES
+from app.admin.bounds import MAX_RESPONSE_BYTES
 
 _DESCRIPTION = (
     "What a node of Rykte knows about itself and its cluster. It is served on the metrics port, only to clients on the"
     " node, and changes nothing. Sizes are in bytes, and durations in seconds. Fields that end in `_at` are Unix times."
     " Later versions may add fields. If the lists of a response would have more than"
-    f" {MOST_RESPONSE_BYTES // 10**6} MB, their largest entries are left out, and the header"
+    f" {MAX_RESPONSE_BYTES // 10**6} MB, their largest entries are left out, and the header"
     f" `{documents.LEFT_OUT}` counts these."
 )
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from app.admin.causes import cause, unsent
-from app.admin.collector import Collected
+from app.admin.collector import CollectedReport
 from app.admin.documents import (
-    MOST,
+    MAX_SAFE_INTEGER,
     ExaminationInfo,
     ExaminationList,
     FindingInfo,
@@ -27,8 +27,8 @@ from app.admin.documents import (
     Traffic,
     UncheckedTopic,
 )
-from app.admin.logbooks import Totals, counted_since
-from app.admin.reports import HISTORY_S, STEP_S, Holdings, StateReport
+from app.admin.pull_history import Totals, counted_since
+from app.admin.reports import HISTORY_S, STEP_S, ImagesReport, StateReport
 from app.admin.rollouts import describe_rollout, rollout_of, start_of
 from app.admin.status import findings_of
 from app.background import in_turns
@@ -42,10 +42,10 @@ _NAMED_NODES = 8
 #: Maximum number of reasons in an explanation. Each is a text of another node.
 _MAX_PROBLEMS = 8
 #: One report adds at most this many findings to other nodes, since each is a copy. A doctor checks only 16 peers.
-_MOST_BLAMES = 100
+_MAX_BLAMES = 100
 
 
-def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
+def nodes_of(collected: Sequence[CollectedReport[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
     """`is_cluster`: the sums include the nodes that are gone."""
     reports = [each.report for each in collected if each.report is not None]
     ended = _ended_runs(collected, is_cluster)
@@ -69,11 +69,11 @@ def nodes_of(collected: Sequence[Collected[StateReport]], now: float, *, is_clus
     )
 
 
-def outages_of(collected: Sequence[Collected[StateReport]]) -> list[Outage]:
+def outages_of(collected: Sequence[CollectedReport[StateReport]]) -> list[Outage]:
     return Outage.merge((each.report.outages, each.report.unreachable) for each in collected if each.report)
 
 
-def failures_of(collected: Sequence[Collected[StateReport]], image: str, since_at: float) -> Iterator[str]:
+def failures_of(collected: Sequence[CollectedReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
     """Yield a sentence for each reason why the last pull of this image has failed on a node."""
     pulls = (pull for pull in _pulls(collected) if pull.image == image and pull.began_at + pull.seconds >= since_at)
     nodes: defaultdict[str, list[str]] = defaultdict(list)
@@ -86,7 +86,7 @@ def failures_of(collected: Sequence[Collected[StateReport]], image: str, since_a
         yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
 
 
-def _ended_runs(collected: Sequence[Collected[StateReport]], is_cluster: bool) -> dict[str, Totals]:
+def _ended_runs(collected: Sequence[CollectedReport[StateReport]], is_cluster: bool) -> dict[str, Totals]:
     """Return the latest sums of each run that does not report them itself, by its name in the gossip."""
     own, reporting = node_name(collected[0].member), {each.member.name for each in collected if each.report}
     found: dict[str, Totals] = {}
@@ -96,7 +96,7 @@ def _ended_runs(collected: Sequence[Collected[StateReport]], is_cluster: bool) -
     return found
 
 
-def _incomplete(collected: Sequence[Collected[StateReport]], ended: Iterable[Totals]) -> set[str]:
+def _incomplete(collected: Sequence[CollectedReport[StateReport]], ended: Iterable[Totals]) -> set[str]:
     """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes.
 
     A node whose mirror is gone is one of them until the gossip forgets it. Then it is no longer part of the cluster.
@@ -115,7 +115,9 @@ def _incomplete(collected: Sequence[Collected[StateReport]], ended: Iterable[Tot
     return found
 
 
-def _findings_by_node(collected: Sequence[Collected[StateReport]]) -> dict[Collected[StateReport], list[FindingInfo]]:
+def _findings_by_node(
+    collected: Sequence[CollectedReport[StateReport]],
+) -> dict[CollectedReport[StateReport], list[FindingInfo]]:
     """Give each finding to the nodes that it is about. A node gets a fault once, however many others report it.
 
     A finding about no listed node stays with its reporter. A notice about others is dropped, since their state says
@@ -123,12 +125,12 @@ def _findings_by_node(collected: Sequence[Collected[StateReport]]) -> dict[Colle
     """
     named = {node_name(entry.member): entry for entry in collected}
     reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
-    found: defaultdict[Collected[StateReport], list[FindingInfo]] = defaultdict(list)
-    blames: Counter[Collected[StateReport]] = Counter()
+    found: defaultdict[CollectedReport[StateReport], list[FindingInfo]] = defaultdict(list)
+    blames: Counter[CollectedReport[StateReport]] = Counter()
     for reporter, each in in_turns(sorted(reported, key=lambda pair: bool(pair[1].about))):
         if each.about and each.severity == Severity.NOTICE:
             continue
-        blamed = [named[name] for name in each.about if name in named][: _MOST_BLAMES - blames[reporter]]
+        blamed = [named[name] for name in each.about if name in named][: _MAX_BLAMES - blames[reporter]]
         blames[reporter] += len(blamed)
         if not blamed:
             found[reporter].append(each)
@@ -139,18 +141,18 @@ def _findings_by_node(collected: Sequence[Collected[StateReport]]) -> dict[Colle
     return found
 
 
-def _node(entry: Collected[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
+def _node(entry: CollectedReport[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
     member, report = entry.member, entry.report
     if report is None:
         traffic = Traffic.sum(earlier) if earlier else None
         return NodeInfo(node_name(member), member.host, zone(member), entry.state, entry.problem, traffic=traffic)
     severities = {each.severity for each in findings if not each.about}
-    state = NodeState.WARNING if Severity.WARNING in severities else NodeState.WELL
+    state = NodeState.WARNING if Severity.WARNING in severities else NodeState.HEALTHY
     return NodeInfo(
         node=node_name(member),
         host=member.host,
         zone=zone(member),
-        state=NodeState.FAULTY if report.not_ready or Severity.ERROR in severities else state,
+        state=NodeState.UNHEALTHY if report.not_ready or Severity.ERROR in severities else state,
         problem=report.not_ready and f"not ready: {report.not_ready}",
         version=report.version,
         started_at=report.started_at,
@@ -169,21 +171,21 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
                 at = sample.at - sample.at % STEP_S
                 peers[at] += sample.from_peers
                 registries[at] += sample.from_registries
-    return [Sample(at, min(peers[at], MOST), min(registries[at], MOST)) for at in sorted(peers)]
+    return [Sample(at, min(peers[at], MAX_SAFE_INTEGER), min(registries[at], MAX_SAFE_INTEGER)) for at in sorted(peers)]
 
 
-def examinations_of(collected: Sequence[Collected[ExaminationInfo]]) -> ExaminationList:
-    def examination(entry: Collected[ExaminationInfo]) -> ExaminationInfo:
+def examinations_of(collected: Sequence[CollectedReport[ExaminationInfo]]) -> ExaminationList:
+    def examination(entry: CollectedReport[ExaminationInfo]) -> ExaminationInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
         found = entry.report or ExaminationInfo([], [UncheckedTopic(Topic.NODE, reason)])
-        if entry.state in (NodeState.FAILED, NodeState.SILENT):
-            found = ExaminationInfo(findings_of(Diagnosis((diagnosis.Finding("node-silent", reason),))), [])
+        if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
+            found = ExaminationInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
     return ExaminationList(sorted(map(examination, collected), key=lambda each: each.node or ""))
 
 
-def pulls_of(collected: Sequence[Collected[StateReport]], now: float, limit: int) -> PullList:
+def pulls_of(collected: Sequence[CollectedReport[StateReport]], now: float, limit: int) -> PullList:
     running = sorted((pull for pull in _pulls(collected) if pull.state == "running"), key=lambda pull: pull.began_at)
     finished = (pull for pull in _pulls(collected) if pull.state != "running")
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
@@ -191,13 +193,13 @@ def pulls_of(collected: Sequence[Collected[StateReport]], now: float, limit: int
     return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))
 
 
-def find_pull(collected: Sequence[Collected[StateReport]], pull_id: str) -> PullInfo | None:
+def find_pull(collected: Sequence[CollectedReport[StateReport]], pull_id: str) -> PullInfo | None:
     """Return a pull with its cause."""
     pulls = list(_pulls(collected))
     return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
 
 
-def find_rollout(collected: Sequence[Collected[StateReport]], pull_id: str) -> RolloutInfo | None:
+def find_rollout(collected: Sequence[CollectedReport[StateReport]], pull_id: str) -> RolloutInfo | None:
     """Return the rollout that a pull belongs to."""
     pulls = list(_pulls(collected))
     if not (found := rollout_of(pull_id, pulls)):
@@ -211,7 +213,7 @@ def find_rollout(collected: Sequence[Collected[StateReport]], pull_id: str) -> R
     return describe_rollout(found, pulls, unwatched | (senders & only_later))
 
 
-def _pulls(collected: Sequence[Collected[StateReport]]) -> Iterator[PullInfo]:
+def _pulls(collected: Sequence[CollectedReport[StateReport]]) -> Iterator[PullInfo]:
     for entry in collected:
         if entry.report is not None:
             node = node_name(entry.member)  # no node speaks for another
@@ -231,7 +233,9 @@ class _Copies:
     incomplete: int = 0
 
 
-def images_of(collected: Sequence[Collected[Holdings]], search: str, only_last: bool, limit: int) -> ImageList:
+def images_of(
+    collected: Sequence[CollectedReport[ImagesReport]], search: str, only_last: bool, limit: int
+) -> ImageList:
     """`search` is a part of a name or digest, or a name as people type it. `only_last`: those with one copy."""
     texts = {search.strip().lower()}
     with suppress(InvalidName):
@@ -249,7 +253,7 @@ def images_of(collected: Sequence[Collected[Holdings]], search: str, only_last: 
     return ImageList(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
 
 
-def _count_copies(collected: Sequence[Collected[Holdings]]) -> dict[tuple[str, str], _Copies]:
+def _count_copies(collected: Sequence[CollectedReport[ImagesReport]]) -> dict[tuple[str, str], _Copies]:
     """Return the images by their digest and that of their manifest, since a copy for another platform is no use."""
     found: defaultdict[tuple[str, str], _Copies] = defaultdict(_Copies)
     for entry in in_turns(collected, 20):
@@ -269,5 +273,5 @@ def _count_copies(collected: Sequence[Collected[Holdings]]) -> dict[tuple[str, s
     return found
 
 
-def _unknown(collected: Sequence[Collected[StateReport]] | Sequence[Collected[Holdings]]) -> int:
+def _unknown(collected: Sequence[CollectedReport[StateReport]] | Sequence[CollectedReport[ImagesReport]]) -> int:
     return sum(each.report is None for each in collected)

@@ -5,21 +5,21 @@ from typing import Literal
 
 from app.admin import documents
 from app.oci.key import Digest
-from app.pulls.record import Origin, Part, Pull, Why
+from app.pulls.record import FallbackReason, Origin, Part, Pull
 
-_WHY = {
-    Why.NO_HOLDER: "no other node offered it",
-    Why.FIRST: "no other node offered it, so this node downloaded it for all",
-    Why.PEERS_FAILED: "this node could not get it from its peers",
-    Why.BUSY: "the nodes that had it were at their upload limit",
-    Why.DEADLINE: "the pull had waited too long for its peers (--max-slowdown)",
-    Why.NOT_SHARED: "it is not shared (--private-registry, --mirrored-registry or --registry-filter)",
-    Why.UNSEEN: "the mirror saw no request for it",
-    Why.SNAPSHOTTER: "the snapshotter gets it without the mirror; one that pulls lazily may read only a part of it",
+_FALLBACK_TEXTS = {
+    FallbackReason.NO_HOLDER: "no other node offered it",
+    FallbackReason.FIRST: "no other node offered it, so this node downloaded it for all",
+    FallbackReason.PEERS_FAILED: "this node could not get it from its peers",
+    FallbackReason.BUSY: "the nodes that had it were at their upload limit",
+    FallbackReason.DEADLINE: "the pull had waited too long for its peers (--max-slowdown)",
+    FallbackReason.NOT_SHARED: "it is not shared (--private-registry, --mirrored-registry or --registry-filter)",
+    FallbackReason.UNSEEN: "the mirror saw no request for it",
+    FallbackReason.SNAPSHOTTER: "the snapshotter gets it without the mirror; a lazy one may read only a part of it",
 }
 _SOURCES: dict[Origin | None, Literal["peers", "registry"]] = {Origin.PEERS: "peers", Origin.REGISTRY: "registry"}
 #: A speed over a shorter time says more about the clock than about the source.
-_SHORTEST_S = 0.01
+_MIN_DURATION_S = 0.01
 
 
 def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullInfo:
@@ -36,7 +36,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         node=node,
         image=pull.name,
         digest=None if pull.manifest is None else str(pull.manifest),
-        state="running" if pull.ending is None else pull.ending.value,
+        state="running" if pull.outcome is None else pull.outcome.value,
         began_at=round(epoch + pull.began_at, 3),
         seconds=round(seconds, 3),
         size=_count(size),
@@ -66,12 +66,12 @@ def _is_timed(pull: Pull) -> bool:
 def _speed(pull: Pull, seconds: float) -> float:
     """Return the mean speed since the first layer. Before that, the time goes to round trips."""
     moving_s = seconds if pull.layers_at == inf else pull.began_at + seconds - pull.layers_at
-    return pull.received / max(moving_s, _SHORTEST_S) if _is_timed(pull) else 0
+    return pull.received / max(moving_s, _MIN_DURATION_S) if _is_timed(pull) else 0
 
 
 def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, speed: float) -> float | None:
     has_speed = speed and any(part.kind == "layer" and part.bytes_per_s for part in parts)
-    return min(round(missing / speed, 1), documents.MOST) if has_speed and pull.ending is None else None
+    return min(round(missing / speed, 1), documents.MAX_SAFE_INTEGER) if has_speed and pull.outcome is None else None
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
@@ -80,7 +80,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
     if part.requested_at is not None:
         wait_s = round(max(0.0, (part.first_byte_at or part.complete_at or until) - part.requested_at), 3)
         # The first bytes are seen in one piece of up to 4 MiB, so the time since then would give too high a speed.
-        speed = _count(moved / max((part.complete_at or until) - part.requested_at, _SHORTEST_S)) or None
+        speed = _count(moved / max((part.complete_at or until) - part.requested_at, _MIN_DURATION_S)) or None
     return documents.PartInfo(
         digest=documents.cut_digests(str(digest)),
         kind="layer" if part.is_layer else "config" if digest == pull.config else "manifest",
@@ -92,13 +92,13 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         from_registry=_count(part.from_registry),
         peers=list(part.peers),
         failovers=part.failovers,
-        why=None if part.why is None else part.why.value,
-        why_text=_why_text(part),
+        fallback_reason=None if part.fallback_reason is None else part.fallback_reason.value,
+        fallback_text=_fallback_text(part),
         wait_s=wait_s,
         bytes_per_s=speed,
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
-        stretches=[
-            documents.StretchInfo(
+        segments=[
+            documents.SegmentInfo(
                 source=_SOURCES[each.origin],
                 began_s=_since(pull, each.began_at),
                 ended_s=_since(pull, each.ended_at),
@@ -106,16 +106,16 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
                 peers=sorted(each.peers),
                 gap=(round(each.gap[0], 1), round(each.gap[1], 1)),
             )
-            for each in part.stretches
+            for each in part.segments
         ],
         latest_failovers=[documents.Failover(it.node, _since(pull, it.at), it.reason) for it in part.losses],
     )
 
 
-def _why_text(part: Part) -> str | None:
-    if part.why in (Why.NO_HOLDER, Why.FIRST) and part.from_peers:
+def _fallback_text(part: Part) -> str | None:
+    if part.fallback_reason in (FallbackReason.NO_HOLDER, FallbackReason.FIRST) and part.from_peers:
         return "peers had sent only the beginning"
-    return None if part.why is None else _WHY[part.why]
+    return None if part.fallback_reason is None else _FALLBACK_TEXTS[part.fallback_reason]
 
 
 def _since(pull: Pull, at: float) -> float:
@@ -124,15 +124,15 @@ def _since(pull: Pull, at: float) -> float:
 
 def _count(number: float) -> int:
     """Return a number that readers of the document accept. Manifests and clients can claim any size."""
-    return round(min(number, documents.MOST))
+    return round(min(number, documents.MAX_SAFE_INTEGER))
 
 
 def _state(pull: Pull, part: Part) -> Literal["waiting", "running", "complete", "present", "failed"]:
     has_moved = part.from_peers + part.from_registry > 0
     if part.is_complete:
         return "complete" if has_moved else "present"
-    if part.is_skipped or pull.ending == "done":
+    if part.is_skipped or pull.outcome == "done":
         return "present"
-    if pull.ending is not None:
+    if pull.outcome is not None:
         return "failed"
     return "running" if has_moved else "waiting"

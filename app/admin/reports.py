@@ -19,10 +19,10 @@ from msgspec.structs import astuple, replace
 
 from app import __version__
 from app.admin.bounds import fit_entries, fit_pulls
-from app.admin.collector import MOST_REPORT_BYTES
-from app.admin.documents import MOST, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
-from app.admin.logbooks import HOUR_S, Details, Hour, Logbooks, Totals, counted_since
+from app.admin.collector import MAX_REPORT_BYTES
+from app.admin.documents import MAX_SAFE_INTEGER, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
 from app.admin.progress import describe
+from app.admin.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
 from app.admin.status import NodeStatus, findings_of
 from app.background import BackgroundTask, in_turns
 from app.content.values import Descriptor, StoreError
@@ -37,7 +37,7 @@ STEP_S, HISTORY_S = 5, 1800
 #: Number of finished pulls that outlive the mirror.
 _SAVED_PULLS = 20
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
-_MAX_PULLS_BYTES = MOST_REPORT_BYTES // 2
+_MAX_PULLS_BYTES = MAX_REPORT_BYTES // 2
 #: The room for each finished pull that the peer asks for: about 120 layers. In a large cluster it asks for few, so
 #: huge pulls on all nodes don't fill its memory.
 _MAX_BYTES_PER_PULL = 50_000
@@ -51,7 +51,7 @@ class StateReport(Document, frozen=True):
     """The state of a node. `not_ready` is the reason, if any. `ExaminationInfo` explains the lists of registries.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
-    `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `Logbook`.
+    `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `PullHistory`.
     """
 
     version: str
@@ -78,7 +78,7 @@ class HeldImage(Document, frozen=True):
     is_complete: bool
 
 
-class Holdings(Document, frozen=True):
+class ImagesReport(Document, frozen=True):
     """The images of a node."""
 
     platform: Annotated[str, msgspec.Meta(max_length=64)]  # each image in the API repeats it
@@ -87,11 +87,11 @@ class Holdings(Document, frozen=True):
 
 @dataclass(eq=False)
 class Reports:
-    """Makes the reports of this node on demand. Only the history and the logbook are written while nobody looks."""
+    """Makes the reports of this node on demand. Only the traffic and pull histories are written while nobody looks."""
 
     node: NodeStatus
     pulls: Pulls
-    logbooks: Logbooks
+    pull_histories: PullHistories
     clock: Callable[[], float] = time.monotonic  # that of `pulls`
     wall_clock: Callable[[], float] = time.time
     _history: deque[Sample] = field(default_factory=lambda: deque(maxlen=HISTORY_S // STEP_S), init=False)
@@ -108,7 +108,7 @@ class Reports:
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=STEP_S)
-        self._saving = BackgroundTask("logbook", self.save, retry_s=STEP_S)
+        self._saving = BackgroundTask("pull_history", self.save, retry_s=STEP_S)
 
     def start(self) -> None:
         self._counting_since = self.wall_clock()
@@ -117,23 +117,25 @@ class Reports:
         self._is_running = True
 
     def stop(self) -> None:
-        """Stop the background work, and pass on the logbooks. May be called twice."""
+        """Stop the background work, and pass on the pull histories. May be called twice."""
         self._task.stop()
         self._saving.stop()
         was_running, self._is_running = self._is_running, False
-        if was_running and self.logbooks.cluster.alive:
+        if was_running and self.pull_histories.cluster.alive:
             self.save(is_stopping=True)
 
     def save(self, *, is_stopping: bool = False) -> float:
-        """Write the logbook, and send it if it has changed. Return the seconds until the next call."""
+        """Write the pull history, and send it if it has changed. Return the seconds until the next call."""
         # A pull still counts as running for some seconds after its last byte, and the mirror may end before.
         whole = (each for each in reversed(self.pulls.running) if each.config and each.received and not each.missing)
         done = [replace(self._describe(each), state="done") for each in whole if self._is_told(each.key, True)]
         details = Details(self._whole_history(), done + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
         is_pulling = any(each.missing for each in self.pulls.running)
-        self.logbooks.write(self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull())
-        self.logbooks.send(is_stopping=is_stopping)
+        self.pull_histories.write(
+            self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull()
+        )
+        self.pull_histories.send(is_stopping=is_stopping)
         return STEP_S - self.wall_clock() % STEP_S  # together with `sample`, which saves a wake-up
 
     def _found_pull(self) -> float:
@@ -162,14 +164,14 @@ class Reports:
         self._counted = counted
         return at + STEP_S - now
 
-    def report(self, most_finished: int, for_peer: bool) -> StateReport:
+    def report(self, max_finished: int, for_peer: bool) -> StateReport:
         """Return the node's state, with all running pulls and the latest finished ones."""
         # A request for an image that does not exist leaves a record too.
         running = (pull for pull in self.pulls.running if pull.received or pull.missing or pull.held)
         pulls = [self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)]
-        pulls += self._finished_pulls(most_finished, for_peer)
+        pulls += self._finished_pulls(max_finished, for_peer)
         if for_peer:
-            pulls = fit_pulls(pulls, min(_MAX_PULLS_BYTES, (most_finished + 1) * _MAX_BYTES_PER_PULL))
+            pulls = fit_pulls(pulls, min(_MAX_PULLS_BYTES, (max_finished + 1) * _MAX_BYTES_PER_PULL))
         return StateReport(
             version=__version__,
             started_at=self._started_at,
@@ -181,34 +183,34 @@ class Reports:
             findings=findings_of(self.node.diagnosis()),
             running=[pull for pull in pulls if pull.state == "running"],
             finished=[pull for pull in pulls if pull.state != "running"],
-            earlier=self.logbooks.earlier(),
+            earlier=self.pull_histories.earlier(),
             found_pull_at=self._found_pull(),
         )
 
     def _whole_history(self) -> list[Sample]:
-        samples = {*self._history, *(each for run in self.logbooks.earlier_details() for each in run.history)}
+        samples = {*self._history, *(each for run in self.pull_histories.earlier_details() for each in run.history)}
         since = self.wall_clock() - HISTORY_S
         latest = sorted((each for each in samples if each.at > since), key=astuple)
         return latest[-HISTORY_S // STEP_S :]
 
-    def _finished_pulls(self, most: int, for_peer: bool) -> list[PullInfo]:
+    def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:
         own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
         earlier: dict[str, PullInfo] = {}
-        for run in self.logbooks.earlier_details():
+        for run in self.pull_histories.earlier_details():
             for pull in run.finished[:_SAVED_PULLS]:
                 earlier.setdefault(pull.id, pull)
-        return list(islice(chain(own, earlier.values()), most))
+        return list(islice(chain(own, earlier.values()), maximum))
 
     def _describe(self, pull: record.Pull) -> PullInfo:
         """Return the document of a pull. That of a finished one changes only when its image is unpacked."""
         ready_at, found = self._finished.get(pull, (None, None))
         if found is None or ready_at != pull.ready_at:
             found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
-        if pull.ending is not None:
+        if pull.outcome is not None:
             self._finished[pull] = pull.ready_at, found
         return found
 
-    def holdings(self, _most_finished: int, for_peer: bool) -> Holdings:
+    def holdings(self, _max_finished: int, for_peer: bool) -> ImagesReport:
         """Return the node's images. Reads the manifests of those that are new since the last call."""
         keys: defaultdict[Digest, list[Key]] = defaultdict(list)
         for image in self._store.inventory.images():
@@ -221,9 +223,9 @@ class Reports:
                 named = [key for key in told if isinstance(key.reference, Tag)] or told
                 images.append(self._held(digest, sorted({key.image_name for key in named})))
         if for_peer:
-            room = MOST_REPORT_BYTES - 1024
+            room = MAX_REPORT_BYTES - 1024
             images = fit_entries(images, room, lambda it: replace(it, names=sorted(it.names, key=len)[:_MIN_NAMES]))
-        return Holdings(own_platform(), images)
+        return ImagesReport(own_platform(), images)
 
     def _is_told(self, key: Key, for_peer: bool) -> bool:
         return not for_peer or self._admission.admits(key.registry, key.repository)
@@ -238,4 +240,6 @@ class Reports:
         manifest_digest, parts = self._parts[digest]
         sizes, contents = {part.digest: part.size for part in parts}, self._store.contents
         is_complete = all(each in contents for each in (manifest_digest, *sizes))
-        return HeldImage(names, str(digest), str(manifest_digest), min(sum(sizes.values()), MOST), is_complete)
+        return HeldImage(
+            names, str(digest), str(manifest_digest), min(sum(sizes.values()), MAX_SAFE_INTEGER), is_complete
+        )

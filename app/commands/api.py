@@ -36,14 +36,14 @@ _D = TypeVar("_D", bound=Document)
 class Exit(IntEnum):
     """The exit codes of all commands that ask a node."""
 
-    WELL = 0
+    OK = 0
     FAULT = 1
     USAGE = 2
     NO_ANSWER = 3
 
     @classmethod
     def of(cls, *, has_fault: object = False, is_incomplete: object = False) -> "Exit":
-        return cls.FAULT if has_fault else cls.NO_ANSWER if is_incomplete else cls.WELL
+        return cls.FAULT if has_fault else cls.NO_ANSWER if is_incomplete else cls.OK
 
 
 #: The end of the help text of these commands.

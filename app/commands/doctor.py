@@ -67,13 +67,13 @@ def doctor(
     if nodes is None and not (cluster or api.is_any_node):
         seen, responds = _examine(api, places)
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
-        finish({"healthy": code is Exit.WELL, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
+        finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is None:
         all_seen = api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes
     else:
         all_seen = _examine_all(nodes, api.timeout_s, key_file)
     code = _exit_code(all_seen)
-    finish({"healthy": code is Exit.WELL, "nodes": all_seen}, _text_of_all(all_seen), code, as_json=as_json)
+    finish({"healthy": code is Exit.OK, "nodes": all_seen}, _text_of_all(all_seen), code, as_json=as_json)
 
 
 def _exit_code(all_seen: Sequence[ExaminationInfo]) -> Exit:
@@ -90,15 +90,15 @@ def _examine(api: ApiClient, places: dict[str, Any]) -> tuple[ExaminationInfo, b
     except ApiError as error:
         if api.tunnel or sys.platform != "linux":
             raise
-        from app.doctor.examination import Places, examine  # only now, since it loads gRPC
+        from app.doctor.examination import NodePaths, examine  # only now, since it loads gRPC
 
-        found = examine(Places(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
-        return _silent(error, found), False
+        found = examine(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
+        return _unreachable(error, found), False
 
 
-def _silent(error: ApiError, found: Diagnosis) -> ExaminationInfo:
+def _unreachable(error: ApiError, found: Diagnosis) -> ExaminationInfo:
     """Return the examination of a node that does not respond, with what was found without it."""
-    diagnosis = Diagnosis((Finding("node-silent", error.message), *found.findings), found.unchecked)
+    diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.unchecked)
     return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), ExaminationInfo)
 
 
@@ -126,7 +126,7 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
         try:
             return ApiClient(host, timeout_s).get(EXAMINATION, ExaminationInfo, signed)
         except ApiError as error:
-            return replace(_silent(error, Diagnosis()), node=address[0])
+            return replace(_unreachable(error, Diagnosis()), node=address[0])
 
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         return _each_node_once(list(zip(addresses, pool.map(ask, addresses), strict=True)))
@@ -135,7 +135,7 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
 def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[ExaminationInfo]:
     """Return one examination for each mirror, although a pod can have an IPv4 and an IPv6 address.
 
-    If mirrors respond only at addresses of one family, silent addresses of the other family are ignored.
+    If mirrors respond only at addresses of one family, unreachable addresses of the other family are ignored.
     """
     responding = {":" in host for (host, _), seen in responses if seen.member}
     nodes = {
@@ -158,8 +158,8 @@ def _text(seen: ExaminationInfo) -> Iterator[Block]:
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
     if not seen.findings:
-        well = Paragraph("the mirror is well" if outages else "all is well", "green")
-        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else well
+        healthy = Paragraph("the mirror is healthy" if outages else "all is well", "green")
+        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else healthy
 
 
 def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
@@ -173,6 +173,6 @@ def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
     for topic in dict.fromkeys(each.topic for seen in nodes for each in seen.unchecked):
         blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.unchecked if each.topic == topic]
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
-    is_well = not any(seen.findings or seen.unchecked for seen in nodes)
-    well = ", the mirrors are well" if outages else ", all is well"
-    yield Paragraph(f"{counted(len(nodes), 'node')} examined{well if is_well else ''}")
+    is_healthy = not any(seen.findings or seen.unchecked for seen in nodes)
+    healthy = ", the mirrors are healthy" if outages else ", all is well"
+    yield Paragraph(f"{counted(len(nodes), 'node')} examined{healthy if is_healthy else ''}")

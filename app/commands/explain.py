@@ -78,7 +78,7 @@ def explain(
     run = partial(download, timeout_s=api.timeout_s, key_file=key_file, layers=layers)
     if mirror and api.address is None:
         downloads = run(key, mirror)
-        finish({"image": str(key), "measured": downloads}, _measured(downloads), Exit.WELL, as_json=as_json)
+        finish({"image": str(key), "measured": downloads}, _measured(downloads), Exit.OK, as_json=as_json)
     told = api.get("/api/v1/explain", Explanation, image=image)
     if not as_json:
         Terminal().show([*_text(told), BLANK])  # now, since the download may take minutes, or fail

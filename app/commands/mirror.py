@@ -11,9 +11,9 @@ import click
 
 from app.config.option import parse_all
 from app.config.values import duration, private_registry
-from app.mirrors import watch as watcher
-from app.mirrors.files import BACKUP_DIRECTORY, WATCH_FILE, HostsFiles, Outcome
-from app.mirrors.plan import (
+from app.hosts import watch as watcher
+from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, DirectoryResult, HostsFiles
+from app.hosts.plan import (
     DEFAULT,
     DEFAULT_DIAL_TIMEOUT,
     MirrorError,
@@ -260,7 +260,7 @@ def _notes(wanted: Mirrors, *, covers_all: bool) -> Iterator[str]:
         yield "containerd 1.x would ignore these files for an IPv6 literal: give --containerd 1"
 
 
-def _report(certs_dir: Path, change: Callable[[], Sequence[Outcome]]) -> Sequence[Outcome]:
+def _report(certs_dir: Path, change: Callable[[], Sequence[DirectoryResult]]) -> Sequence[DirectoryResult]:
     try:
         outcomes = change()
     except MirrorError as error:

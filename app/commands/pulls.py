@@ -311,7 +311,9 @@ def _story(pull: PullInfo) -> Iterator[Block]:
 
 
 def _reasons(pull: PullInfo) -> Iterator[Block]:
-    for why, layers in Counter(each.why_text for each in pull.parts if each.kind == "layer" and each.why_text).items():
+    for why, layers in Counter(
+        each.fallback_text for each in pull.parts if each.kind == "layer" and each.fallback_text
+    ).items():
         yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} left to the registry: {why}.", REGISTRY))
 
 

@@ -1,4 +1,4 @@
-"""`rykte status`: are the nodes well, and how much traffic do they save?"""
+"""`rykte status`: are the nodes healthy, and how much traffic do they save?"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -15,12 +15,12 @@ from app.doctor.diagnosis import join_names
 #: The style of each state, and the exit code that it leads to.
 _STATES = {
     NodeState.FAILED: ("bold red", Exit.FAULT),
-    NodeState.SILENT: ("bold red", Exit.FAULT),
-    NodeState.FAULTY: ("bold red", Exit.FAULT),
+    NodeState.UNREACHABLE: ("bold red", Exit.FAULT),
+    NodeState.UNHEALTHY: ("bold red", Exit.FAULT),
     NodeState.WARNING: ("bold yellow", Exit.FAULT),
     NodeState.OTHER_VERSION: ("cyan", Exit.NO_ANSWER),
     NodeState.PENDING: ("cyan", Exit.NO_ANSWER),
-    NodeState.WELL: ("green", Exit.WELL),
+    NodeState.HEALTHY: ("green", Exit.OK),
 }
 _SHARING = {"parents": "copies from", "children": "copied by", "waits_for": "waits for", "awaited_by": "awaited by"}
 _COLUMNS = (
@@ -41,7 +41,7 @@ _COLUMNS = (
 @cluster_option
 @asks_node
 def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
-    """Show whether the node is well, and how many of containerd's bytes came from peers instead of a registry.
+    """Show whether the node is healthy, and how many of containerd's bytes came from peers instead of a registry.
 
     With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
     before a restart of the mirrors.

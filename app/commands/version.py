@@ -25,4 +25,4 @@ def version(api: ApiClient, as_json: bool, client: bool) -> None:
             click.echo(f"warning: the versions of the mirrors are unknown: {error.message}", err=True)
     shown = ", ".join(f"{name} on {counted(count, 'node')}" for name, count in mirrors.most_common())
     text = Fields([("client", __version__), ("mirrors", shown)])
-    finish({"client": __version__, "mirrors": dict(mirrors)}, [text], Exit.WELL, as_json=as_json)
+    finish({"client": __version__, "mirrors": dict(mirrors)}, [text], Exit.OK, as_json=as_json)

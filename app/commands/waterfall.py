@@ -44,8 +44,8 @@ def unpacking_step(pull: PullInfo) -> Step:
 def part_steps(pull: PullInfo, part: PartInfo) -> list[Step]:
     if part.requested_s is None:
         return []
-    end_s = part.stretches[-1].ended_s if part.stretches and part.state == "complete" else pull.seconds
-    steps = [("waiting", part.requested_s, end_s), *((it.source, it.began_s, it.ended_s) for it in part.stretches)]
+    end_s = part.segments[-1].ended_s if part.segments and part.state == "complete" else pull.seconds
+    steps = [("waiting", part.requested_s, end_s), *((it.source, it.began_s, it.ended_s) for it in part.segments)]
     steps += [("failover", each.at_s, each.at_s) for each in part.latest_failovers]
     return [] if part.state == "present" else [(kind, pull.began_at + a, pull.began_at + b) for kind, a, b in steps]
 

@@ -19,7 +19,7 @@ _POLL_S = 0.02
 _ABANDONED_S = 0.5  # containerd renames a complete file much sooner after closing it
 
 
-class Growth:
+class GrowthWatcher:
     """Wakes greenlets that wait until a file changes. Use it from one hub only."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Growth:
 class GrowingFile:
     """A file that is being written."""
 
-    def __init__(self, growth: Growth, number: int | None) -> None:
+    def __init__(self, growth: GrowthWatcher, number: int | None) -> None:
         self.changed = Event()
         #: Whether `wait` returns only when the writer is done with the file. That costs less than to wake for each MiB.
         self.ignores_growth = False
@@ -118,7 +118,7 @@ class GrowingFile:
 
     @property
     def is_private(self) -> bool:
-        """Whether other nodes must not wait for this download; see `Growth.keep_private`."""
+        """Whether other nodes must not wait for this download; see `GrowthWatcher.keep_private`."""
         return self.number in self._growth.private
 
     def close(self) -> None:

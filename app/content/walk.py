@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Any
 
 from app.content.values import Descriptor
-from app.json_size import MOST_VALUES, count_values
+from app.json_size import MAX_VALUES, count_values
 from app.oci.key import Digest, InvalidName
 from app.oci.media_types import IMAGE_TYPES, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.oci.platform import platform_of
@@ -130,8 +130,8 @@ def _json_object(content: bytes, what: str) -> dict[str, Any]:
     """Decode a document within the limits of a manifest. Raises `MalformedManifest`."""
     if len(content) > MAX_MANIFEST_BYTES:
         raise MalformedManifest(f"{what} has more than {MAX_MANIFEST_BYTES} bytes, too many for a manifest")
-    if count_values(content) > MOST_VALUES:
-        raise MalformedManifest(f"{what} has more than {MOST_VALUES} values, too many for a manifest")
+    if count_values(content) > MAX_VALUES:
+        raise MalformedManifest(f"{what} has more than {MAX_VALUES} values, too many for a manifest")
     try:
         # The fields that matter are ASCII. As UTF-8, one emoji would make the whole text four times as large.
         document = json.loads(content.decode("latin-1"))

@@ -180,9 +180,9 @@ class Directory:
         """Return the live members that may have the key, including suspect ones."""
         return [self.peers[origin].member for origin in self.index.match(fingerprint)]
 
-    def sample(self, fingerprint: int, most: int, rng: Random, own_zone: str) -> list[Member]:
-        """Return up to `most` random candidates. Those in this node's zone come first."""
-        return [self.peers[origin].member for origin in self.index.sample(fingerprint, most, rng, own_zone)]
+    def sample(self, fingerprint: int, maximum: int, rng: Random, own_zone: str) -> list[Member]:
+        """Return up to `maximum` random candidates. Those in this node's zone come first."""
+        return [self.peers[origin].member for origin in self.index.sample(fingerprint, maximum, rng, own_zone)]
 
     def row(self, member: Member, now: float) -> FilterRow | None:
         """Return the status of a member's filter, or None if the member is not present."""

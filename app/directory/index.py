@@ -186,15 +186,15 @@ class FilterIndex(Generic[K]):
         """Return the live owners whose filters may contain the key, in no particular order."""
         return _take(self._found(fingerprint), len(self._slots))
 
-    def sample(self, fingerprint: int, most: int, rng: Random, zone: str = "") -> list[K]:
-        """Return up to `most` of the owners that `match` finds, chosen at random. Those in `zone` come first."""
+    def sample(self, fingerprint: int, maximum: int, rng: Random, zone: str = "") -> list[K]:
+        """Return up to `maximum` of the owners that `match` finds, chosen at random. Those in `zone` come first."""
         near, far = [], []
         for mask, filters in self._found(fingerprint):
             if nearby := mask & filters.zones.get(zone, 0):
                 near.append((nearby, filters))
             far.append((mask ^ nearby, filters))
-        chosen = _draw(near, most, rng) if near else []
-        return chosen + _draw(far, most - len(chosen), rng)
+        chosen = _draw(near, maximum, rng) if near else []
+        return chosen + _draw(far, maximum - len(chosen), rng)
 
     def has(self, owner: K, fingerprint: int) -> bool:
         """Return whether the owner's filter may contain the key. The owner need not be live."""
@@ -216,11 +216,11 @@ class FilterIndex(Generic[K]):
         return [(filters.match(positions, filters.live), filters) for filters in self._sizes.values()]
 
 
-def _draw(parts: Sequence[tuple[int, SlicedFilters[K]]], most: int, rng: Random) -> list[K]:
-    """Return up to `most` consecutive owners from a random start, so that all are equally likely."""
+def _draw(parts: Sequence[tuple[int, SlicedFilters[K]]], maximum: int, rng: Random) -> list[K]:
+    """Return up to `maximum` consecutive owners from a random start, so that all are equally likely."""
     counts = [mask.bit_count() for mask, _ in parts]
     total = sum(counts)
-    if total > most > 0:
+    if total > maximum > 0:
         rank, at = int(rng.random() * total), 0
         while rank >= counts[at]:
             rank -= counts[at]
@@ -228,14 +228,14 @@ def _draw(parts: Sequence[tuple[int, SlicedFilters[K]]], most: int, rng: Random)
         mask, filters = parts[at]
         from_there = mask & (2 << _select(mask, counts[at], rank)) - 1
         parts = [(from_there, filters), *parts[at + 1 :], *parts[: at + 1]]
-    return _take(parts, most)
+    return _take(parts, maximum)
 
 
-def _take(parts: Sequence[tuple[int, SlicedFilters[K]]], most: int) -> list[K]:
-    """Return the first `most` owners from these masks, beginning at the highest bit of each."""
+def _take(parts: Sequence[tuple[int, SlicedFilters[K]]], maximum: int) -> list[K]:
+    """Return the first `maximum` owners from these masks, beginning at the highest bit of each."""
     chosen: list[K] = []
     for mask, filters in parts:
-        while mask and len(chosen) < most:
+        while mask and len(chosen) < maximum:
             slot = mask.bit_length() - 1
             mask ^= 1 << slot
             chosen.append(filters.owners[slot])

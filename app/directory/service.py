@@ -33,7 +33,7 @@ _ANSWERS_AT_ONCE = 2  # a response may have several megabytes; other requests wa
 #: After this many failed requests, a new node stops waiting for filters: probably all nodes have just started.
 _MAX_FAILED_REQUESTS = 2
 #: In larger clusters, a rolling update would write millions of lines about members. So only log them for debugging.
-_MOST_LOGGED_MEMBERS = 200
+_MAX_LOGGED_MEMBERS = 200
 #: Number of filters to compress at a time, which takes about 2 ms. Then other greenlets may run.
 PIECES_A_TURN = 16
 
@@ -103,10 +103,10 @@ class DirectoryService:
         """Return the alive and suspect members whose filters may contain the key, in no particular order."""
         return self._directory.candidates(fingerprint)
 
-    def sample(self, fingerprint: int, most: int) -> list[Member]:
-        """Return up to `most` random candidates. Those in this node's zone come first. Takes microseconds."""
+    def sample(self, fingerprint: int, maximum: int) -> list[Member]:
+        """Return up to `maximum` random candidates. Those in this node's zone come first. Takes microseconds."""
         # Read the zone at each call, because a node may learn it after the start, from its labels in Kubernetes.
-        return self._directory.sample(fingerprint, most, self.rng, zone(self.membership.local()))
+        return self._directory.sample(fingerprint, maximum, self.rng, zone(self.membership.local()))
 
     def missed(self, member: Member, fingerprint: int) -> None:
         """Record a candidate's 404 response for a key. A metric later shows if its filter was stale. Never blocks."""
@@ -171,7 +171,7 @@ class DirectoryService:
     def _note(self, event: str, member: Member) -> None:
         self.metrics.gossip_events.labels(event).inc()
         address = host_port(member.host, member.port)
-        write = log.info if self._directory.members <= _MOST_LOGGED_MEMBERS else log.debug
+        write = log.info if self._directory.members <= _MAX_LOGGED_MEMBERS else log.debug
         write(f"member {event}", node=node_name(member), member=member.name, address=address)
 
     def _tick(self) -> float | None:

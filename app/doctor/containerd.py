@@ -11,7 +11,7 @@ from typing import Any
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
-from app.mirrors.plan import DEFAULT_CONFIG_PATH
+from app.hosts.plan import DEFAULT_CONFIG_PATH
 from app.oci.key import InvalidName, parse_registry
 
 #: The plugin that has the settings: its names since version 3 of the configuration format, in version 2, and in
@@ -22,7 +22,7 @@ _DEFAULT_LIST_SINCE = (2, 2)
 #: From this version on, the CRI plugin leaves pulls to the transfer service, which does not split a list.
 _TRANSFER_SINCE = (2, 1)
 #: A node that shares a download may get no byte for a little more than three minutes; see `app.herd.settings`.
-_LEAST_PROGRESS_TIMEOUT_S = 240.0
+_MIN_PROGRESS_TIMEOUT_S = 240.0
 
 
 class Containerd(ContainerdApi):
@@ -115,7 +115,7 @@ class ContainerdSettings:
         `was_asked`: containerd asked the mirror for the test image, so `config_path` is right, whatever the file says.
         """
         with suppress(ValueError):  # the setting is missing, or is 0, which means no limit
-            if 0 < seconds(self.progress_timeout) < _LEAST_PROGRESS_TIMEOUT_S:
+            if 0 < seconds(self.progress_timeout) < _MIN_PROGRESS_TIMEOUT_S:
                 what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
                 yield Finding("progress-timeout-short", what)
         if was_asked:

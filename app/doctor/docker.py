@@ -16,13 +16,13 @@ from gevent import socket
 
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import Finding, join_names
-from app.mirrors.files import hosts_file
-from app.mirrors.plan import HEAD, Registry
+from app.hosts.files import hosts_file
+from app.hosts.plan import HEAD, Registry
 
 #: The containerd namespace of Docker's images, and the only directory in which Docker looks for hosts.toml files.
 DOCKER_NAMESPACE, DOCKER_CERTS_DIR = "moby", Path("/etc/docker/certs.d")
 _INFO_S = 3.0
-_MOST_BYTES = 1 << 20
+_MAX_BYTES = 1 << 20
 
 
 class _Index(msgspec.Struct, rename="pascal"):
@@ -100,7 +100,7 @@ class DockerApi:
                 http.sock.connect(str(self.socket_path))
                 http.request(method, target)
                 with http.getresponse() as response:
-                    body = response.read(_MOST_BYTES)
+                    body = response.read(_MAX_BYTES)
         except (OSError, HTTPException) as error:
             raise StoreUnavailable(f"Docker at {self.socket_path} (--docker-socket): {error}") from error
         if response.status != 200:

@@ -20,7 +20,7 @@ from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network, attempt
 from app.doctor.node import ExaminedNode
-from app.mirrors.plan import later_directories
+from app.hosts.plan import later_directories
 from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
 from app.registry.probes import PROBE_REPOSITORY
 
@@ -33,7 +33,7 @@ CANNOT_CHECK = "outages-unnoticed"
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class NodePaths:
     """The paths of containerd and its files. If `certs_dir` is None, it is read from containerd's configuration."""
 
     containerd_socket: Path
@@ -54,7 +54,7 @@ class Examination:
     None to judge by the files alone.
     """
 
-    places: Places
+    places: NodePaths
     containerd: Containerd
     docker: DockerApi
     network: Network
@@ -212,7 +212,7 @@ class Examination:
 
 
 def examine(
-    places: Places,
+    places: NodePaths,
     access: Access,
     rng: random.Random,
     node: ExaminedNode | None = None,

@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
 from app.doctor.network import Identity, Network, attempt
 from app.doctor.node import ExaminedNode
-from app.mirrors.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
-from app.mirrors.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
+from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
+from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
 from app.oci.key import CHECK_REGISTRY, canonical, host_of, is_check_registry, is_local
 

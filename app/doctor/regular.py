@@ -18,7 +18,7 @@ from app.config.config import Config
 from app.config.values import NO_PATTERN
 from app.content.containerd.api import prepare_grpc
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, Unchecked
-from app.doctor.examination import CANNOT_CHECK, Places, examine
+from app.doctor.examination import CANNOT_CHECK, NodePaths, examine
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network
 from app.doctor.node import ExaminedNode, failed_nodes, peer_mirrors
@@ -35,7 +35,7 @@ _FIRST_S = 3.0
 _PERIOD_S = 600.0
 #: The shorter period after the first examination, which can't check much yet, and while there are errors or problems
 #: with peers. A new one is examined again sooner, since most of them last only for seconds.
-_SHORT_PERIOD_S, _SHORTEST_PERIOD_S = 60.0, 10.0
+_SHORT_PERIOD_S, _MIN_PERIOD_S = 60.0, 10.0
 #: Maximum number of requests that wait for an examination. More could leave no connection for the kubelet's probes.
 _MAX_WAITING = 4
 #: Faults of these topics can keep a node out of its cluster.
@@ -138,7 +138,7 @@ class NodeDoctor:
             return _SHORT_PERIOD_S if is_first else _PERIOD_S
         if self._urgent_since is None:
             self._urgent_since = began_at
-        return min(max((began_at - self._urgent_since) / 2, _SHORTEST_PERIOD_S), _SHORT_PERIOD_S)
+        return min(max((began_at - self._urgent_since) / 2, _MIN_PERIOD_S), _SHORT_PERIOD_S)
 
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""
@@ -185,7 +185,7 @@ def node_doctor(
     try_check: Callable[[float], bool],
 ) -> NodeDoctor:
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
-    places = Places(*containerd, config.certs_dir, config.docker_socket)
+    places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
     throttling = Throttling()
     has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
 

@@ -10,5 +10,5 @@
 | `attempts.py` | applies the deadline of `app/pulls`, and cancels the requests of a late pull |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
 | `bodies.py` | moves and hashes bytes |
-| `history.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |
+| `recent.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |
 """

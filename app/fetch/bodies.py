@@ -28,8 +28,8 @@ from gevent.socket import socket
 from app.content.walk import media_type_of
 from app.fetch import settings
 from app.fetch.fetch import Fetch, Take
-from app.fetch.history import History
 from app.fetch.plan import Leave
+from app.fetch.recent import RecentDownloads
 from app.peers.connection import PeerStream
 from app.peers.errors import PeerError
 from app.source import VERIFIED_BYTES, Body, Interrupted, SourceGone, Span
@@ -66,9 +66,9 @@ class ByteBudget:
 class Bodies:
     """Chooses the kind of each body, and limits the memory of all."""
 
-    history: History
+    history: RecentDownloads
     #: 1 if nodes limit their uploads: a body that gives its slot back may get no other.
-    most_parallel: int = settings.MOST_PARALLEL
+    max_parallel: int = settings.MAX_PARALLEL
     buffers_bytes: int = settings.BUFFERS_BYTES
     buffering_s: float = settings.BUFFERING_S
 
@@ -121,7 +121,7 @@ class Bodies:
             fetch.select(span)
             if not fetch.advance():
                 return None
-        is_suspected = fetch.means.peers.health.on_probation(fetch.peer)
+        is_suspected = fetch.services.peers.health.on_probation(fetch.peer)
         return CopiedBody(_hashed(fetch)) if is_suspected else SplicedBody(fetch, self)
 
     def _buffered(self, fetch: Fetch) -> Body | None:
@@ -177,7 +177,7 @@ def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray 
 def _check(fetch: Fetch, hexdigest: str, content: bytearray) -> PeerError | None:
     assert fetch.descriptor is not None
     descriptor = fetch.descriptor
-    fetch.means.metrics.verified_bytes.labels("peer").inc(descriptor.size)
+    fetch.services.metrics.verified_bytes.labels("peer").inc(descriptor.size)
     if hexdigest != descriptor.digest.hex:
         return PeerError("corrupt", fetch.peer, "sent bytes that don't match the digest")
     if fetch.is_manifest and media_type_of(bytes(content)) != descriptor.media_type:
@@ -195,7 +195,7 @@ def _move(fetch: Fetch, take: Take) -> int:
 
 
 def _interrupted(fetch: Fetch, problem: str) -> Interrupted:
-    fetch.means.metrics.relay_interrupted.inc()
+    fetch.services.metrics.relay_interrupted.inc()
     digest, peers = str(fetch.query.key.reference), dict(fetch.bytes_by_peer)
     log.warning("body ends early", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
     return Interrupted(f"{digest}: {problem}")
@@ -212,7 +212,7 @@ def _pieces(fetch: Fetch, piece_bytes: int) -> Iterator[bytes]:
 def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
     """Yield the whole content, but the last piece only if the digest is right. Raises `Interrupted`."""
     assert fetch.descriptor is not None
-    digest, verified = fetch.descriptor.digest, fetch.means.metrics.verified_bytes.labels("peer")
+    digest, verified = fetch.descriptor.digest, fetch.services.metrics.verified_bytes.labels("peer")
     state, held = hashlib.new(digest.algorithm, beginning), b""
     verified.inc(len(beginning))
     if beginning:
@@ -274,7 +274,7 @@ class SplicedBody:
     sent: int = 0
 
     def send_to(self, client: socket) -> None:
-        fetch, scheduler, rechecks = self.fetch, self.bodies.scheduler, self.fetch.means.rechecks
+        fetch, scheduler, rechecks = self.fetch, self.bodies.scheduler, self.fetch.services.rechecks
         assert fetch.descriptor is not None
         digest, reaches_end = fetch.descriptor.digest, fetch.offset + fetch.left == fetch.descriptor.size
         was_downloading = rechecks.is_downloading(digest)
@@ -301,7 +301,7 @@ class SplicedBody:
         with closing(Pipe(slice_bytes(scheduler.bodies))) as pipe:
             while fetch.left:
                 if may_stripe and worthwhile(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
-                    may_stripe, holders = False, fetch.plan.well_holders()[: self.bodies.most_parallel]
+                    may_stripe, holders = False, fetch.plan.healthy_holders()[: self.bodies.max_parallel]
                     if len(holders) > 1 and self.bodies.stripes.take(_memory_for(holders)):
                         return holders
                 limit = min(pipe.size, slice_bytes(scheduler.bodies))
@@ -319,8 +319,8 @@ class SplicedBody:
     def _send_stripes(self, client: socket, holders: Sequence[Member]) -> None:
         """Send the rest. Each stripe has its own plan, and waits in memory for its turn. Raises `Interrupted`."""
         fetch, size = self.fetch, settings.STRIPE_BYTES
-        fetch.means.metrics.relay_striped.inc()
-        stripes, stop = _Stripes(fetch, holders, fetch.plan.well_holders()), fetch.offset + fetch.left
+        fetch.services.metrics.relay_striped.inc()
+        stripes, stop = _Stripes(fetch, holders, fetch.plan.healthy_holders()), fetch.offset + fetch.left
         fetch.close()
         # No list, since a peer can claim any size.
         spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
@@ -379,8 +379,8 @@ class _Stripes:
 
     def _choose(self) -> Member:
         """Return the first idle holder that is not much slower than the fastest one, or else the fastest one."""
-        took_s, most_s = self._took_s, settings.MUCH_SLOWER * min(self._took_s.values(), default=inf)
-        idle = (each for each in self._holders if not self._sending[each.name] and took_s.get(each.name, 0.0) < most_s)
+        took_s, max_s = self._took_s, settings.MUCH_SLOWER * min(self._took_s.values(), default=inf)
+        idle = (each for each in self._holders if not self._sending[each.name] and took_s.get(each.name, 0.0) < max_s)
         return next(idle, min(self._holders, key=lambda each: took_s.get(each.name, inf)))
 
 

@@ -17,7 +17,6 @@ from app.access.access import INSIST, PLACED
 from app.content.store import ContentStore
 from app.content.values import Descriptor
 from app.fetch import settings
-from app.fetch.attempts import Attempt
 from app.fetch.order import Rank, rank_of
 from app.fetch.plan import (
     Action,
@@ -25,13 +24,13 @@ from app.fetch.plan import (
     Again,
     Ask,
     Candidate,
+    ContentRequest,
     Copy,
     Defer,
     Done,
     EmptyResponses,
     Failed,
     Leave,
-    Need,
     Open,
     Opened,
     Pause,
@@ -43,7 +42,7 @@ from app.fetch.plan import (
     SendEmpty,
     SendHead,
     Slow,
-    Trouble,
+    SourceFailure,
     WaitEnd,
 )
 from app.fetch.rechecks import Rechecks
@@ -59,7 +58,8 @@ from app.peers.health import PROOF_BYTES
 from app.peers.http_message import ResponseHead
 from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
 from app.peers.tags import node_name, zone
-from app.pulls.record import Loss, Part
+from app.pulls.attempts import Attempt
+from app.pulls.record import LostPeer, Part
 from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query, Span
 from app.telemetry.metrics import Metrics
 from app.upstream.registries import Registries
@@ -68,16 +68,16 @@ from gossip.membership import Member
 log = structlog.get_logger()
 
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
-_MOST_COUNTED = 4096
+_MAX_COUNTED = 4096
 #: The record of a part names this many peers that were given up.
-_MOST_LOSSES = 8
+_MAX_LOSSES = 8
 
 #: Moves the bytes that have arrived from a peer to a buffer or pipe. Returns their number, or None if there are none.
 Take = Callable[[PeerStream], int | None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Means:
+class FetchServices:
     """What all requests of a node share."""
 
     resolver: Resolver
@@ -87,7 +87,7 @@ class Means:
     rechecks: Rechecks
     metrics: Metrics
     rng: Random
-    empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MOST_COUNTED))
+    empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MAX_COUNTED))
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store gets. If it is ever pulled again, it may be requeued again."""
@@ -105,8 +105,8 @@ class _Transfer:
     missing: int = 0
 
     def renew(self) -> None:
-        least = 1 if self.source.parent else settings.PROGRESS_BYTES
-        self.allowed_s, self.missing = self.source.longest_pause_s, min(least, self.stream.left)
+        minimum = 1 if self.source.parent else settings.PROGRESS_BYTES
+        self.allowed_s, self.missing = self.source.longest_pause_s, min(minimum, self.stream.left)
 
 
 class Fetch:
@@ -115,9 +115,11 @@ class Fetch:
     `attempt` is None if the request belongs to none, and `share` if the content can't come from a parent.
     """
 
-    def __init__(self, means: Means, query: Query, attempt: Attempt | None, part: Part, share: Share | None) -> None:
-        self.means, self.query, self.part = means, query, part
-        self._attempt, self._share, self._health = attempt, share, means.peers.health
+    def __init__(
+        self, services: FetchServices, query: Query, attempt: Attempt | None, part: Part, share: Share | None
+    ) -> None:
+        self.services, self.query, self.part = services, query, part
+        self._attempt, self._share, self._health = attempt, share, services.peers.health
         self._pull = pull = None if attempt is None else attempt.pull
         #: Known as soon as a peer has the content. `age_s`: how long ago the registry confirmed the tag.
         self.descriptor: Descriptor | None = None
@@ -133,14 +135,16 @@ class Fetch:
         self._transfer: _Transfer | None = None
         self._searching_at: float | None = time.monotonic()
         digest = query.key.reference
-        ingest = means.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
+        ingest = services.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
         size = part.size if pull and pull.manifest and not self.is_manifest else 0
         # containerd knows the size from the manifest, but writes a longer body to the disk too, until the disk is full.
         self._expected = (ingest and ingest.total) or size
         is_lookup = not (query.is_download or query.client.is_containerd)
-        need = Need(size, self.is_manifest, part.is_layer and size > 0, is_lookup, bool(share), means.resolver.zone)
+        need = ContentRequest(
+            size, self.is_manifest, part.is_layer and size > 0, is_lookup, bool(share), services.resolver.zone
+        )
         excluded = self._health.excluded(digest) if isinstance(digest, Digest) else ()
-        self.plan = Plan(need, self, self._health, means.rng, excluded)
+        self.plan = Plan(need, self, self._health, services.rng, excluded)
 
     # -- the loop --
 
@@ -164,7 +168,7 @@ class Fetch:
         match action:
             case Search(known):
                 self.part.has_had_turn = True
-                searched, hit = self.means.resolver.search(self.query, known, self._last_holder())
+                searched, hit = self.services.resolver.search(self.query, known, self._last_holder())
                 if hit is not None and self.descriptor is None:
                     self._found(hit)
                 return searched
@@ -223,16 +227,16 @@ class Fetch:
             path, headers = self._request(action)
             connect_s = action.limit_s if action.is_awaited else None
             if self.span is None and not (self.is_manifest or self.query.is_download):
-                self._accept(source, member, self.means.peers.head(member, path, headers, action.limit_s, connect_s))
+                self._accept(source, member, self.services.peers.head(member, path, headers, action.limit_s, connect_s))
                 return None
             self.peer = source.name
             self._health.began(source.name)
             try:
-                stream = self.means.peers.get(member, path, headers, action.limit_s, connect_s)
+                stream = self.services.peers.get(member, path, headers, action.limit_s, connect_s)
             except BaseException:
                 self._health.ended(source.name)
                 raise
-            zones = {self.means.resolver.zone, zone(member)} if self.query.is_download else set()
+            zones = {self.services.resolver.zone, zone(member)} if self.query.is_download else set()
             self._transfer = _Transfer(source, stream, zones)
             self._begin(self._transfer, action.limit_s)
         except PeerError as error:
@@ -286,7 +290,7 @@ class Fetch:
         if self.descriptor is not None and not self.is_manifest:
             return self.descriptor
         if self.descriptor is None and source.parent is None:
-            answer = self.means.resolver.judge(self.query, member, head, self.offset)
+            answer = self.services.resolver.judge(self.query, member, head, self.offset)
         else:
             answer = read_answer(self.query.key, head, self.offset)
         if isinstance(answer, ProbeFailure):
@@ -315,7 +319,7 @@ class Fetch:
 
     def _resolved(self, outcome: str) -> None:
         if self._searching_at is not None:
-            self.means.metrics.resolve_duration.labels(outcome).observe(time.monotonic() - self._searching_at)
+            self.services.metrics.resolve_duration.labels(outcome).observe(time.monotonic() - self._searching_at)
             self._searching_at = None
 
     # -- the bytes --
@@ -342,7 +346,7 @@ class Fetch:
 
     def stripe(self, span: Span, holders: Sequence[Member]) -> "Fetch":
         """Return a request for some bytes of the same body, which asks these holders in their order."""
-        other = Fetch(self.means, self.query, self._attempt, self.part, None)
+        other = Fetch(self.services, self.query, self._attempt, self.part, None)
         other.descriptor, other.bytes_by_peer, other._searching_at = self.descriptor, self.bytes_by_peer, None
         other.plan.has_head = True
         other.select(span)
@@ -406,9 +410,9 @@ class Fetch:
         senders, node = self.part.senders, node_name(self._transfer.stream.member)
         senders[node] = senders.pop(node, 0) + count
         if "" in self._transfer.zones:
-            self.means.metrics.unknown_zone_bytes.inc(count)
+            self.services.metrics.unknown_zone_bytes.inc(count)
         elif len(self._transfer.zones) > 1:
-            self.means.metrics.cross_zone_bytes.inc(count)
+            self.services.metrics.cross_zone_bytes.inc(count)
 
     def _gained(self) -> int:
         gained, self._reached = max(0, self.offset - self._reached), max(self.offset, self._reached)
@@ -424,22 +428,24 @@ class Fetch:
     def blame(self, names: Collection[str]) -> None:
         """Record that one of these peers has sent wrong bytes."""
         assert self.descriptor is not None
-        self.means.metrics.verification_failures.labels("peer").inc()
+        self.services.metrics.verification_failures.labels("peer").inc()
         for name in names:
             self._health.gave_wrong_bytes(name, self.descriptor.digest)
-        self.means.rechecks.request(self.descriptor.digest, names)
+        self.services.rechecks.request(self.descriptor.digest, names)
 
     def _failed(self, source: Candidate, error: PeerError) -> Failed:
-        trouble, transfer = trouble_of(error), self._transfer
+        failure, transfer = trouble_of(error), self._transfer
         has_head = transfer is not None and not isinstance(error, Declined) and error.reason != "changed"
         if error.reason == "corrupt":
             self.blame([source.name])
-        elif has_head and trouble is Trouble.CLOSED and source.parent is None:  # a parent's download may be cancelled
+        elif (
+            has_head and failure is SourceFailure.CLOSED and source.parent is None
+        ):  # a parent's download may be cancelled
             self._health.broke_off(source.name)
-        elif transfer is not None and trouble is Trouble.WRONG:
+        elif transfer is not None and failure is SourceFailure.WRONG:
             self._health.failed(source.name)
-        event = Failed(trouble, has_head, self._gained())
-        if trouble not in (Trouble.ABSENT, Trouble.BUSY) and (has_head or self._is_news(source)):
+        event = Failed(failure, has_head, self._gained())
+        if failure not in (SourceFailure.ABSENT, SourceFailure.BUSY) and (has_head or self._is_news(source)):
             self._lose(source, error)
         self._close_transfer()
         return event
@@ -447,7 +453,7 @@ class Fetch:
     def _node_of(self, source: Candidate) -> str | None:
         """Return the name of the source's node, or None if the gossip does not know it."""
         if (member := source.member) is None:
-            members = self.means.resolver.directory.membership.members()
+            members = self.services.resolver.directory.membership.members()
             member = next((each for each in members if each.name == source.name), None)
         return None if member is None else node_name(member)
 
@@ -457,19 +463,19 @@ class Fetch:
 
     def _record_loss(self, node: str, offset: int, reason: str) -> None:
         self.part.failovers += 1
-        self.part.losses = (*self.part.losses, Loss(node, self.now, offset, reason))[-_MOST_LOSSES:]
+        self.part.losses = (*self.part.losses, LostPeer(node, self.now, offset, reason))[-_MAX_LOSSES:]
 
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
         transfer, offset, node = self._transfer, self.offset, self._node_of(source)
         is_pause = source.parent is not None and error.reason == "stalled"
-        is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.LEAST_BYTES
+        is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.MIN_BYTES
         self._close_transfer()
         if self.restarts:
             self.offset = 0
         if not is_normal:  # on a slow uplink, parents often pause
             self._record_loss(node or source.name, offset, error.reason)
-            self.means.metrics.relay_failovers.labels(error.reason).inc()
+            self.services.metrics.relay_failovers.labels(error.reason).inc()
             where = {"peer": error.peer, "digest": str(self.query.key.reference), "offset": offset}
             log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
 
@@ -495,7 +501,7 @@ class Fetch:
 
     @property
     def empty(self) -> EmptyResponses:
-        position, empties = (self.query.key.reference, 0 if self.restarts else self.offset), self.means.empties
+        position, empties = (self.query.key.reference, 0 if self.restarts else self.offset), self.services.empties
         empty = empties[position] = empties.get(position, EmptyResponses())
         return empty
 
@@ -513,7 +519,7 @@ class Fetch:
     def rank(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:
             return Rank.DUE
-        return rank_of(self.part, self._pull, self._share.other_pulls, set(self.means.store.ingests()), self.now)
+        return rank_of(self.part, self._pull, self._share.other_pulls, set(self.services.store.ingests()), self.now)
 
     @property
     def silent_s(self) -> float:
@@ -521,11 +527,11 @@ class Fetch:
 
     @property
     def registry_works(self) -> bool:
-        return self.means.registries.can_deliver(self._key)
+        return self.services.registries.can_deliver(self._key)
 
     @property
     def registry_has_failed(self) -> bool:
-        return (self._pull is not None and self._pull.needs_peers) or self.means.registries.has_failed(self._key)
+        return (self._pull is not None and self._pull.needs_peers) or self.services.registries.has_failed(self._key)
 
     @property
     def _key(self) -> Key:

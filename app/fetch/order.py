@@ -39,10 +39,10 @@ def rank_of(part: Part, pull: Pull, others: Sequence[Pull], ingests: Collection[
     if not queued.issuperset(layers) and now < pull.layers_at + settings.QUEUE_TIMEOUT_S:
         return Rank.UNKNOWN
     waits = [not (each.has_had_turn or each.is_complete) for each in layers[: layers.index(part)]]
-    most_ahead = min(settings.MAX_LAYERS_AHEAD, len(layers) // 2)
-    if sum(waits) > most_ahead and not others:  # for other pulls, the layer may have to free its slot twice
+    max_ahead = min(settings.MAX_LAYERS_AHEAD, len(layers) // 2)
+    if sum(waits) > max_ahead and not others:  # for other pulls, the layer may have to free its slot twice
         return Rank.VERY_EARLY
-    return Rank.EARLY if any(waits[:-most_ahead]) else Rank.DUE
+    return Rank.EARLY if any(waits[:-max_ahead]) else Rank.DUE
 
 
 def _is_ordered(layers: Sequence[Part], pull: Pull, others: Sequence[Pull]) -> bool:

@@ -32,16 +32,16 @@ from typing import Protocol, TypeAlias
 
 from app.fetch import settings
 from app.fetch.order import Rank
-from app.herd.messages import MOST_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
-from app.herd.settings import HOLD_S, LEASE_S, MOST_PAUSE_S, SILENT_S
+from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
+from app.herd.settings import HOLD_S, LEASE_S, MAX_PAUSE_S, SILENT_S
 from app.peers.health import PROOF_BYTES, PeerHealth, PeerState
 from app.peers.tags import zone
-from app.pulls.record import Why
+from app.pulls.record import FallbackReason
 from app.source import SMALL_BYTES
 from gossip.membership import Member
 
 
-class Trouble(Enum):
+class SourceFailure(Enum):
     """Why a source does not send the content."""
 
     ABSENT = auto()  # it does not have it
@@ -62,7 +62,7 @@ class WaitEnd(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class ContentRequest:
     """What the client has requested."""
 
     size: int = 0  # from the image's manifest, or 0
@@ -75,7 +75,7 @@ class Need:
 
 @dataclass(slots=True)
 class EmptyResponses:
-    """Counts the responses for one digest and offset that may have ended without a byte; see `settings.MOST_EMPTY`.
+    """Counts the responses for one digest and offset that may have ended without a byte; see `settings.MAX_EMPTY`.
 
     A response with an early head is counted too, since it may get no body. The count stays until the blob is here,
     because a count that is too high fails no pull. A restart loses the count, so a layer gets empty responses only if
@@ -84,16 +84,16 @@ class EmptyResponses:
 
     count: int = 0
     #: Up to this count, the layer frees its download slot when containerd needs it.
-    most: int = settings.MOST_EMPTY
+    maximum: int = settings.MAX_EMPTY
 
-    def take(self, most: int) -> bool:
-        """Count another one and return True, unless there were `most` already."""
-        is_allowed = self.count < most
+    def take(self, maximum: int) -> bool:
+        """Count another one and return True, unless there were `maximum` already."""
+        is_allowed = self.count < maximum
         self.count += is_allowed
         return is_allowed
 
 
-class Situation(Protocol):
+class FetchContext(Protocol):
     """The present state of the request and the node. The plan looks only at what it needs, since looks cost time."""
 
     @property
@@ -142,7 +142,7 @@ class Candidate:
     name: str
     member: Member | None = None
     parent: UseParent | None = None
-    trouble: Trouble | None = None  # its latest one
+    failure: SourceFailure | None = None  # its latest one
     is_due: bool = True  # it has not had its turn in this round
 
     @property
@@ -150,7 +150,7 @@ class Candidate:
         """For how long its body may pause before it is slow."""
         if self.parent is None:
             return settings.SLOW_S
-        return min(max(LEASE_S, settings.PAUSES * self.parent.pace_ms / 1000), SILENT_S)
+        return min(max(LEASE_S, settings.PAUSES * self.parent.max_gap_ms / 1000), SILENT_S)
 
 
 # -- events --
@@ -161,7 +161,7 @@ class Searched:
     """Peers that may have the content: the likeliest first, and then those whose probes have failed."""
 
     holders: Sequence[Member] = ()
-    failed: Sequence[tuple[Member, Trouble]] = ()
+    failed: Sequence[tuple[Member, SourceFailure]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +183,7 @@ class Slow:
 class Failed:
     """The source does not send the content, or not the rest. `has_head`: it has begun a body. `gained`: see `Slow`."""
 
-    trouble: Trouble
+    failure: SourceFailure
     has_head: bool = False
     gained: int = 0
 
@@ -284,7 +284,7 @@ class SendEmpty:
 class Leave:
     """Leave the request to the registry. `end` is None if it has not waited. `lost`: a parent that is out of reach."""
 
-    why: Why
+    fallback_reason: FallbackReason
     end: WaitEnd | None = None
     lost: str = ""
 
@@ -314,7 +314,9 @@ class _Wait:
 class Plan:
     """One request. Do `action`, and pass its result to `step`."""
 
-    def __init__(self, need: Need, at: Situation, health: PeerHealth, rng: Random, excluded: Collection[str]) -> None:
+    def __init__(
+        self, need: ContentRequest, at: FetchContext, health: PeerHealth, rng: Random, excluded: Collection[str]
+    ) -> None:
         """`excluded` are the peers that have sent wrong bytes of this content."""
         #: The source whose body is open.
         self.source: Candidate | None = None
@@ -327,7 +329,7 @@ class Plan:
         self._dropped = dict.fromkeys(excluded)
         self._breaks: Counter[str] = Counter()
         self._wait: _Wait | None = None
-        self._why = Why.PEERS_FAILED if excluded else None
+        self._why = FallbackReason.PEERS_FAILED if excluded else None
         self._began_at = self._acted_at = self._round_at = at.now
         self._quiet_since = inf  # from when on the request has waited for its holders in vain
         self._pause_s = 0.0  # the longest pause before this round; 0 in the first one
@@ -345,12 +347,12 @@ class Plan:
         if isinstance(self.action, Open | SendEmpty | Leave):
             self.source = None
 
-    def well_holders(self) -> list[Member]:
+    def healthy_holders(self) -> list[Member]:
         """Return the holders that may send stripes of the open body, its source first. A parent sends all alone."""
         if self.source is None or self.source.parent is not None:
             return []
         holders = sorted(self._queue, key=lambda each: each is not self.source)
-        return [each.member for each in holders if each.member and self._health.state(each.name) is PeerState.WELL]
+        return [each.member for each in holders if each.member and self._health.state(each.name) is PeerState.HEALTHY]
 
     def _begin(self) -> Defer | SendEmpty | Search:
         """Look for holders, unless containerd should request other layers first."""
@@ -358,8 +360,8 @@ class Plan:
         rank = at.rank if self._need.is_layer and not at.offset else Rank.DUE
         if rank is Rank.UNKNOWN:
             return Defer(settings.QUEUE_INTERVAL_S)
-        if rank is not Rank.DUE and at.empty.take(1 if rank is Rank.EARLY else settings.MOST_EMPTY):
-            at.empty.most = settings.MOST_EMPTY + 1  # containerd allows one more at the first byte
+        if rank is not Rank.DUE and at.empty.take(1 if rank is Rank.EARLY else settings.MAX_EMPTY):
+            at.empty.maximum = settings.MAX_EMPTY + 1  # containerd allows one more at the first byte
             return SendEmpty(self._need.size)
         return Search(tuple(self._dropped))
 
@@ -375,7 +377,7 @@ class Plan:
             case Again() if self.source is not None:
                 return self._open(self.source)
             case Slow() if self.source is not None:
-                return self._failed(self.source, Failed(Trouble.SLOW, has_head=True, gained=event.gained))
+                return self._failed(self.source, Failed(SourceFailure.SLOW, has_head=True, gained=event.gained))
             case Failed():
                 source, self.source = last.source if isinstance(last, Open) else self.source, None
                 assert source is not None
@@ -411,32 +413,37 @@ class Plan:
         """The time limit is short while another holder may deliver. Otherwise it grows with the time spent in vain."""
         if source.parent is not None:
             return Open(source, 2 * settings.SLOW_S, insists=not source.parent.may_refuse)
-        others = [each.trouble for each in self._queue if each is not source]
+        others = [each.failure for each in self._queue if each is not source]
         insists = self._pause_s > 0 and not self._is_in_line
-        if None in others or Trouble.BUSY in others:
+        if None in others or SourceFailure.BUSY in others:
             return Open(source, settings.SLOW_S, insists)
         waited_s = max(0.0, self._at.now - self._quiet_since)
-        least_s = settings.SLOW_S if self._need.is_lookup or others else 2 * settings.SLOW_S
-        limit_s = max(least_s, min(waited_s, settings.LAST_SOURCE_S - waited_s))
+        min_s = settings.SLOW_S if self._need.is_lookup or others else 2 * settings.SLOW_S
+        limit_s = max(min_s, min(waited_s, settings.LAST_SOURCE_S - waited_s))
         is_awaited = self._health.is_delivering(source.name) or self._at.registry_has_failed
         return Open(source, limit_s, insists, is_awaited)
 
     def _search(self) -> Action:
         known = [*self._dropped, *(each.name for each in (*self._queue, *self._far))]
-        if len(known) < settings.MOST_HOLDERS:
+        if len(known) < settings.MAX_HOLDERS:
             return Search(known)
         self._has_searched = True
         return self._next_turn()
 
     def _searched(self, event: Searched) -> None:
         self._has_searched, need = True, self._need
-        stays_near = need.may_share and need.zone and self._at.total > SMALL_BYTES and self._why is not Why.PEERS_FAILED
-        for member in event.holders[: settings.MOST_HOLDERS]:
+        stays_near = (
+            need.may_share
+            and need.zone
+            and self._at.total > SMALL_BYTES
+            and self._why is not FallbackReason.PEERS_FAILED
+        )
+        for member in event.holders[: settings.MAX_HOLDERS]:
             is_far = stays_near and zone(member) not in ("", need.zone)
             (self._far if is_far else self._queue).append(Candidate(member.name, member))
-        for member, trouble in event.failed:
+        for member, failure in event.failed:
             self._queue.append(holder := Candidate(member.name, member, is_due=False))
-            self._holder_failed(holder, Failed(trouble))
+            self._holder_failed(holder, Failed(failure))
         if self._wait is not None and not self._queue:
             self._wait.refused_until = inf  # no node can serve the request yet, and none refuses it
 
@@ -444,59 +451,61 @@ class Plan:
         if event.gained >= PROOF_BYTES:
             self._quiet_since = inf
         if source.parent is not None and not event.has_head and self._wait is not None:
-            return self._refused(self._wait, source.parent, event.trouble)
+            return self._refused(self._wait, source.parent, event.failure)
         if source.parent is not None:  # the coordinator may name it again, since it may only lack further bytes
             self.source, self._wait, self._has_searched, self._has_waited = None, None, False, False
             self._count_break(source, event)
-            self._why = Why.PEERS_FAILED if self._breaks[source.name] else self._why
+            self._why = FallbackReason.PEERS_FAILED if self._breaks[source.name] else self._why
             return None
         self._holder_failed(source, event)
-        if event.trouble is Trouble.SLOW and event.gained >= PROOF_BYTES:
+        if event.failure is SourceFailure.SLOW and event.gained >= PROOF_BYTES:
             for holder in self._queue:  # a holder that delivers gives way only to one that has never had a turn
-                holder.is_due = holder.trouble is None
-        if event.trouble is not Trouble.ABSENT:
+                holder.is_due = holder.failure is None
+        if event.failure is not SourceFailure.ABSENT:
             self._has_searched = False
         return None
 
     def _holder_failed(self, holder: Candidate, event: Failed) -> None:
         """Move the holder to the end of the queue, or let it drop out."""
         self._queue.remove(holder)
-        if event.trouble is Trouble.ABSENT:
+        if event.failure is SourceFailure.ABSENT:
             return  # it may have the content soon, so it does not drop out for good
-        holder.trouble = event.trouble
+        holder.failure = event.failure
         self._quiet_since = min(self._quiet_since, self._at.now if event.gained >= PROOF_BYTES else self._acted_at)
         self._queue.append(holder)
-        if event.trouble is Trouble.BUSY:
-            self._why = self._why or Why.BUSY
+        if event.failure is SourceFailure.BUSY:
+            self._why = self._why or FallbackReason.BUSY
             return
-        self._why = Why.PEERS_FAILED
+        self._why = FallbackReason.PEERS_FAILED
         self._use_far_holders()
-        if event.trouble in (Trouble.CLOSED, Trouble.WRONG):
+        if event.failure in (SourceFailure.CLOSED, SourceFailure.WRONG):
             self._count_break(holder, event)
 
     def _count_break(self, source: Candidate, event: Failed) -> None:
-        self._breaks[source.name] = 0 if event.gained >= settings.LEAST_BYTES else self._breaks[source.name] + 1
-        is_hopeless = self._breaks[source.name] >= settings.MOST_BREAKS
-        if event.trouble is Trouble.WRONG or (is_hopeless and (source.parent or not self._at.registry_has_failed)):
+        self._breaks[source.name] = 0 if event.gained >= settings.MIN_BYTES else self._breaks[source.name] + 1
+        is_hopeless = self._breaks[source.name] >= settings.MAX_BREAKS
+        if event.failure is SourceFailure.WRONG or (
+            is_hopeless and (source.parent or not self._at.registry_has_failed)
+        ):
             self._drop(source)
 
     def _stays(self, holder: Candidate) -> bool:
         """Return whether a holder gets another turn."""
         at, health = self._at, self._health
-        if holder.trouble is Trouble.BUSY and health.is_delivering(holder.name):
+        if holder.failure is SourceFailure.BUSY and health.is_delivering(holder.name):
             self._quiet_since = at.now  # this node's other downloads may occupy the slot
-        if holder.trouble is not None and at.now - self._quiet_since >= settings.LAST_SOURCE_S:
+        if holder.failure is not None and at.now - self._quiet_since >= settings.LAST_SOURCE_S:
             return False
-        if health.state(holder.name) is PeerState.SILENT and holder is not self.source:
+        if health.state(holder.name) is PeerState.UNRESPONSIVE and holder is not self.source:
             return at.registry_has_failed or (health.silent_s(holder.name) < settings.CHECK_S and not at.registry_works)
-        return not (self._need.is_lookup and holder.trouble is Trouble.SLOW and at.registry_works)
+        return not (self._need.is_lookup and holder.failure is SourceFailure.SLOW and at.registry_works)
 
     def _drop(self, source: Candidate) -> None:
-        if source.trouble is Trouble.SLOW and self._at.now - self._quiet_since >= settings.LAST_SOURCE_S:
+        if source.failure is SourceFailure.SLOW and self._at.now - self._quiet_since >= settings.LAST_SOURCE_S:
             self._health.stayed_silent(source.name)
         self._queue = [each for each in self._queue if each is not source]
         self._dropped[source.name] = None
-        self._why = self._why if source.trouble is Trouble.BUSY else Why.PEERS_FAILED
+        self._why = self._why if source.failure is SourceFailure.BUSY else FallbackReason.PEERS_FAILED
         self._use_far_holders()
         if not self._queue:  # the coordinator must hear that no holder is left
             self._quiet_since, self._has_waited = inf, False
@@ -510,9 +519,9 @@ class Plan:
         """Begin the next round. The pauses are random, so that many nodes don't ask a busy holder at the same time."""
         now, self._wait = self._at.now, None
         if not self._queue or self._at.has_left:
-            return Leave(self._why or Why.NO_HOLDER)
+            return Leave(self._why or FallbackReason.NO_HOLDER)
         is_quick = now - self._round_at < self._pause_s + settings.ROUND_S
-        self._pause_s = min(max(2 * self._pause_s * is_quick, settings.ROUND_S), settings.LONGEST_ROUND_S)
+        self._pause_s = min(max(2 * self._pause_s * is_quick, settings.ROUND_S), settings.MAX_ROUND_S)
         self._round_at, self._has_waited = now, False
         if self.source is not None and self._health.is_delivering(self.source.name):
             return Copy()
@@ -523,7 +532,7 @@ class Plan:
     def _must_send_head(self) -> bool:
         at = self._at
         is_due = self._need.is_layer and not self.has_head and at.now > self._began_at + settings.HEAD_S
-        return is_due and self.source is None and at.empty.take(settings.MOST_EMPTY + (at.offset == 0))
+        return is_due and self.source is None and at.empty.take(settings.MAX_EMPTY + (at.offset == 0))
 
     # -- the wait for a parent --
 
@@ -537,21 +546,21 @@ class Plan:
 
     def _named_holder(self) -> Candidate | None:
         """Return the holder to name to the coordinator."""
-        busy = (each for each in self._queue if each.trouble is Trouble.BUSY)
-        slow = (each for each in self._queue if each.trouble is Trouble.SLOW)
+        busy = (each for each in self._queue if each.failure is SourceFailure.BUSY)
+        slow = (each for each in self._queue if each.failure is SourceFailure.SLOW)
         return next(iter((*busy, *self._far, *slow)), None) if self._at.total else None
 
     def _ask(self, wait: _Wait) -> Ask:
         at, holder = self._at, self._named_holder()
-        troubled = (each.name for each in self._queue if each.trouble is not Trouble.BUSY)
+        troubled = (each.name for each in self._queue if each.failure is not SourceFailure.BUSY)
         avoid = (*self._dropped, *troubled, *(name for name, until in wait.avoided.items() if until > at.now))
         hold_s = min(self._hold_s(wait), wait.pause_s if avoid else inf)  # an avoided parent may deliver soon
-        wait.ask = Ask(hold_s, avoid[-MOST_NAMES:], "" if holder is None else holder.name, tuple(self._dropped))
+        wait.ask = Ask(hold_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(self._dropped))
         return wait.ask
 
     def _hold_s(self, wait: _Wait) -> float:
         at = self._at
-        if at.needs_slot and at.empty.count < at.empty.most:
+        if at.needs_slot and at.empty.count < at.empty.maximum:
             return settings.SHORT_HOLD_S
         return min(HOLD_S, max(settings.SHORT_HOLD_S, wait.slot_until - at.now))
 
@@ -570,23 +579,23 @@ class Plan:
             case RootLost(root):
                 return Replace(root)
         assert isinstance(advice, AskAgain)
-        if 0 < advice.total <= at.offset or (holder is not None and holder.trouble is Trouble.SLOW):
+        if 0 < advice.total <= at.offset or (holder is not None and holder.failure is SourceFailure.SLOW):
             return self._end_wait(WaitEnd.GIVEN_UP)
         # A coordinator that already holds too many requests responds at once, so wait here instead. Wait longer if it
         # asks for that, unless another parent or a download slot is needed.
         wait.total = advice.total
-        wanted_s = 0.0 if wait.ask.avoid or at.needs_slot else min(advice.pause_ms / 1000, MOST_PAUSE_S)
+        wanted_s = 0.0 if wait.ask.avoid or at.needs_slot else min(advice.pause_ms / 1000, MAX_PAUSE_S)
         return Pause(max(wanted_s, self._acted_at + wait.ask.hold_s - at.now))
 
-    def _refused(self, wait: _Wait, parent: UseParent, trouble: Trouble) -> Action | None:
+    def _refused(self, wait: _Wait, parent: UseParent, failure: SourceFailure) -> Action | None:
         """Handle a parent that has not begun a body. Another size than containerd expects counts as `WRONG`."""
         now, name = self._at.now, parent.node
-        has_failed = trouble not in (Trouble.ABSENT, Trouble.BUSY)
+        has_failed = failure not in (SourceFailure.ABSENT, SourceFailure.BUSY)
         if has_failed and (name == wait.ask.holder or self._health.silent_s(name) > settings.OUT_OF_REACH_S):
             return self._end_wait(WaitEnd.GIVEN_UP, lost=name)
-        is_for_good = self._need.is_manifest and wait.refusals >= settings.MOST_MANIFEST_REFUSALS
-        is_busy = name == wait.ask.holder and wait.refusals >= settings.MOST_BUSY_REFUSALS
-        if trouble is Trouble.WRONG or is_for_good or is_busy:
+        is_for_good = self._need.is_manifest and wait.refusals >= settings.MAX_MANIFEST_REFUSALS
+        is_busy = name == wait.ask.holder and wait.refusals >= settings.MAX_BUSY_REFUSALS
+        if failure is SourceFailure.WRONG or is_for_good or is_busy:
             return self._end_wait(WaitEnd.GIVEN_UP)
         wait.avoided[name] = now + wait.pause_s
         wait.refusals += not parent.may_refuse
@@ -605,7 +614,7 @@ class Plan:
         """Send an empty response. If that is not possible, let the wait end soon."""
         size, empty = wait.total if self._need.is_manifest else self._need.size, self._at.empty
         # A response with an early head is counted already, and `_wait_is_over` ends it.
-        if size and not self._is_head_early and empty.take(empty.most):
+        if size and not self._is_head_early and empty.take(empty.maximum):
             return SendEmpty(size)
         wait.slot_until = min(wait.slot_until, self._at.now + settings.LAST_CHANCE_S)
         return None
@@ -614,7 +623,7 @@ class Plan:
         at = self._at
         if not at.needs_slot:
             wait.slot_until = inf
-        elif self._is_head_early and at.empty.count <= at.empty.most:
+        elif self._is_head_early and at.empty.count <= at.empty.maximum:
             return SendEmpty(self._need.size)
         is_doubtful = bool(self._dropped) or not self._need.is_layer
         doubt_until = min(wait.refused_until, wait.began_at + settings.DOUBT_S if is_doubtful else inf)
@@ -628,5 +637,7 @@ class Plan:
             self._use_far_holders()
         if self._queue and end is not WaitEnd.CANCELLED:
             return self._next_turn()
-        why = {WaitEnd.UPSTREAM: Why.FIRST, WaitEnd.GIVEN_UP: Why.PEERS_FAILED}.get(end, Why.NO_HOLDER)
+        why = {WaitEnd.UPSTREAM: FallbackReason.FIRST, WaitEnd.GIVEN_UP: FallbackReason.PEERS_FAILED}.get(
+            end, FallbackReason.NO_HOLDER
+        )
         return Leave(self._why or why, end, lost)

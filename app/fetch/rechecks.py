@@ -12,7 +12,7 @@ import structlog
 from gevent.pool import Pool
 
 from app.content.store import ContentStore
-from app.fetch.history import History
+from app.fetch.recent import RecentDownloads
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
@@ -25,9 +25,9 @@ RECHECK_PREFIX = "/_rykte/v1/content"
 #: Seconds between two looks at a download that has all bytes. containerd commits it, or deletes it within a second.
 _LOOK_S = 0.1
 #: Maximum number of looks: a minute, since containerd first writes a large layer to a disk that may be slow.
-_MOST_LOOKS = 600
+_MAX_LOOKS = 600
 #: Maximum number of watched downloads and running messages. Further ones are dropped: the next node will notice.
-_MOST = 256
+_MAX_WATCHED = 256
 
 
 @dataclass(eq=False)
@@ -35,12 +35,12 @@ class Rechecks:
     """Finds the relayed layers that containerd rejects, and tells their holders. No method blocks."""
 
     store: ContentStore
-    history: History
+    history: RecentDownloads
     membership: Membership
     peers: Peers
 
     def __post_init__(self) -> None:
-        self._greenlets = Pool(_MOST)
+        self._greenlets = Pool(_MAX_WATCHED)
 
     def request(self, digest: Digest, holders: Collection[str]) -> None:
         """Ask the members with these names to verify the blob again."""
@@ -66,7 +66,7 @@ class Rechecks:
         self._greenlets.kill()
 
     def _watch(self, digest: Digest, holders: frozenset[str]) -> None:
-        for _ in range(_MOST_LOOKS):
+        for _ in range(_MAX_LOOKS):
             gevent.sleep(_LOOK_S)
             has_ended = not self.is_downloading(digest)  # first, because a commit turns the download into the blob
             if not self.history.awaits(digest) or self.store.reader.state(digest) is not None:

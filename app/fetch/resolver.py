@@ -15,9 +15,9 @@ from gevent.pool import Pool
 from gevent.queue import Empty, Queue
 
 from app.directory.service import DirectoryService
-from app.fetch.plan import Searched, Trouble
+from app.fetch.plan import Searched, SourceFailure
 from app.fetch.race import Lost, Race, RaceRules, Won
-from app.fetch.settings import MOST_PROBES, MOST_RANKED, SLOW_S
+from app.fetch.settings import MAX_PROBES, MAX_RANKED, SLOW_S
 from app.oci.key import Digest, Key, Tag
 from app.peers.client import Peers
 from app.peers.errors import Declined, NoConnection, PeerError
@@ -48,18 +48,18 @@ CONFIRM_BYTES = 160 * 1024
 _RESULTS: dict[type[Answer], str] = {Hit: "hit", Miss: "miss", Full: "full", ProbeFailure: "error"}
 
 
-def trouble_of(error: PeerError | None) -> Trouble:
+def trouble_of(error: PeerError | None) -> SourceFailure:
     """Return what an error means for the plan. None stands for an invalid response."""
     match error:
         case NoConnection():
-            return Trouble.UNREACHABLE
+            return SourceFailure.UNREACHABLE
         case Declined(status=status) if status == 503 or status < 500:
-            return Trouble.BUSY if status == 503 else Trouble.ABSENT
+            return SourceFailure.BUSY if status == 503 else SourceFailure.ABSENT
         case PeerError(reason="timeout" | "stalled"):
-            return Trouble.SLOW
+            return SourceFailure.SLOW
         case PeerError(reason="closed"):
-            return Trouble.CLOSED
-    return Trouble.WRONG
+            return SourceFailure.CLOSED
+    return SourceFailure.WRONG
 
 
 @dataclass(kw_only=True, eq=False)
@@ -72,7 +72,7 @@ class Resolver:
     metrics: Metrics
     rng: Random
     clock: Callable[[], float]
-    probes: Pool = field(default_factory=lambda: Pool(MOST_PROBES))
+    probes: Pool = field(default_factory=lambda: Pool(MAX_PROBES))
 
     @property
     def zone(self) -> str:
@@ -91,12 +91,14 @@ class Resolver:
         is_whole = query.start == 0 and isinstance(query.key.reference, Digest)
         if is_whole and len(ranked) == 1 and zone(ranked[0]) == self.zone:
             return Searched(ranked), None
-        asked = [each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.SILENT]
+        asked = [
+            each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.UNRESPONSIVE
+        ]
         skipped = [each for each in ranked if each not in asked]
         began, verdict = self.clock(), self._race(query, asked)
         if isinstance(verdict, Lost):
             failed = [(member, _trouble_in(answer)) for member, answer in verdict.rest]
-            return Searched((), [*failed, *((each, Trouble.SLOW) for each in skipped)]), None
+            return Searched((), [*failed, *((each, SourceFailure.SLOW) for each in skipped)]), None
         hit = verdict.hit
         if verdict.conflict:
             self.metrics.tag_conflicts.inc()
@@ -132,7 +134,7 @@ class Resolver:
 
     def _candidates(self, key: Key, known: Collection[str], last: Member | None) -> list[Member]:
         """Return the candidates in their order. After a long pause, the gossip may still count `last` as failed."""
-        matching = self.directory.sample(key.fingerprint, MOST_RANKED)
+        matching = self.directory.sample(key.fingerprint, MAX_RANKED)
         if not matching and last is not None and not self.directory.has_filter(last):
             matching = [last]
         return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
@@ -197,7 +199,7 @@ class Resolver:
         return True
 
 
-def _trouble_in(answer: Full | ProbeFailure | None) -> Trouble:
+def _trouble_in(answer: Full | ProbeFailure | None) -> SourceFailure:
     if answer is None:
-        return Trouble.SLOW
-    return Trouble.BUSY if isinstance(answer, Full) else trouble_of(answer.error)
+        return SourceFailure.SLOW
+    return SourceFailure.BUSY if isinstance(answer, Full) else trouble_of(answer.error)

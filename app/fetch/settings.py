@@ -1,6 +1,6 @@
 """The limits of a request for content of the peers. Durations are in seconds. `plan.py` has the rules that use them."""
 
-from app.herd.settings import CALL_S, HOLD_S, LEASE_S, MOST_PAUSE_S
+from app.herd.settings import CALL_S, HOLD_S, LEASE_S, MAX_PAUSE_S
 from app.source import DOWNLOAD_SLOTS
 
 _KIB, _MIB = 1024, 1024 * 1024
@@ -14,12 +14,12 @@ SLOW_S, PROGRESS_BYTES = 1.0, 128 * _KIB
 #: A parent is slow if it pauses for this many times the registry's longest pause so far. The result is at least
 #: `LEASE_S`, and at most `SILENT_S` of the herd's settings.
 PAUSES = 3.0
-#: A source drops out if it breaks off this often in a row, each time after less than `LEAST_BYTES`.
-MOST_BREAKS, LEAST_BYTES = 2, _MIB
+#: A source drops out if it breaks off this often in a row, each time after less than `MIN_BYTES`.
+MAX_BREAKS, MIN_BYTES = 2, _MIB
 #: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_SOURCE_S`.
-MOST_HOLDERS = 16
+MAX_HOLDERS = 16
 #: The longest random pause between two rounds of requests to the same holders. It doubles while they refuse at once.
-ROUND_S, LONGEST_ROUND_S = 0.1, 1.0
+ROUND_S, MAX_ROUND_S = 0.1, 1.0
 
 # -- when no source is left --
 
@@ -35,14 +35,14 @@ OUT_OF_REACH_S = 2 * LEASE_S
 DOUBT_S = 20.0
 #: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
 #: private one. After the second number, the request stops asking the coordinator about a busy holder.
-MOST_MANIFEST_REFUSALS, MOST_BUSY_REFUSALS = 4, 7
+MAX_MANIFEST_REFUSALS, MAX_BUSY_REFUSALS = 4, 7
 
 # -- what containerd does --
 
 #: containerd fails a pull after four responses in a row without a byte, or after three at a later offset than 0. So a
 #: layer may free its download slot this often. It must be able to do so twice: a download that this node takes over
 #: passes containerd's queue first to the mirror, and then to the registry.
-MOST_EMPTY = 2
+MAX_EMPTY = 2
 #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request for a layer gets the head
 #: after this time, and goes on waiting for the body.
 HEAD_S = 15.0
@@ -84,10 +84,10 @@ FIRST_PAUSE_S = 0.02
 
 #: Maximum number of running probes. 100 requests per second with three probes each need some dozen at a time. Above the
 #: limit, peers are not asked, and count as busy.
-MOST_PROBES = 512
+MAX_PROBES = 512
 #: Maximum number of candidates to rank. About a dozen of them are asked. If more peers match, nearly all of them have
 #: the content, and ranking thousands would block the hub.
-MOST_RANKED = 24
+MAX_RANKED = 24
 
 # -- bodies --
 
@@ -97,7 +97,7 @@ BUFFERING_S = 10.0
 #: several holders, which otherwise come from one, and for manifests, which otherwise are not found.
 BUFFERS_BYTES = 32 * _MIB
 #: A body may come from this many holders at once. A fourth gains little.
-MOST_PARALLEL = 3
+MAX_PARALLEL = 3
 #: Above this speed, one holder is enough. Its bytes stay in the kernel, which costs less than stripes in memory.
 FAST_BYTES_PER_S = 80_000_000
 #: The speed is known after this many bytes or seconds. More holders are used only if at least `SAMPLE_BYTES` are left,
@@ -110,6 +110,6 @@ STRIPES_PER_HOLDER = 2
 #: While a holder needs this many times as long for a stripe as the fastest one, it gets no further stripes.
 MUCH_SLOWER = 4
 
-assert max(HEAD_S + MOST_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
-assert GIVE_UP_S + MOST_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
+assert max(HEAD_S + MAX_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
+assert GIVE_UP_S + MAX_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
 assert SHORT_HOLD_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"

@@ -12,14 +12,14 @@ import structlog
 from gevent.socket import socket
 
 from app.content.values import Descriptor
-from app.fetch.attempts import Attempt, Attempts, Late
 from app.fetch.bodies import Bodies
-from app.fetch.fetch import Fetch, Means
+from app.fetch.fetch import Fetch, FetchServices
 from app.fetch.plan import Leave, SendEmpty, SendHead
 from app.herd.herd import Herd
 from app.oci.admission import Admission
 from app.oci.key import Digest, Tag
-from app.pulls.record import Origin, Part, Why
+from app.pulls.attempts import Attempt, Attempts, DeadlineExceeded
+from app.pulls.record import FallbackReason, Origin, Part
 from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
 
 log = structlog.get_logger()
@@ -33,7 +33,7 @@ class PeerSource:
 
     name = "peer"
 
-    means: Means
+    services: FetchServices
     attempts: Attempts
     herd: Herd
     bodies: Bodies
@@ -47,7 +47,7 @@ class PeerSource:
         part = attempt.pull.parts[digest] if attempt is not None and isinstance(digest, Digest) else Part()
         # A parent would send only the rest of a manifest, which can't be verified.
         rest = replace(query, start=None) if query.kind is Kind.MANIFEST and query.start else query
-        fetch = Fetch(self.means, rest, attempt, part, self.herd.share(rest))
+        fetch = Fetch(self.services, rest, attempt, part, self.herd.share(rest))
         content = Relay(self, query, attempt, fetch).find()
         if content is not None and query.is_download and isinstance(digest, Tag):
             self._begin_pull(query, content, part)
@@ -80,21 +80,21 @@ class Relay:
         part = self.fetch.part
         why, part.leaves = part.leaves, None
         if self.attempt is not None and self.source.attempts.is_late(self.attempt):
-            why = Why.DEADLINE
+            why = FallbackReason.DEADLINE
         if why is not None and not self.fetch.registry_has_failed:
             self._leave(why, tells_herd=True)
             return None
         try:
             with self._held():
                 self._descriptor = descriptor = self._describe()
-        except Late:
-            self._leave(Why.DEADLINE, tells_herd=True)
+        except DeadlineExceeded:
+            self._leave(FallbackReason.DEADLINE, tells_herd=True)
             return None
         except BaseException:
             self.close()
             raise
         if descriptor is None:
-            self._leave(self._why)
+            self._leave(self._fallback_reason)
             return None
         part.size = part.size or descriptor.size
         if self.query.start and self.query.start >= descriptor.size:  # the client gets a 416, so nobody opens the body
@@ -126,14 +126,14 @@ class Relay:
         try:
             with self._held():
                 self._begin()
-        except Late:
-            self._leave(Why.DEADLINE, tells_herd=True)
+        except DeadlineExceeded:
+            self._leave(FallbackReason.DEADLINE, tells_herd=True)
             raise SourceGone(_LATE) from None
         except BaseException:
             self.close()
             raise
         if self._body is None and not isinstance(self.fetch.plan.action, SendHead | SendEmpty):
-            self._leave(self._why)
+            self._leave(self._fallback_reason)
             raise SourceGone(f"no peer sends {self.query.key.reference}")
         return self
 
@@ -161,14 +161,14 @@ class Relay:
                 if self._body is None:
                     raise Interrupted("the client must ask again: it needs its download slot, or must use the registry")
                 self._body.send_to(client)
-        except Late:
-            fetch.part.leaves = Why.DEADLINE
+        except DeadlineExceeded:
+            fetch.part.leaves = FallbackReason.DEADLINE
             raise Interrupted(_LATE) from None
         except Interrupted:
             # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
             if must_leave and self.query.client.is_containerd and not fetch.has_left:
-                fetch.part.leaves = self._why
+                fetch.part.leaves = self._fallback_reason
             raise
         if self.attempt is not None and not self.query.client.is_containerd:
             self.source.attempts.pulls.delivered(self.attempt.pull, fetch.part, self._manifest)
@@ -190,11 +190,11 @@ class Relay:
         return 0 if self._body is None else max(0, self.fetch.offset - self._span.start - self.sent)
 
     @property
-    def _why(self) -> Why:
+    def _fallback_reason(self) -> FallbackReason:
         action = self.fetch.plan.action
-        return action.why if isinstance(action, Leave) else Why.PEERS_FAILED
+        return action.fallback_reason if isinstance(action, Leave) else FallbackReason.PEERS_FAILED
 
-    def _leave(self, why: Why, *, tells_herd: bool = False) -> None:
+    def _leave(self, why: FallbackReason, *, tells_herd: bool = False) -> None:
         """Record that the client gets a 404. `tells_herd`: no plan has done so, and other nodes may copy the download.
 
         A small layer is complete about as soon as it is reported, and the reports would take a third of the CPU time of
@@ -202,7 +202,7 @@ class Relay:
         """
         self.close()
         part = self.fetch.part
-        part.origin, part.left_at, part.why = Origin.REGISTRY, self.source.attempts.clock(), why
+        part.origin, part.left_at, part.fallback_reason = Origin.REGISTRY, self.source.attempts.clock(), why
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
             share.take_over()

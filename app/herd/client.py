@@ -9,7 +9,7 @@ import structlog
 from app.herd.members import Sharers
 from app.herd.messages import Advice, Noted, ParentRequest, ReplaceRoot, Report, RootIs, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import CALL_S, CONNECT_S, IDLE_S, MEMORY_S, MOST_TRIED
+from app.herd.settings import CALL_S, CONNECT_S, IDLE_S, MAX_TRIED, MEMORY_S
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 
@@ -45,7 +45,7 @@ class CoordinatorClient:
         everyone = sharers.coordinators(message.digest)
         able = list(filter(self._peers.health.responds, everyone))
         is_quick = isinstance(message, ParentRequest) and len(able) == len(everyone)
-        for member in able[:MOST_TRIED]:
+        for member in able[:MAX_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if hold_s:

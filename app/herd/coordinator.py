@@ -35,7 +35,7 @@ from enum import Enum, auto
 from itertools import islice
 from math import inf
 
-from app.herd.messages import MOST_NAMES, AskAgain, ParentRequest, Report
+from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report
 from app.herd.settings import (
     BEHIND_BYTES,
     BEHIND_S,
@@ -43,11 +43,11 @@ from app.herd.settings import (
     CHILDREN,
     CONFIRMED_S,
     LEASE_S,
+    MAX_CHILDREN,
+    MAX_PAUSE_S,
     MAX_SHORT_CHAIN,
     MEMORY_S,
     MIN_HOP_BYTES,
-    MOST_CHILDREN,
-    MOST_PAUSE_S,
     OVERDUE_S,
     PATIENCE_S,
     PERIOD_S,
@@ -57,13 +57,13 @@ from app.herd.settings import (
 )
 from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
-from app.peers.messages import Pauses
+from app.peers.messages import Backpressure
 from app.source import PIECE_BYTES, SMALL_BYTES
 
-MOST_DIGESTS = 1024
-MOST_ROWS = 20_000
+MAX_DIGESTS = 1024
+MAX_ROWS = 20_000
 #: Roots are remembered longer than herds: nodes send no messages about a manifest while they download its layers.
-_MOST_ROOTS = 4096
+_MAX_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
 _COMPARED = 16
 
@@ -127,8 +127,8 @@ class _Row:
         """
         if not (self.speed and other.speed) or parent.offset - self.offset < max(BEHIND_BYTES, BEHIND_S * self.speed):
             return False
-        least = SLOW_SHARE * share
-        return self.speed < least * other.speed and self.speed_in_all < least * other.speed_in_all
+        minimum = SLOW_SHARE * share
+        return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
 
     def gives_way(self, parent: "_Row", sibling: "_Row") -> bool:
         """Whether the node must leave its place in a chain to this sibling.
@@ -140,7 +140,7 @@ class _Row:
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
-        return now - self.heard_at < (MOST_PAUSE_S if self.complete else LEASE_S)
+        return now - self.heard_at < (MAX_PAUSE_S if self.complete else LEASE_S)
 
 
 @dataclass(slots=True)
@@ -149,7 +149,7 @@ class _Zone:
 
     #: The nodes that have bytes, and fewer than `CHILDREN` children.
     parents: dict[str, None] = field(default_factory=dict)
-    #: The nodes that have bytes, and fewer than `MOST_CHILDREN` children. Overdue nodes get one of these.
+    #: The nodes that have bytes, and fewer than `MAX_CHILDREN` children. Overdue nodes get one of these.
     reserve: dict[str, None] = field(default_factory=dict)
     #: The node that brings the content into the zone, or has all of it.
     gate: str = ""
@@ -170,7 +170,7 @@ class _Herd:
     total: int = 0
     confirmed: str = ""
     confirmed_until: float = 0.0
-    pace_s: float = 0.0
+    max_gap_s: float = 0.0
     #: When a node last got its first bytes from a source, and the shortest time that a node waited for the very first.
     started_at: float = 0.0
     start_s: float = inf
@@ -268,7 +268,7 @@ class _Herd:
     def is_overdue(self, row: _Row, now: float) -> bool:
         """Whether the node has long waited for a parent, and so have all others of its zone."""
         since = max(self.zones[row.zone].grew_at, now if row.waits_since is None else row.waits_since)
-        slow_s = min(SLOW_START * self.start_s, MOST_PAUSE_S) if self.start_s < inf else 0.0
+        slow_s = min(SLOW_START * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
         return now - since >= max(OVERDUE_S, slow_s)
 
 
@@ -310,9 +310,9 @@ class Coordinator:
         self._clock = clock
         self._zone = zone
         self._herds: OrderedDict[Digest, _Herd] = OrderedDict()  # the most recently used one is last
-        self._roots: LimitedDict[Digest, str] = LimitedDict(_MOST_ROOTS)
+        self._roots: LimitedDict[Digest, str] = LimitedDict(_MAX_ROOTS)
         self._rows = 0
-        self._pauses = Pauses()
+        self._pauses = Backpressure()
 
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
@@ -476,7 +476,7 @@ class Coordinator:
             return ()
         now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _COMPARED)
         names = [name for name, row in rows if row.waits_since is not None and not row.parent and row.is_fresh(now)]
-        return tuple(name for name in names if name != report.node)[:MOST_NAMES]
+        return tuple(name for name in names if name != report.node)[:MAX_NAMES]
 
     def pause_s(self) -> float:
         """Return how long a node that has sent a message must wait before the next one, unless something happens."""
@@ -486,9 +486,9 @@ class Coordinator:
         """Return what is known of this content."""
         return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _Herd()).total)
 
-    def pace_s(self, digest: Digest) -> float:
+    def max_gap_s(self, digest: Digest) -> float:
         """Return the longest pause so far in any download of this content from the registry."""
-        return self._herds.get(digest, _Herd()).pace_s
+        return self._herds.get(digest, _Herd()).max_gap_s
 
     def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes.
@@ -534,7 +534,7 @@ class Coordinator:
         herd = self._herds.setdefault(digest, _Herd())
         herd.used_at = now
         self._herds.move_to_end(digest)
-        if len(self._herds) > MOST_DIGESTS:
+        if len(self._herds) > MAX_DIGESTS:
             self._drop_least_needed()
         return herd
 
@@ -545,9 +545,9 @@ class Coordinator:
 
     def _make_room(self, herd: _Herd) -> None:
         """Make room for another row of this herd."""
-        while self._rows >= MOST_ROWS and len(self._herds) > 1:
+        while self._rows >= MAX_ROWS and len(self._herds) > 1:
             self._drop_least_needed()
-        if self._rows >= MOST_ROWS:
+        if self._rows >= MAX_ROWS:
             self._forget(herd, next(iter(herd.rows)))
 
     def _update(self, herd: _Herd, node: str, now: float, offset: int, *, complete: bool = False) -> _Row:
@@ -566,7 +566,7 @@ class Coordinator:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 herd.zones[row.zone].grew_at = now
             elif row.upstream_since is not None and row.offset > row.granted_offset:
-                herd.pace_s = max(herd.pace_s, pause_s)
+                herd.max_gap_s = max(herd.max_gap_s, pause_s)
         row.heard_at, row.offset, row.complete = now, offset, complete
         front = herd.rows.get(herd.front)
         if front is None or not front.is_fresh(now) or offset >= front.offset:
@@ -577,11 +577,11 @@ class Coordinator:
         """Record whether a node can have another child, under the normal and under the higher limit."""
         row = herd.rows[node]
         zone = herd.zones[row.zone]
-        for table, most in (zone.parents, CHILDREN), (zone.reserve, MOST_CHILDREN):
+        for table, maximum in (zone.parents, CHILDREN), (zone.reserve, MAX_CHILDREN):
             if herd.is_small:
                 able = row.complete and len(row.children) < SMALL_CHILDREN
             else:
-                able = row.offset > 0 and len(row.children) < most
+                able = row.offset > 0 and len(row.children) < maximum
             if able:
                 table.setdefault(node)
             else:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 
 from app.background import BackgroundTask
-from app.content.growth import Growth
+from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
 from app.herd.client import CoordinatorClient
 from app.herd.members import Sharers
@@ -43,7 +43,7 @@ class Herd:
         """See `LocalSource` for `may_serve`."""
         self._is_on = is_on
         self._roots = roots = Roots(pulls, clock)
-        self._membership, self._store, self._growth = membership, store, Growth()
+        self._membership, self._store, self._growth = membership, store, GrowthWatcher()
         self._sharers = sharers = Sharers(membership, clock)
         self._may_serve = may_serve
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)

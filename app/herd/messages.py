@@ -18,9 +18,9 @@ from app.peers.messages import Count, Name, PeerMessage
 
 #: The start of the path of each message. The name of the message's class follows it.
 PREFIX = "/_rykte/v1/herd"
-MOST_NAMES = 8
+MAX_NAMES = 8
 
-Names: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=MOST_NAMES)]
+Names: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=MAX_NAMES)]
 
 
 class _FromRegistry(PeerMessage, frozen=True, kw_only=True):
@@ -122,14 +122,14 @@ class UseRegistry(PeerMessage, frozen=True):
 class UseParent(PeerMessage, frozen=True):
     """Get the content from `node`. `depth` and `may_refuse`: see `coordinator.Parent`. `root`: see `AskAgain`.
 
-    `pace_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
+    `max_gap_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
     """
 
     node: Name
     root: Name = ""
     depth: Count = 1
     may_refuse: bool = False
-    pace_ms: Count = 0
+    max_gap_ms: Count = 0
 
 
 class AskAgain(PeerMessage, frozen=True):

@@ -8,7 +8,7 @@ from functools import partial
 
 from gevent.socket import socket
 
-from app.content.growth import Growth
+from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Descriptor, StoreError
 from app.herd.reporter import Reporter
@@ -24,7 +24,7 @@ class GrowingSource:
     name = "growing"
 
     def __init__(
-        self, store: ContentStore, growth: Growth, reporter: Reporter, may_serve: Callable[[Digest], bool]
+        self, store: ContentStore, growth: GrowthWatcher, reporter: Reporter, may_serve: Callable[[Digest], bool]
     ) -> None:
         self._store = store
         self._may_serve = may_serve
@@ -71,7 +71,7 @@ class GrowingBody:
     """A `Body` that follows a growing file. The file stays open, even when containerd completes and renames it."""
 
     _store: ContentStore
-    _growth: Growth
+    _growth: GrowthWatcher
     _digest: Digest
     _number: int  # the file's descriptor, which the body owns
     _span: Span

@@ -10,7 +10,7 @@ import gevent
 import structlog
 from gevent.pool import Group
 
-from app.content.growth import GrowingFile, Growth
+from app.content.growth import GrowingFile, GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
 from app.herd.client import CoordinatorClient
@@ -20,7 +20,7 @@ from app.herd.roots import Roots
 from app.herd.settings import (
     LEASE_S,
     LOOK_S,
-    MOST_PAUSE_S,
+    MAX_PAUSE_S,
     REPORT_CHILD_S,
     REPORT_S,
     SETTLE_S,
@@ -36,7 +36,7 @@ log = structlog.get_logger()
 
 #: Maximum number of downloads that are reported. Other nodes can't copy further ones while they grow.
 #: One registry gets no more of these places than stay free, so its endless downloads leave room for the others.
-_MOST = 512
+_MAX_REPORTED = 512
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class Reporter:
     _store: ContentStore
     _pulls: Pulls
     _roots: Roots
-    _growth: Growth
+    _growth: GrowthWatcher
     _sharers: Sharers
     _client: CoordinatorClient
     _clock: Callable[[], float]
@@ -104,7 +104,9 @@ class Reporter:
     def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
         if digest not in self.downloads:
-            if sum(each.registry == registry for each in self.downloads.values()) >= _MOST - len(self.downloads):
+            if sum(each.registry == registry for each in self.downloads.values()) >= _MAX_REPORTED - len(
+                self.downloads
+            ):
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, Reported(registry))
@@ -253,7 +255,7 @@ class Reporter:
         report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
         reply = self._client.report(report) or Noted()
         download.awaited_by, download.leave = reply.waiting, reply.leave
-        return min(reply.pause_ms / 1000, MOST_PAUSE_S)
+        return min(reply.pause_ms / 1000, MAX_PAUSE_S)
 
     def _hand_over_if_slow(self, digest: Digest, download: Reported) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""

@@ -15,7 +15,7 @@ from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.source import SMALL_BYTES
 
-_MOST_IMAGES = 256
+_MAX_IMAGES = 256
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class Roots:
     def __init__(self, pulls: Pulls, clock: Callable[[], float]) -> None:
         self._pulls = pulls
         self._clock = clock
-        self._roots: LimitedDict[tuple[str, Digest], _Root] = LimitedDict(_MOST_IMAGES)
+        self._roots: LimitedDict[tuple[str, Digest], _Root] = LimitedDict(_MAX_IMAGES)
 
     def pull_of(self, digest: Digest, registry: str) -> Pull | None:
         """Return the latest pull with this part, or None if the part's manifest is unknown or excluded.
@@ -125,4 +125,4 @@ class Roots:
 
     def _is_active(self, pull: Pull) -> bool:
         is_recent = self._clock() - pull.active_at < STALLED_S
-        return pull.ending is None and is_recent and pull.active_at > self._of(pull).given_up_at
+        return pull.outcome is None and is_recent and pull.active_at > self._of(pull).given_up_at

@@ -26,7 +26,7 @@ from app.herd.messages import (
     Wanted,
     Wants,
 )
-from app.herd.settings import CONFIRM_S, HOLD_S, LEASE_S, MOST_HELD, PATIENCE_S, SETTLE_S
+from app.herd.settings import CONFIRM_S, HOLD_S, LEASE_S, MAX_HELD, PATIENCE_S, SETTLE_S
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.client import Peers
@@ -62,7 +62,7 @@ class CoordinatorServer:
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._held = 0
-        self._silent_since: LimitedDict[str, float] = LimitedDict(MOST_HELD)  # roots that may restart or pause
+        self._silent_since: LimitedDict[str, float] = LimitedDict(MAX_HELD)  # roots that may restart or pause
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
@@ -102,7 +102,7 @@ class CoordinatorServer:
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < MOST_HELD else 0.0)
+        deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < MAX_HELD else 0.0)
         for name in ask.avoid:
             if self._sharers.member(name) is None:
                 self._coordinator.departed(ask.herd, name)
@@ -124,8 +124,8 @@ class CoordinatorServer:
     def _advice(self, ask: ParentRequest, decision: Upstream | Parent) -> Advice:
         if isinstance(decision, Upstream):
             return UseRegistry()
-        root, pace_ms = self._coordinator.known(ask.herd).root, int(1000 * self._coordinator.pace_s(ask.herd))
-        return UseParent(decision.node, root, decision.depth, decision.may_refuse, pace_ms)
+        root, max_gap_ms = self._coordinator.known(ask.herd).root, int(1000 * self._coordinator.max_gap_s(ask.herd))
+        return UseParent(decision.node, root, decision.depth, decision.may_refuse, max_gap_ms)
 
     def _wait(self, herd: Digest, zone: str, timeout_s: float) -> None:
         """Wait in the herd's queue until `_wake_next` wakes this request, or the timeout is over."""

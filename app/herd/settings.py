@@ -31,7 +31,7 @@ REPORT_CHILD_S = LEASE_S / 2
 #: Thousands of nodes may need one layer. So nodes that wait in vain or copy the layer are told to pause, for this long
 #: at most. A node with the complete content can be chosen as a parent for as long. After that, the others know it from
 #: its filter.
-MOST_PAUSE_S = messages.MOST_PAUSE_S
+MAX_PAUSE_S = messages.MAX_PAUSE_S
 #: How long to remember something after its last sign: a digest, a registry that refuses it, or nodes that don't
 #: respond.
 MEMORY_S = 30.0
@@ -53,10 +53,10 @@ MAX_SHORT_CHAIN = 8
 #: as long.
 PATIENCE_S = 0.4
 #: A zone's tree is *stuck* if none of its nodes has got its first bytes, or a parent that can't refuse, for
-#: `OVERDUE_S`. On slow links that is `SLOW_START` times the shortest wait for the first bytes, up to `MOST_PAUSE_S`.
+#: `OVERDUE_S`. On slow links that is `SLOW_START` times the shortest wait for the first bytes, up to `MAX_PAUSE_S`.
 #: A node that has waited as long is then *overdue*. Even a busy parent accepts it, also one in another zone, until it
-#: has `MOST_CHILDREN` children for the digest.
-MOST_CHILDREN, OVERDUE_S, SLOW_START = 4, 2.0, 3.0
+#: has `MAX_CHILDREN` children for the digest.
+MAX_CHILDREN, OVERDUE_S, SLOW_START = 4, 2.0, 3.0
 #: A root that has agreed to download something is asked again after this long.
 CONFIRMED_S = 1.0
 #: A node loses its children if it gets less than `SLOW_SHARE` of what its parent could send it, and is `BEHIND_S` and
@@ -70,8 +70,8 @@ SLOW_SHARE, BEHIND_S, BEHIND_BYTES, PERIOD_S = 0.75, 0.5, 4 * PIECE_BYTES, 1.0
 COORDINATORS = 32
 #: How often a node checks whether it can share downloads, and tells the others if that has changed.
 ANNOUNCE_S = 5.0
-#: A coordinator holds a request for `HOLD_S` at most before it responds. It holds at most `MOST_HELD` of them.
-HOLD_S, MOST_HELD = 2.0, 512
+#: A coordinator holds a request for `HOLD_S` at most before it responds. It holds at most `MAX_HELD` of them.
+HOLD_S, MAX_HELD = 2.0, 512
 #: Time limit for the response of a coordinator, in addition to the hold.
 CALL_S = 1.0
 #: A coordinator may ask the root before it responds. A frozen root must not make the coordinator look dead.
@@ -83,4 +83,4 @@ CONNECT_S = 0.2
 #: a new connection fails after `CONNECT_S`, but a request on an old one waits for `HOLD_S` and `CALL_S`.
 IDLE_S = 1.0
 #: If this many coordinators don't respond, the cause is probably this node's network. Then it asks none for `MEMORY_S`.
-MOST_TRIED = 3
+MAX_TRIED = 3

@@ -54,7 +54,7 @@ _RECHECK_BLOB_S = 60.0
 #: One peer can do so this often in this time. A failed pull may end with a report for each of its running downloads.
 _RECHECKS_PER_PEER, _RECHECK_PEER_S = 8, 600.0
 #: Maximum number of rechecks to remember. The oldest are forgotten first.
-_MOST_RECHECKS = 1024
+_MAX_RECHECKS = 1024
 
 
 class Verdict(Enum):
@@ -114,7 +114,7 @@ class Verifier:
 
     def __post_init__(self) -> None:
         self._running: dict[Digest, Check] = {}
-        self._rechecks: deque[tuple[float, Digest, str]] = deque(maxlen=_MOST_RECHECKS)  # when, what, for which peer
+        self._rechecks: deque[tuple[float, Digest, str]] = deque(maxlen=_MAX_RECHECKS)  # when, what, for which peer
         self._threads = BoundedSemaphore(_THREADS)
         self._greenlets = Group()
         self._background = BackgroundTask("verifier", self.check_all, retry_s=_ROUND_S)
@@ -251,17 +251,17 @@ class Verifier:
             return Verdict.RIGHT, ""
         return Verdict.WRONG, f"its bytes have {check.digest.algorithm}:{state.hexdigest()}"
 
-    def _hash_step(self, state: Any, blob: Blob, offset: int, most: int) -> int:
+    def _hash_step(self, state: Any, blob: Blob, offset: int, maximum: int) -> int:
         """Hash the next bytes in a thread, and return their number; 0 at the end. Raises `StoreError` and `OSError`."""
         pool = gevent.get_hub().threadpool
         descriptor = blob.fileno()
         if descriptor is None:  # containerd sends the content, and only gevent's thread can call containerd
-            chunk = blob.pread(most, offset)
+            chunk = blob.pread(maximum, offset)
             with self._threads:
                 pool.apply(state.update, (chunk,))
             return len(chunk)
         with self._threads:
-            count: int = pool.apply(_hash_file, (state, descriptor, offset, min(most, blob.size - offset)))
+            count: int = pool.apply(_hash_file, (state, descriptor, offset, min(maximum, blob.size - offset)))
         return count
 
 

@@ -18,7 +18,7 @@ import structlog
 from app import __version__
 from app.access.access import Access, Gate
 from app.access.key_file import KeyFile, KeyFileError
-from app.admin import logbooks
+from app.admin import pull_history
 from app.admin.api import Api
 from app.admin.collector import PREFIX as REPORTS_PREFIX
 from app.admin.explain import Explainer
@@ -40,14 +40,13 @@ from app.directory.service import DirectoryService
 from app.doctor.containerd import ContainerdSettings, Unreadable
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.regular import node_doctor, obstacles
-from app.fetch.attempts import Attempts
 from app.fetch.bodies import Bodies
-from app.fetch.fetch import Means
-from app.fetch.history import History
+from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
+from app.fetch.recent import RecentDownloads
 from app.fetch.rechecks import RECHECK_PREFIX, Rechecks
 from app.fetch.resolver import Resolver
-from app.fetch.settings import MOST_PARALLEL
+from app.fetch.settings import MAX_PARALLEL
 from app.fetch.source import PeerSource
 from app.herd.herd import Herd
 from app.local.source import LocalSource
@@ -59,15 +58,16 @@ from app.oci.key import PROBE_REGISTRY, Digest
 from app.peers.client import Peers, address_of
 from app.peers.messages import MAX_BYTES, BadMessage, MessageHandler
 from app.peers.tags import zone
-from app.pulls.exchange import SPEEDS_PREFIX, SpeedExchange
-from app.pulls.keeper import Keeper
-from app.pulls.room import spareness
+from app.pulls.attempts import Attempts
 from app.pulls.table import Pulls
+from app.rates.exchange import RATES_PREFIX, RateExchange
 from app.registry.content import ContentHandler
 from app.registry.probes import Probes
-from app.registry.record import Later, Recorder
+from app.registry.record import DeferredCalls, RequestRecorder
 from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
+from app.retention.retention import LayerRetention
+from app.retention.room import spareness
 from app.server.worker import DRAIN_S, StartError
 from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
@@ -107,8 +107,8 @@ class Node:
         self.drain_s = DRAIN_S
         self.metrics = Metrics()
         self._admission = config.admission()
-        self._history = History(time.monotonic)
-        self._keeper: Keeper | None = None
+        self._history = RecentDownloads(time.monotonic)
+        self._retention: LayerRetention | None = None
         self._try_pull: Callable[[str, float], str] = lambda _name, _timeout_s: ""  # a layout can't pull
         self._build_store()
         self._verifier = Verifier(self.store, self.metrics)
@@ -127,8 +127,8 @@ class Node:
             self._rng,
             self._check.works,
         )
-        self._logbooks = logbooks.Logbooks(self.membership, self.peers.post, time.time)
-        self._reports = Reports(self._status, self.pulls, self._logbooks, time.monotonic, time.time)
+        self._pull_histories = pull_history.PullHistories(self.membership, self.peers.post, time.time)
+        self._reports = Reports(self._status, self.pulls, self._pull_histories, time.monotonic, time.time)
         self._api = self._make_api()
         gate = self._make_gate()
         self.registry_app = RedirectLayer(self._check, gate)
@@ -160,8 +160,8 @@ class Node:
             log.info(
                 "the content of peers is not known yet, serving only this node's content", timeout_s=_PEERS_TIMEOUT_S
             )
-        if self._keeper is not None:  # only now it can tell which layers are last copies
-            self._keeper.start()
+        if self._retention is not None:  # only now it can tell which layers are last copies
+            self._retention.start()
         self._herd.start()
         self._attempts.start()
         self._verifier.start()
@@ -193,8 +193,8 @@ class Node:
             self._node_setup.stop()
         self._keys.stop()
         self._verifier.stop()
-        if self._keeper is not None:
-            self._keeper.stop()
+        if self._retention is not None:
+            self._retention.stop()
         self.store.stop()
         self.directory.stop()
         self._registries.stop()
@@ -241,7 +241,7 @@ class Node:
         self._try_pull = api.try_pull
         self.store = store = ContainerdStore(api, config.containerd_content_path, metrics=self.metrics)
         self.pulls = Pulls(self.store, time.monotonic, self.metrics, self._admission, ids)
-        self._keeper = keeper = Keeper(
+        self._retention = retention = LayerRetention(
             api,
             store,
             self.pulls,
@@ -251,24 +251,24 @@ class Node:
             min_free_percent=config.min_free_disk,
             spareness=self._spareness,
         )
-        self.metrics.dropped_layers.set_function(lambda: keeper.summary()["dropped_layers"])
-        self.metrics.kept_bytes.set_function(lambda: keeper.summary()["kept_bytes"])
-        self.metrics.incomplete_images.set_function(lambda: keeper.summary()["incomplete_images"])
+        self.metrics.dropped_layers.set_function(lambda: retention.summary()["dropped_layers"])
+        self.metrics.kept_bytes.set_function(lambda: retention.summary()["kept_bytes"])
+        self.metrics.incomplete_images.set_function(lambda: retention.summary()["incomplete_images"])
 
     def _spareness(self, layer: Digest) -> tuple[int, int]:
         holders = [each.name for each in self.directory.candidates(layer.fingerprint)]
         return spareness(layer, self.membership.local().name, holders)
 
     def _relisted(self, digests: Collection[Digest]) -> None:
-        if self._keeper is not None:
-            self._keeper.renamed(digests)
+        if self._retention is not None:
+            self._retention.renamed(digests)
 
     def _arrived(self, digest: Digest) -> None:
         self._history.arrived(digest)
-        self._means.arrived(digest)
+        self._services.arrived(digest)
         self.pulls.arrived(digest)
-        if self._keeper is not None:
-            self._keeper.arrived(digest)
+        if self._retention is not None:
+            self._retention.arrived(digest)
 
     def _build_cluster(self) -> None:
         """Build the gossip, and what the node knows about other nodes."""
@@ -313,7 +313,7 @@ class Node:
         )
         parts = self.peers, self.membership, self.store, self.pulls
         self._herd = Herd(*parts, self._may_serve, time.monotonic, self.metrics, is_on=config.shares_downloads)
-        self._speeds = SpeedExchange(self.membership, self.peers, time.monotonic)
+        self._speeds = RateExchange(self.membership, self.peers, time.monotonic)
         self._attempts = Attempts(self.pulls, self._speeds, self._registries, time.monotonic, config.max_slowdown)
         self._peer_source = self._make_peer_source()
         self._tag_rule = TagRule(
@@ -359,7 +359,7 @@ class Node:
 
     def _make_peer_source(self) -> PeerSource:
         config = self._config
-        self._means = Means(
+        self._services = FetchServices(
             resolver=self._resolver,
             peers=self.peers,
             store=self.store,
@@ -368,16 +368,16 @@ class Node:
             metrics=self.metrics,
             rng=self._rng,
         )
-        most_parallel = 1 if config.upload_rate else MOST_PARALLEL
-        bodies = Bodies(self._history, most_parallel)
-        return PeerSource(self._means, self._attempts, self._herd, bodies, self._admission)
+        max_parallel = 1 if config.upload_rate else MAX_PARALLEL
+        bodies = Bodies(self._history, max_parallel)
+        return PeerSource(self._services, self._attempts, self._herd, bodies, self._admission)
 
     def _requested(self, query: Query) -> None:
         if query.key.registry == PROBE_REGISTRY:
             return
         self._attempts.requested(query)
-        if self._keeper is not None:
-            self._keeper.requested(query)
+        if self._retention is not None:
+            self._retention.requested(query)
 
     def _make_gate(self) -> Gate:
         config, herd = self._config, self._herd
@@ -390,7 +390,7 @@ class Node:
         )
         content = ContentHandler(
             [local, *herd.sources, self._peer_source],
-            Recorder(self.metrics, (config.default_registry, *config.mirrored_registries), Later()),
+            RequestRecorder(self.metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
             config.default_registry,
             self._probes.exclusion,
             Uploads(
@@ -407,9 +407,9 @@ class Node:
         services: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (lambda what, body, _sender: self.directory.answer(what, body), MAX_REQUEST_BYTES),
             RECHECK_PREFIX: (self._recheck, MAX_BYTES),
-            SPEEDS_PREFIX: (self._speeds.answer, MAX_BYTES),
+            RATES_PREFIX: (self._speeds.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
-            logbooks.PREFIX: (self._logbooks.answer, logbooks.MOST_BYTES),
+            pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_BYTES),
             **herd.services,
         }
         return Gate(

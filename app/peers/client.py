@@ -24,7 +24,7 @@ from gossip.membership import Member
 #: A healthy peer misses shorter time limits on a busy machine.
 _TELLING_S = 1.0
 #: How long a member's proof of the key counts, since keys and the owners of addresses change, and for how many members.
-_PROVEN_S, _MOST_PROVEN = 60.0, 4096
+_PROVEN_S, _MAX_PROVEN = 60.0, 4096
 
 
 def address_of(member: Member) -> Address:
@@ -65,10 +65,10 @@ class Peers:
     #: How long to keep an idle connection. It must be shorter than `Connection.idle_s`, so that a request seldom meets
     #: a closed connection. Each request to any peer closes those that were idle for longer.
     idle_s: float = 4.0
-    most_idle: int = 256  # maximum number of idle connections to all peers together
+    max_idle: int = 256  # maximum number of idle connections to all peers together
     #: Idle connections. Those that have been idle the longest come first.
     idle: list[PeerConnection] = field(default_factory=list, init=False)
-    _proven_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MOST_PROVEN), init=False)
+    _proven_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MAX_PROVEN), init=False)
     _closed: bool = field(default=False, init=False)
 
     def head(
@@ -240,7 +240,7 @@ class Peers:
             return
         connection.idle_since = time.monotonic()
         self.idle.append(connection)
-        self._drop(self.idle[: -self.most_idle])
+        self._drop(self.idle[: -self.max_idle])
 
     def _drop(self, connections: Sequence[PeerConnection]) -> None:
         for each in connections:

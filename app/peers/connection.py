@@ -148,22 +148,22 @@ class PeerStream:
         self.left -= count
         return count
 
-    def wait_readable(self, timeout_s: float, most: int = _BATCH_BYTES) -> None:
-        """Wait for the body's first bytes, or for a batch of up to `most`. May return earlier: call it in a loop."""
+    def wait_readable(self, timeout_s: float, maximum: int = _BATCH_BYTES) -> None:
+        """Wait for the body's first bytes, or for a batch of up to `maximum`. May return earlier: call it in a loop."""
         if self.received:
-            self.connection.wake_at(min(most, self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
+            self.connection.wake_at(min(maximum, self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
             timeout_s = min(timeout_s, _BATCH_S)
         with suppress(TimeoutError):
             socket.wait_read(self.connection.socket.fileno(), timeout_s)
 
-    def read(self, most: int, deadline: float) -> bytes:
-        """Return the next `most` bytes, or fewer at the end of the body. `deadline` is monotonic."""
+    def read(self, maximum: int, deadline: float) -> bytes:
+        """Return the next `maximum` bytes, or fewer at the end of the body. `deadline` is monotonic."""
         body, buffer = bytearray(), memoryview(bytearray(_RECEIVE_BYTES))
-        while len(body) < most and (self.early or self.left):
-            while (count := self.read_into(buffer[: most - len(body)])) is None:
+        while len(body) < maximum and (self.early or self.left):
+            while (count := self.read_into(buffer[: maximum - len(body)])) is None:
                 if time.monotonic() >= deadline:
                     raise PeerError("timeout", self.member.name, f"did not send the last {self.left} bytes in time")
-                self.wait_readable(deadline - time.monotonic(), most - len(body))
+                self.wait_readable(deadline - time.monotonic(), maximum - len(body))
             body += buffer[:count]
         return bytes(body)
 

@@ -2,15 +2,16 @@
 
 | `PeerState` | The peer | It is asked |
 | --- | --- | --- |
-| `WELL` | has not failed lately | first |
+| `HEALTHY` | has not failed lately | first |
 | `FAILING` | has missed a time limit, broken off or sent an invalid response | last |
-| `SILENT` | can't be connected to, or has been awaited in vain for `SILENT_S` | only if the registry can't deliver |
+| `UNRESPONSIVE` | can't be connected to, or has been awaited in vain for `UNRESPONSIVE_TIMEOUT_S` | only if the
+registry can't deliver |
 
 One back-off ends both bad states. It doubles with each failure, and only a body resets it. A response head does not,
 because it fits into one packet, and bodies may still not arrive. Failures of one peer never count against another.
 
-A peer *is delivering* while bytes of its bodies keep arriving. It is never silent meanwhile: on a full link, TCP pauses
-some connections for seconds. Wrong bytes are a separate record, by digest.
+A peer *is delivering* while bytes of its bodies keep arriving. It is never unresponsive meanwhile: on a full link, TCP
+pauses some connections for seconds. Wrong bytes are a separate record, by digest.
 
 This module does no I/O, and its memory is bounded. Callers pass a monotonic clock.
 """
@@ -35,10 +36,10 @@ _UNKNOWN_LATENCY_S = 0.001
 _LATENCY_STEP_S = 0.001
 #: The first and the longest back-off. A peer that restarts is back within seconds, and the gossip soon removes a dead
 #: one. Failures are forgotten if the peer has had none for the longest time after its back-off.
-_BACK_OFF_S, _LONGEST_BACK_OFF_S = 2.0, 60.0
-#: A peer is silent after it was awaited for this long without a body. It gets the longest back-off at once, so that it
-#: does not delay each layer anew.
-SILENT_S = 20.0
+_BACK_OFF_S, _MAX_BACK_OFF_S = 2.0, 60.0
+#: A peer is unresponsive after it was awaited for this long without a body. It gets the longest back-off at once, so
+#: that it does not delay each layer anew.
+UNRESPONSIVE_TIMEOUT_S = 20.0
 #: A body counts when this much of it has arrived: more than one packet.
 PROOF_BYTES = 16 * 1024
 #: A peer is delivering for this long after each `PROOF_BYTES`. So 66 kbit/s are enough.
@@ -55,9 +56,9 @@ _MAX_EXCLUDED = 4_096
 
 
 class PeerState(Enum):
-    WELL = auto()
+    HEALTHY = auto()
     FAILING = auto()
-    SILENT = auto()
+    UNRESPONSIVE = auto()
 
 
 @dataclass(slots=True)
@@ -86,7 +87,7 @@ class _Record:
     failures: _Failures = field(default_factory=_Failures)
 
 
-#: Stands for members without a record. They are well.
+#: Stands for members without a record. They are healthy.
 _UNKNOWN = _Record()
 
 
@@ -102,9 +103,11 @@ class PeerHealth:
     def state(self, name: str) -> PeerState:
         failures = self._records.get(name, _UNKNOWN).failures
         if self._clock() >= failures.until:
-            return PeerState.WELL
-        is_silent = (failures.is_unreachable or failures.awaited_s >= SILENT_S) and not self.is_delivering(name)
-        return PeerState.SILENT if is_silent else PeerState.FAILING
+            return PeerState.HEALTHY
+        is_silent = (
+            failures.is_unreachable or failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S
+        ) and not self.is_delivering(name)
+        return PeerState.UNRESPONSIVE if is_silent else PeerState.FAILING
 
     def silent_s(self, name: str) -> float:
         """Return for how long the peer was awaited in vain since its last body, or could not be connected to."""
@@ -126,7 +129,7 @@ class PeerHealth:
         def order(member: Member) -> tuple[bool, bool, int, int, int, float]:
             latency_s = self.latency_s(member.name)
             return (
-                member.state is not MemberState.ALIVE or self.state(member.name) is not PeerState.WELL,
+                member.state is not MemberState.ALIVE or self.state(member.name) is not PeerState.HEALTHY,
                 zone(member) != own_zone,
                 self.in_flight(member.name),
                 self.load(member.name).bit_length(),  # only the power of two, because the value is some seconds old
@@ -191,22 +194,22 @@ class PeerHealth:
     def failed(self, name: str, awaited_s: float = 0.0) -> None:
         """Record any failure, and for how long the peer was awaited in vain before it."""
         record, now = self._record(name), self._clock()
-        if now > record.failures.until + _LONGEST_BACK_OFF_S:
+        if now > record.failures.until + _MAX_BACK_OFF_S:
             record.failures = _Failures()
         failures = record.failures
         failures.awaited_s += min(awaited_s, now - failures.counted_at)
         failures.counted_at = now if awaited_s else failures.counted_at
-        if failures.awaited_s >= SILENT_S:
-            failures.back_off_s = _LONGEST_BACK_OFF_S
+        if failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S:
+            failures.back_off_s = _MAX_BACK_OFF_S
         elif now >= failures.until:  # failures within a back-off count as one
-            failures.back_off_s = min(max(2 * failures.back_off_s, _BACK_OFF_S), _LONGEST_BACK_OFF_S)
+            failures.back_off_s = min(max(2 * failures.back_off_s, _BACK_OFF_S), _MAX_BACK_OFF_S)
         failures.until = now + failures.back_off_s
 
     def stayed_silent(self, name: str) -> None:
-        """Record that a request has given the peer up after `SILENT_S`, of which other peers may have taken a part."""
+        """Record that a request has given the peer up after `UNRESPONSIVE_TIMEOUT_S`, partly spent on other peers."""
         self.failed(name)
         failures = self._record(name).failures
-        failures.awaited_s = max(failures.awaited_s, SILENT_S)
+        failures.awaited_s = max(failures.awaited_s, UNRESPONSIVE_TIMEOUT_S)
         self.failed(name)
 
     # -- bodies --

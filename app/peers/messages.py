@@ -11,8 +11,8 @@ import msgspec
 
 MAX_BYTES = 4096
 #: Thousands of nodes may report to one, and each message takes up to 0.9 ms of CPU time. So senders are told to pause
-#: until only 500 messages arrive in a second, but for `MOST_PAUSE_S` at most.
-_MESSAGE_S, MOST_PAUSE_S = 0.002, 10.0
+#: until only 500 messages arrive in a second, but for `MAX_PAUSE_S` at most.
+_MESSAGE_S, MAX_PAUSE_S = 0.002, 10.0
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -31,7 +31,7 @@ class PeerMessage(msgspec.Struct, frozen=True, tag=True):
         return msgspec.json.encode(self)
 
 
-class Pauses:
+class Backpressure:
     """Limits the rate of the messages that a node receives."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Pauses:
 
     def next_s(self, now: float) -> float:
         """Count a message, and return how long its sender must wait before the next one."""
-        self._next_at = min(max(now, self._next_at) + _MESSAGE_S, now + MOST_PAUSE_S)
+        self._next_at = min(max(now, self._next_at) + _MESSAGE_S, now + MAX_PAUSE_S)
         return self._next_at - now
 
 

@@ -4,6 +4,6 @@
 - `table.py`: the running and the latest finished pulls, kept up to date from requests and from the store
 - `deadline.py`: the rule that hands a pull back to the registry (docs/decisions/0016-deadline.md)
 - `speeds.py` and `exchange.py`: how fast a registry is, and how the nodes tell each other
-- `keeper.py`: keeps the layers of a pull that containerd would discard
+- `retention.py`: keeps the layers of a pull that containerd would discard
 - `room.py`: how much room the disk has for them, and which go first
 """

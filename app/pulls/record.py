@@ -12,8 +12,8 @@ from app.source import SMALL_BYTES
 
 #: The mirror sees new bytes at most this long after they have arrived.
 _SEEN_S = 0.2
-#: If a part has this many stretches, the last one takes all further bytes.
-_MOST_STRETCHES = 16
+#: If a part has this many segments, the last one takes all further bytes.
+_MAX_SEGMENTS = 16
 
 
 class Origin(StrEnum):
@@ -24,7 +24,7 @@ class Origin(StrEnum):
     REGISTRY = "registry"  # or any other host that hosts.toml lists after the mirror
 
 
-class Why(StrEnum):
+class FallbackReason(StrEnum):
     """Why containerd gets a part from the registry."""
 
     NO_HOLDER = "no_holder"
@@ -37,7 +37,7 @@ class Why(StrEnum):
     SNAPSHOTTER = "snapshotter"  # see `ContentStore.remote_snapshotter`
 
 
-class Ending(StrEnum):
+class PullOutcome(StrEnum):
     """How a pull has ended."""
 
     DONE = "done"
@@ -45,7 +45,7 @@ class Ending(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Resolution:
+class TagResolution:
     """Whether the registry has resolved a tag, or why the cluster has. `age_s` is that of the confirmation."""
 
     resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
@@ -53,7 +53,7 @@ class Resolution:
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class LostPeer:
     """A peer that was given up, at this time and byte. `reason` is one of `app/peers/errors.py`, or `replaced`."""
 
     node: str
@@ -63,7 +63,7 @@ class Loss:
 
 
 @dataclass(eq=False, slots=True)
-class Stretch:
+class Segment:
     """The bytes of a part between two changes of its origin, or failovers. `failovers` counts those before it."""
 
     origin: Origin
@@ -89,20 +89,20 @@ class Part:
     has_had_turn: bool = False  # the mirror has looked for a source, and not only requeued it
     from_peers: int = 0
     from_registry: int = 0
-    why: Why | None = None  # None unless the origin is the registry
+    fallback_reason: FallbackReason | None = None  # None unless the origin is the registry
     #: A body has ended early for this reason. So containerd's next request goes to the registry at once.
-    leaves: Why | None = None
+    leaves: FallbackReason | None = None
     requested_at: float | None = None
     left_at: float = 0.0  # when the mirror last left it to the registry
     first_byte_at: float | None = None
     complete_at: float | None = None
-    stretches: list[Stretch] = field(default_factory=list)
+    segments: list[Segment] = field(default_factory=list)
     #: By node name: the bytes from each peer, the latest sender last, and the seconds spent waiting for them.
     senders: dict[str, int] = field(default_factory=dict)
     waited_s: dict[str, float] = field(default_factory=dict)
     #: How often a peer was given up, and the latest of these times.
     failovers: int = 0
-    losses: tuple[Loss, ...] = ()
+    losses: tuple[LostPeer, ...] = ()
 
     @property
     def missing(self) -> int:
@@ -115,31 +115,31 @@ class Part:
         return tuple(self.senders)
 
     def add_bytes(self, count: int, now: float) -> None:
-        """Add bytes that have just arrived to the stretches."""
+        """Add bytes that have just arrived to the segments."""
         if self.origin is None or self.origin is Origin.LOCAL:
             return
-        last = self.stretches[-1] if self.stretches else None
+        last = self.segments[-1] if self.segments else None
         is_same = last is not None and (last.origin, last.failovers) == (self.origin, self.failovers)
-        if not is_same and len(self.stretches) < _MOST_STRETCHES:
+        if not is_same and len(self.segments) < _MAX_SEGMENTS:
             began_at = max(now - _SEEN_S, last.ended_at if last else self.requested_at or now)
-            self.stretches.append(Stretch(self.origin, self.failovers, began_at, now))
-        stretch = self.stretches[-1]
-        stretch.gap = max(stretch.gap, (now - stretch.ended_at, stretch.ended_at - stretch.began_at))
-        stretch.ended_at, stretch.received = now, stretch.received + count
+            self.segments.append(Segment(self.origin, self.failovers, began_at, now))
+        segment = self.segments[-1]
+        segment.gap = max(segment.gap, (now - segment.ended_at, segment.ended_at - segment.began_at))
+        segment.ended_at, segment.received = now, segment.received + count
         # The first bytes after a failover may still be those of the peer that has failed.
-        is_failed = last is not None and last is not stretch and last.peers.issuperset(self.peers[-1:])
+        is_failed = last is not None and last is not segment and last.peers.issuperset(self.peers[-1:])
         if self.origin is Origin.PEERS and not is_failed:
-            stretch.peers.update(self.peers[-1:])
+            segment.peers.update(self.peers[-1:])
 
     @property
     def has_grown(self) -> bool:
         """Whether bytes have arrived since `left_at`."""
-        return bool(self.stretches) and self.stretches[-1].ended_at > self.left_at
+        return bool(self.segments) and self.segments[-1].ended_at > self.left_at
 
     @property
     def may_have_holder(self) -> bool:
         """Whether the mirror has left the part to the registry although a peer may have it."""
-        return self.why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY)
+        return self.fallback_reason in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
 
 
 @dataclass(eq=False)
@@ -157,7 +157,7 @@ class Pull:
     #: How long before that containerd requested the tag, or 0. In this time, the tag was resolved.
     resolve_s: float = 0.0
     id: str = ""  # eight random hex digits
-    resolution: Resolution = field(default_factory=Resolution)
+    resolution: TagResolution = field(default_factory=TagResolution)
     index: Digest | None = None
     #: In the order: index, manifest, config, layers.
     parts: dict[Digest, Part] = field(default_factory=dict)
@@ -181,11 +181,11 @@ class Pull:
     #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and
     #: waits even for silent peers.
     needs_peers: bool = False
-    #: In this attempt, the keeper has linked the layers or given up. So further requests need not wait for it.
+    #: In this attempt, layer retention has linked the layers or given up. So further requests need not wait for it.
     is_kept: bool = False
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
-    ending: Ending | None = None
+    outcome: PullOutcome | None = None
     #: Why containerd got no digest, or no manifest. Without a digest, the pull has no parts, and `key` is its name.
     problem: str | None = None
     #: The time of the last byte or request. It is known only when the pull has ended, some seconds later.
@@ -249,7 +249,7 @@ class Pull:
 
 
 @dataclass(eq=False, slots=True)
-class Run:
+class RateSample:
     """A time in which this node downloads layers from one registry without a pause.
 
     containerd writes 1 MiB at a time, so `unseen` more bytes than `received` may have arrived.

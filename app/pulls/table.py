@@ -21,7 +21,7 @@ from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manife
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
-from app.pulls.record import Ending, Origin, Part, Pull, Resolution, Run, Why
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, RateSample, TagResolution
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES, Kind, Query
 from app.telemetry.metrics import Metrics
 
@@ -46,9 +46,9 @@ _REPEATED_S = 600.0
 #: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
 _UNPACKING_S = 1800.0
 #: If more pulls are running, one of them counts as failed; see `_surplus`.
-_MOST_RUNNING, _MOST_FINISHED = 256, 64
+_MAX_RUNNING, _MAX_FINISHED = 256, 64
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
-_MOST_PARTS = 1_000
+_MAX_PARTS = 1_000
 #: Maximum number of parts of all running pulls, and of all finished ones. Each takes 700 bytes, and time in each look.
 MAX_TOTAL_PARTS = 6_000
 #: A manifest up to this size, which is about 150 layers, is always parsed at once.
@@ -72,12 +72,12 @@ class Pulls:
         self.running: list[Pull] = []
         self.finished: list[Pull] = []
         #: The latest run of each registry.
-        self.runs: LimitedDict[str, Run] = LimitedDict(_MOST_RUNNING, lambda run: not run.is_over)
+        self.runs: LimitedDict[str, RateSample] = LimitedDict(_MAX_RUNNING, lambda run: not run.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received, self.received_at = 0, 0.0
         #: The tags that no pull has yet, and when they were requested.
-        self._tags: LimitedDict[Key, tuple[float, Resolution]] = LimitedDict(_MOST_RUNNING)
-        self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MOST_PARTS)  # pulled blobs that no pull has yet
+        self._tags: LimitedDict[Key, tuple[float, TagResolution]] = LimitedDict(_MAX_RUNNING)
+        self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)  # pulled blobs that no pull has yet
         self._run_numbers = count()
         self._looked_at = 0.0
         self._parse_at = -inf  # when the next large manifest may be parsed
@@ -98,12 +98,12 @@ class Pulls:
     def is_pulling(self, tag: Key) -> bool:
         """Return whether a pull of this tag is running, or has all its content and no image yet: it unpacks."""
         store, since = self._store, self._clock() - _STALLED_S
-        done = (pull for pull in self.finished if pull.ending is Ending.DONE and pull.active_at > since)
+        done = (pull for pull in self.finished if pull.outcome is PullOutcome.DONE and pull.active_at > since)
         tops = (pull.manifest for pull in done if pull.name == tag.image_name)
         is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
         return is_unpacking or any(pull.name == tag.image_name for pull in self.running)
 
-    def resolved_by_cluster(self, tag: Key, resolution: Resolution) -> None:
+    def resolved_by_cluster(self, tag: Key, resolution: TagResolution) -> None:
         """Record that the mirror has responded to the request for this tag with a digest."""
         if tag in self._tags:
             self._tags[tag] = self._tags[tag][0], resolution
@@ -117,7 +117,7 @@ class Pulls:
         """
         self._tags.pop(tag, None)
         pull = Pull(tag, tag.image_name, None, began_at, id=self._new_id(), problem=problem)
-        pull.ending, pull.ended_at = Ending.FAILED, began_at
+        pull.outcome, pull.ended_at = PullOutcome.FAILED, began_at
         self._keep(pull)
         log.info("pull has got no digest", image=pull.name, problem=problem)
         return lambda has_failed: self._count(pull) if has_failed else self._withdraw(pull)
@@ -155,7 +155,7 @@ class Pulls:
         start = min(start, part.size or start)  # a client can ask for any range
         if part.origin is not None:
             self.advance(pull, part, start)
-        if part.why is Why.DEADLINE:
+        if part.fallback_reason is FallbackReason.DEADLINE:
             # If the registry has sent bytes, perhaps only one connection broke. The deadline then decides anew.
             pull.is_late, pull.needs_peers = False, pull.needs_peers or not part.has_grown
         pull.active_at, part.requested_at = now, part.requested_at or now
@@ -163,7 +163,7 @@ class Pulls:
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
         part.origin = Origin.LOCAL if digest in self._store.contents else Origin.REGISTRY
         is_excluded = self._admission.exclusion(key, query.kind is Kind.MANIFEST) is not None
-        part.why = Why.NOT_SHARED if is_excluded else None
+        part.fallback_reason = FallbackReason.NOT_SHARED if is_excluded else None
 
     def advance(self, pull: Pull, part: Part, offset: int) -> None:
         """Record that containerd has this many bytes of a part. New ones count for the part's origin."""
@@ -180,7 +180,9 @@ class Pulls:
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self._metrics.registry_bytes.inc(more)
-            if part.is_layer and part.why is not Why.UNSEEN:  # without its request, nobody knows how long it took
+            if (
+                part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN
+            ):  # without its request, nobody knows how long it took
                 run = self._run(pull.registry, part)
                 run.received, run.seen_at = run.received + more, now
 
@@ -198,7 +200,7 @@ class Pulls:
         """Call this for each name that an image gets. If it was pulled without the mirror, this records the pull."""
         now = self._clock()
         found = self.find(top, key.registry)
-        if found is not None and found.ready_at is None and found.ending is not Ending.FAILED:
+        if found is not None and found.ready_at is None and found.outcome is not PullOutcome.FAILED:
             found.ready_at = now if now - found.active_at < _UNPACKING_S else None
         for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _REPEATED_S]:
             del self._unseen[digest]
@@ -214,7 +216,12 @@ class Pulls:
                 part.is_skipped = not part.is_complete
                 pull.parts[digest] = replace(unseen[digest], is_layer=part.is_layer) if digest in unseen else part
             times = [part.left_at for part in unseen.values()]
-            pull.id, pull.began_at, pull.ended_at, pull.ending = self._new_id(), min(times), max(times), Ending.DONE
+            pull.id, pull.began_at, pull.ended_at, pull.outcome = (
+                self._new_id(),
+                min(times),
+                max(times),
+                PullOutcome.DONE,
+            )
             self._report(pull)
 
     def delivered(self, pull: Pull, part: Part, manifest: bytes) -> None:
@@ -228,7 +235,7 @@ class Pulls:
         now, ingests = self._clock(), set(self._store.ingests())
         passed_s, self._looked_at = now - self._looked_at, now
         unseen: dict[str, list[int]] = {}
-        self._limit_running(_MOST_RUNNING)
+        self._limit_running(_MAX_RUNNING)
         for pull in self.running[:]:
             pull.silent_s += passed_s if pull.held else 0.0
             self._find_skipped(pull, ingests)
@@ -253,7 +260,7 @@ class Pulls:
         If containerd still has the manifest, nothing else shows that the attempt before has failed.
         """
         if isinstance(key.reference, Tag):
-            self._tags[key] = self._clock(), Resolution()
+            self._tags[key] = self._clock(), TagResolution()
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
             pull.needs_peers = pull.needs_peers or (is_same and pull.registry == key.registry and pull.is_refused)
@@ -278,7 +285,7 @@ class Pulls:
     def _of_blob(self, key: Key, digest: Digest) -> Pull:
         """Return the pull of a requested blob. containerd does not request a manifest that it still has."""
         found = self.find(digest, key.registry)
-        if found is not None and found.ending is None:
+        if found is not None and found.outcome is None:
             return found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
             pull = self._begin(found.key, found.manifest, found)
@@ -286,7 +293,7 @@ class Pulls:
             return pull
         unknown = (each for each in self.running if each.manifest is None and _place(each.key) == _place(key))
         pull = next(unknown, None) or self._begin(key, None, found)
-        if len(pull.parts) < _MOST_PARTS:
+        if len(pull.parts) < _MAX_PARTS:
             ingest = self._store.ingest(digest)
             pull.parts[digest] = Part(size=(ingest and ingest.total) or 0, is_layer=True)
         return pull
@@ -295,25 +302,25 @@ class Pulls:
         now = self._clock()
         tags = [tag for tag, (at, _) in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_S]
         name = tags[0].image_name if len(tags) == 1 else key.image_name if manifest else "/".join(_place(key))
-        asked_at, resolution = max(map(self._tags.pop, tags), key=lambda each: each[0], default=(now, Resolution()))
+        asked_at, resolution = max(map(self._tags.pop, tags), key=lambda each: each[0], default=(now, TagResolution()))
         pull = Pull(key, name, manifest, now, now - asked_at, self._new_id(), resolution, active_at=now)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
-        if earlier is not None and earlier.ending is Ending.FAILED and now - earlier.active_at < _REPEATED_S:
+        if earlier is not None and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _REPEATED_S:
             pull.needs_peers = earlier.is_refused or earlier.needs_peers
-        self._limit_running(_MOST_RUNNING - 1)
+        self._limit_running(_MAX_RUNNING - 1)
         self.running.append(pull)
         return pull
 
-    def _limit_running(self, most: int) -> None:
-        while pull := _surplus(self.running, most):
+    def _limit_running(self, maximum: int) -> None:
+        while pull := _surplus(self.running, maximum):
             self._end(pull)
 
     def _new_id(self) -> str:
         return self._rng.randbytes(4).hex()
 
     def _has(self, pull: Pull, digest: Digest) -> bool:
-        if digest not in pull.parts and pull.ending is None:
+        if digest not in pull.parts and pull.outcome is None:
             self._children(pull)
         return digest in pull.parts
 
@@ -330,7 +337,7 @@ class Pulls:
             return ()
         except StoreError:
             return ()  # the next call tries again
-        sizes = {child.digest: child.size for child in islice(manifest.children, _MOST_PARTS)}
+        sizes = {child.digest: child.size for child in islice(manifest.children, _MAX_PARTS)}
         pull.children = sizes.keys()
         if not manifest.is_index:
             pull.config = manifest.children[0].digest
@@ -362,10 +369,12 @@ class Pulls:
     def _arrived_unseen(self, digest: Digest, size: int) -> None:
         """Record a blob that containerd has pulled without a request to the mirror."""
         if part := next((pull.parts[digest] for pull in self.running if digest in pull.parts), None):
-            part.origin, part.why, part.left_at = Origin.REGISTRY, Why.UNSEEN, self._clock()
+            part.origin, part.fallback_reason, part.left_at = Origin.REGISTRY, FallbackReason.UNSEEN, self._clock()
             part.is_complete = part.is_skipped = False
             return
-        part = self._unseen[digest] = Part(size, size, Origin.REGISTRY, is_complete=True, why=Why.UNSEEN)
+        part = self._unseen[digest] = Part(
+            size, size, Origin.REGISTRY, is_complete=True, fallback_reason=FallbackReason.UNSEEN
+        )
         part.from_registry, part.left_at, part.complete_at = size, self._clock(), self._clock()
         self._metrics.registry_bytes.inc(size)
 
@@ -412,20 +421,20 @@ class Pulls:
         for digest, part in pull.parts.items():
             was_here = (part.is_complete and part.complete_at is None) or targets(digest) - images
             if part.is_layer and part.origin is None and not was_here:
-                part.origin, part.why, part.offset = Origin.REGISTRY, Why.SNAPSHOTTER, 0
+                part.origin, part.fallback_reason, part.offset = Origin.REGISTRY, FallbackReason.SNAPSHOTTER, 0
                 part.is_complete = part.is_skipped = False
                 self._assume_done(part)
                 pull.active_at = self._clock()
         return False
 
-    def _run(self, registry: str, part: Part) -> Run:
+    def _run(self, registry: str, part: Part) -> RateSample:
         """Return the run that this part belongs to. A new one begins with the first request that it has."""
         run = self.runs.get(registry)
         if run is None or run.is_over:
             waiting = (each for pull in self.running if pull.registry == registry for _, each in pull.open_parts())
             layers = (each for each in (part, *waiting) if each.is_layer and each.origin is Origin.REGISTRY)
             began_at = min(each.left_at for each in layers)
-            run = self.runs[registry] = Run(next(self._run_numbers), began_at, self._clock())
+            run = self.runs[registry] = RateSample(next(self._run_numbers), began_at, self._clock())
         return run
 
     def _end(self, pull: Pull) -> None:
@@ -440,7 +449,7 @@ class Pulls:
             is_done = all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
             for _, part in list(pull.open_parts()) if is_done else ():
                 self._assume_done(part)
-        pull.ending = Ending.DONE if is_done else Ending.FAILED
+        pull.outcome = PullOutcome.DONE if is_done else PullOutcome.FAILED
         if pull.awaits_manifest:
             pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
         if pull.received or pull.was_late or pull.problem:
@@ -463,14 +472,14 @@ class Pulls:
         if pull.problem:
             self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
         self.finished.append(pull)
-        while surplus := _surplus(self.finished, _MOST_FINISHED):
+        while surplus := _surplus(self.finished, _MAX_FINISHED):
             self.finished.remove(surplus)
 
     def _count(self, pull: Pull) -> None:
-        self._metrics.pulls.labels(pull.ending, "yes" if pull.was_late else "no").inc()
+        self._metrics.pulls.labels(pull.outcome, "yes" if pull.was_late else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
-        if pull.ending is Ending.DONE and any(part.requested_at for part in parts):
+        if pull.outcome is PullOutcome.DONE and any(part.requested_at for part in parts):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
         details = {
@@ -478,13 +487,15 @@ class Pulls:
             "slowest_peer": pull.slowest_peer,
             "failovers": sum(part.failovers for part in parts),
             "lost_peers": ",".join(sorted({f"{each.node}:{each.reason}" for part in parts for each in part.losses})),
-            "why_registry": ",".join(sorted({part.why for part in parts if part.why and part.from_registry})),
+            "fallback_reasons": ",".join(
+                sorted({part.fallback_reason for part in parts if part.fallback_reason and part.from_registry})
+            ),
         }
         log.info(
             "pull",
             id=pull.id,
             image=pull.name,
-            outcome=str(pull.ending),
+            outcome=str(pull.outcome),
             seconds=round(seconds, 2),
             from_peers=pull.from_peers,
             from_registry=pull.from_registry,
@@ -492,7 +503,7 @@ class Pulls:
         )
 
 
-def _surplus(pulls: Sequence[Pull], most: int) -> Pull | None:
+def _surplus(pulls: Sequence[Pull], maximum: int) -> Pull | None:
     """Return the pull that a list must give up, or None if it has room. The list has its oldest pull first.
 
     If there are too many parts, that is the largest pull. If there are too many pulls, it is the oldest one of those
@@ -500,13 +511,13 @@ def _surplus(pulls: Sequence[Pull], most: int) -> Pull | None:
     """
     if sum(map(_count_parts, pulls)) > MAX_TOTAL_PARTS:
         return max(pulls, key=_count_parts)
-    if len(pulls) <= most:
+    if len(pulls) <= maximum:
         return None
     unproven = [pull for pull in pulls if not any(part.is_layer and part.offset for part in pull.parts.values())]
-    pulls = unproven if len(unproven) > most / 4 else pulls
+    pulls = unproven if len(unproven) > maximum / 4 else pulls
     for group_of in attrgetter("key.registry"), attrgetter("key.repository"):
         ((group, members),) = Counter(map(group_of, pulls)).most_common(1)
-        if members > most / 4:
+        if members > maximum / 4:
             pulls = [pull for pull in pulls if group_of(pull) == group]
     return pulls[0]
 

@@ -22,10 +22,10 @@ from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
 from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, requested_span, unknown
-from app.registry.record import Record, RecordedBody, Recorder
+from app.registry.record import RecordedBody, RequestRecord, RequestRecorder
 from app.source import CLIENT_LEFT, Client, Content, Kind, Query, Source, SourceGone, Span
 from app.transfer.uploads import NoSlot, Uploads
-from app.upstream.rule import Choice, TagRule
+from app.upstream.rule import TagRoute, TagRule
 
 #: WSGI's environment (PEP 3333).
 Environ: TypeAlias = Mapping[str, Any]
@@ -51,7 +51,7 @@ class ContentHandler:
     """
 
     sources: Sequence[Source]
-    recorder: Recorder
+    recorder: RequestRecorder
     default_registry: str
     exclusion: Callable[[Key, bool], str | None]
     uploads: Uploads
@@ -67,7 +67,7 @@ class ContentHandler:
         except OciError as error:
             log.info("request refused", method=method, path=path, problem=str(error))
             return error.response()
-        record = Record(self.recorder, query, method)
+        record = RequestRecord(self.recorder, query, method)
         try:
             return self._find(query, environ, record)
         except OciError as error:
@@ -108,7 +108,7 @@ class ContentHandler:
         query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)
         return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=bool(ns))
 
-    def _find(self, query: Query, environ: Environ, record: Record) -> OciResponse:
+    def _find(self, query: Query, environ: Environ, record: RequestRecord) -> OciResponse:
         self.requested(query)
         self.tag_rule.requested(query)
         reason = self.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
@@ -116,11 +116,11 @@ class ContentHandler:
             record.refusal, record.is_left = reason, query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
         resolves_tag = query.forwarded_by is None and isinstance(query.key.reference, Tag)
-        choice = self.tag_rule.choose(query.key) if resolves_tag else Choice.FIRST
-        if choice is Choice.REGISTRY:
+        choice = self.tag_rule.choose(query.key) if resolves_tag else TagRoute.FIRST
+        if choice is TagRoute.REGISTRY:
             record.refusal, record.is_left = "the tag is left to its registry (--fixed-tags)", True
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
-        if choice is Choice.LATEST:
+        if choice is TagRoute.LATEST:
             query = replace(query, latest=True)
         for source, content in self._found(query):
             record.found = source.name, content
@@ -147,7 +147,7 @@ class ContentHandler:
         found.reverse()
         return iter(sorted(found, key=lambda each: inf if each[1].age_s is None else each[1].age_s))
 
-    def _serve(self, query: Query, content: Content, environ: Environ, record: Record) -> OciResponse:
+    def _serve(self, query: Query, content: Content, environ: Environ, record: RequestRecord) -> OciResponse:
         """Return the response. Raises `SourceGone`, and `OciError` for an invalid range or at the upload limit."""
         status, headers, span = _head(query, content, environ)
         if query.forwarded_by is not None:

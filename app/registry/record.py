@@ -25,10 +25,10 @@ prometheus_client.values.Lock = get_original("threading", "Lock")  # type: ignor
 log = structlog.get_logger()
 
 #: Clients can request any registry. So only this many get a metric label of their own, and all others share `other`.
-_MOST_REGISTRIES = 32
+_MAX_REGISTRIES = 32
 
 
-class Later:
+class DeferredCalls:
     """Runs calls in the hub after a millisecond. They must not switch greenlets.
 
     The client often waits for the processor that sent it the last bytes. A yield (sched_yield(2)) instead of the pause
@@ -55,7 +55,7 @@ class Later:
                 log.exception("request not recorded")
 
 
-class Recorder:
+class RequestRecorder:
     """The metrics and the log of all requests."""
 
     def __init__(
@@ -77,7 +77,7 @@ class Recorder:
 
     def label(self, registry: str, outcome: str) -> str:
         """Return the registry's metric label. A new one is used after the next scrape, so that no request is missed."""
-        if outcome == "hit" and registry not in self._registries and len(self._registries) <= _MOST_REGISTRIES:
+        if outcome == "hit" and registry not in self._registries and len(self._registries) <= _MAX_REGISTRIES:
             self._registries.add(registry)
             self._unread.add(registry)
             self.metrics.add_registry(registry)
@@ -85,10 +85,10 @@ class Recorder:
 
 
 @dataclass(eq=False)
-class Record:
+class RequestRecord:
     """The result of one request, which counts as running until this record is closed."""
 
-    recorder: Recorder
+    recorder: RequestRecorder
     query: Query
     method: str
     found: tuple[str, Content] | None = None  # the source that has the content, and the content
@@ -172,7 +172,7 @@ class RecordedBody:
     """A `Body` that closes its record."""
 
     body: Body
-    record: Record
+    record: RequestRecord
     problem: str | None = "the client went away before the body began"
 
     @property

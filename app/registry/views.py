@@ -73,9 +73,9 @@ class MessageLayer:
         # Only mirrors may send messages. `Gate` removes this header from requests with containerd's credential.
         if service is None or environ["REQUEST_METHOD"] != "POST" or "HTTP_RYKTE_FORWARDED_BY" not in environ:
             return self.app(environ, start_response)
-        answer, most_bytes = service
+        answer, max_bytes = service
         try:
-            body = self._read_body(environ, most_bytes)
+            body = self._read_body(environ, max_bytes)
             status, response = "200 OK", answer(what, body, str(client_address(environ["REMOTE_ADDR"])))
         except (BadMessage, DirectoryError) as error:
             log.info("message refused", path=environ["PATH_INFO"], client=environ["REMOTE_ADDR"], problem=str(error))
@@ -84,11 +84,11 @@ class MessageLayer:
         start_response(status, [*headers, (CONTENT_DIGEST, content_digest(response))])
         return (response,)
 
-    def _read_body(self, environ: dict[str, Any], most_bytes: int) -> bytes:
+    def _read_body(self, environ: dict[str, Any], max_bytes: int) -> bytes:
         """Raises `BadMessage`."""
         length = environ.get("CONTENT_LENGTH", "")
-        if not (length.isascii() and length.isdigit() and len(length) < 10 and int(length) <= most_bytes):
-            raise BadMessage(f"a message has at most {most_bytes} bytes")
+        if not (length.isascii() and length.isdigit() and len(length) < 10 and int(length) <= max_bytes):
+            raise BadMessage(f"a message has at most {max_bytes} bytes")
         with gevent.Timeout(self.body_timeout_s, BadMessage("the message did not arrive in time")):
             body: bytes = environ["wsgi.input"].read(int(length))
         if environ.get("HTTP_CONTENT_DIGEST") != content_digest(body):

@@ -62,8 +62,8 @@ def adopt_logging(level: str, *, fd: int = STDERR_FD) -> None:
             root.removeHandler(old)
     root.addHandler(_LineHandler(fd, _renderer(fd)))
     root.setLevel(number)
-    for name, least in _QUIET.items():
-        logging.getLogger(name).setLevel(max(least, number))
+    for name, minimum in _QUIET.items():
+        logging.getLogger(name).setLevel(max(minimum, number))
 
 
 def write_line(fd: int, line: str) -> None:

@@ -20,7 +20,7 @@ from gevent.lock import BoundedSemaphore
 SLICES_A_TURN = 4
 #: Number of bodies that can wait for the disk at a time. The hub has ten threads, which also hash and resolve names.
 _DISK_READERS = 4
-_LEAST_PRIORITY = -2  # libev's EV_MINPRI
+_MIN_PRIORITY = -2  # libev's EV_MINPRI
 
 
 class FairScheduler:
@@ -52,7 +52,7 @@ class FairScheduler:
         if self._timer is None:
             # Use a timer, because timers run only after a poll. Callbacks can run for up to 5 ms without a poll.
             # The timer has the lowest priority, so that sockets that became ready go first.
-            self._timer = loop.timer(0, priority=_LEAST_PRIORITY)
+            self._timer = loop.timer(0, priority=_MIN_PRIORITY)
             self._timer.start(self._next)
         try:
             waiter.get()

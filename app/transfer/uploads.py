@@ -28,7 +28,7 @@ _UNSENT_BYTES = 256 * 1024
 #: Content up to this size needs no slot. A peer would soon stop waiting for one, since the registry sends it quickly.
 WITHOUT_SLOT_BYTES = 4 * 1024 * 1024
 #: Minimum rate for each body. Other mirrors see less than 128 kB per second as a stall.
-LEAST_SHARE_BYTES_PER_S = 1_000_000
+MIN_SHARE_BYTES_PER_S = 1_000_000
 #: A node's link is probably full if it sends at least this many bodies, and not all of them wait for their file to
 #: grow. The node is then *busy*. containerd downloads three layers at once, so this is the load of one child.
 BUSY_BODIES = DOWNLOAD_SLOTS
@@ -43,7 +43,7 @@ class Uploads:
     """The large bodies that are being sent to peers, and their limit."""
 
     metrics: Metrics
-    bytes_per_s: int = 0  # 0: no limit. Otherwise there is a *slot* for each `LEAST_SHARE_BYTES_PER_S`
+    bytes_per_s: int = 0  # 0: no limit. Otherwise there is a *slot* for each `MIN_SHARE_BYTES_PER_S`
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
@@ -55,7 +55,7 @@ class Uploads:
     running: int = 0
 
     def __post_init__(self) -> None:
-        slots = max(1, self.bytes_per_s // LEAST_SHARE_BYTES_PER_S)
+        slots = max(1, self.bytes_per_s // MIN_SHARE_BYTES_PER_S)
         self._free: Semaphore | DummySemaphore = Semaphore(slots) if self.bytes_per_s else DummySemaphore()
         self._paced: set[socket] = set()
 

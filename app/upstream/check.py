@@ -2,7 +2,7 @@
 
 The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. The only host of that name is the mirror,
 which redirects containerd to the real tag. The pull always fails, and its error says what the registry has done. It
-sends no credential, and leaves nothing behind but an error in containerd's log. `app/mirrors/routes.py` has the
+sends no credential, and leaves nothing behind but an error in containerd's log. `app/hosts/routes.py` has the
 hosts.toml files for this.
 """
 
@@ -20,9 +20,9 @@ from gevent.pool import Group
 
 from app.access.access import variable
 from app.content.values import StoreError
-from app.mirrors.files import read_routes
-from app.mirrors.plan import DEFAULT, Registry
-from app.mirrors.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
+from app.hosts.files import read_routes
+from app.hosts.plan import DEFAULT, Registry
+from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
 from app.oci.key import CHECK_REGISTRY, Digest, Key, is_local
 from app.upstream.result import CheckResult, read_error
 
@@ -40,7 +40,7 @@ _MAX_NAME_LENGTH = 255
 
 
 @dataclass(slots=True)
-class _Errand:
+class _RunningCheck:
     """One running pull. `targets` has the URLs to redirect to, for `manifests` and for `blobs`."""
 
     registry: str
@@ -62,7 +62,7 @@ class RegistryCheck:
     pull: Callable[[str, float], str]
     certs_dir: Callable[[], Path]  # containerd may get another `config_path` while the mirror runs
     is_own_token: Callable[[str], bool]  # whether an `Authorization` header is containerd's credential for a mirror
-    _errands: dict[str, _Errand] = field(default_factory=dict, init=False)  # by the random digest
+    _errands: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
 
     def __call__(self, key: Key, timeout_s: float) -> CheckResult:
         """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
@@ -121,12 +121,12 @@ class RegistryCheck:
         routes = read_routes(self.certs_dir(), self.is_own_token)
         if all(each is not UNREADABLE for each in routes.values()):
             return routes
-        self._run(errand := _Errand(ROUTES_REGISTRY), "control", timeout_s)
+        self._run(errand := _RunningCheck(ROUTES_REGISTRY), "control", timeout_s)
         return decode_routes(errand.routes) or routes
 
     def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_S) -> bool:
         """Return whether containerd brings a check to this mirror, and ends it in time."""
-        errand = _Errand(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
+        errand = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
         error = self._run(errand, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
@@ -135,7 +135,7 @@ class RegistryCheck:
         name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
         blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
         targets = {"manifests": host.url(key, "manifests"), "blobs": blob}
-        errand = _Errand(name, targets, _route_of(name, routes).has_no_header)
+        errand = _RunningCheck(name, targets, _route_of(name, routes).has_no_header)
         error = self._run(errand, key.repository, timeout_s)
         if errand.is_circular:
             return None
@@ -151,7 +151,7 @@ class RegistryCheck:
         # A timeout does not name its cause. That may be containerd itself, or a further host of `CHECK_REGISTRY`.
         return CheckResult.UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else result
 
-    def _run(self, errand: _Errand, repository: str, timeout_s: float) -> str | None:
+    def _run(self, errand: _RunningCheck, repository: str, timeout_s: float) -> str | None:
         """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""
         digest = f"sha256:{secrets.token_hex(32)}"
         name = f"{errand.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")

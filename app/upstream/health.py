@@ -27,7 +27,7 @@ SILENCE_S = 15.0
 #: The pause between two checks that fail: until they prove an outage, and from then on.
 PAUSE_S, OUTAGE_PAUSE_S = 2.0, 10.0
 #: Maximum number of entries in each table.
-_MOST = 256
+_MAX_NAMES = 256
 
 
 @dataclass(slots=True)
@@ -72,16 +72,18 @@ class RegistryHealth:
     """See the module's description."""
 
     def __init__(self) -> None:
-        self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MOST, lambda each: each.is_held or each.is_answered)
+        self.referrals: LimitedDict[Key, Referral] = LimitedDict(
+            _MAX_NAMES, lambda each: each.is_held or each.is_answered
+        )
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
-        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MOST)
+        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_NAMES)
         #: The names that have got no digest since a failed attempt, with the result of its check.
-        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MOST)
+        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_NAMES)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
         self.responded_at = -inf
-        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MOST)  # None stands for the whole registry
+        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_NAMES)  # None stands for the whole registry
         #: It has given an image, to this node or another. A pod can name any number of registries that have not.
         self.is_proven = False
 
@@ -123,7 +125,7 @@ class RegistryHealth:
             del self.referrals[manifest]
         for tag, each in self.referrals.items():
             may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_S)
-            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MOST:
+            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_NAMES:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)

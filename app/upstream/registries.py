@@ -33,7 +33,7 @@ _HOLD_S = 27.0
 #: A registry that a check can't judge may only be slow for this long. containerd 2 waits 30 s for a response.
 _RESOLVE_TIMEOUT_S = 35.0
 #: Maximum number of registries, and of digests that the deadline asks about.
-_MOST = 256
+_MAX_REGISTRIES = 256
 #: Maximum number of failing registries that are checked again and again; each takes 0.1 % of a core. The others are
 #: checked only while a request waits for the verdict.
 _MAX_FOLLOWED = 16
@@ -59,12 +59,12 @@ class Registries:
     rng: Random
     has_image_from: Callable[[str], bool] = lambda _registry: False
     _health: LimitedDict[str, RegistryHealth] = field(
-        default_factory=lambda: LimitedDict(_MOST, lambda each: each.need), init=False
+        default_factory=lambda: LimitedDict(_MAX_REGISTRIES, lambda each: each.need), init=False
     )
     _watchers: dict[RegistryHealth, "gevent.Greenlet[..., None]"] = field(default_factory=dict, init=False)
     #: For `can_deliver`: the latest result about some content, and until when it counts.
     _results: LimitedDict[Key, tuple[CheckResult, float]] = field(
-        default_factory=lambda: LimitedDict(_MOST), init=False
+        default_factory=lambda: LimitedDict(_MAX_REGISTRIES), init=False
     )
     _greenlets: Group = field(default_factory=Group, init=False)
 

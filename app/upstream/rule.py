@@ -21,7 +21,7 @@ from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
 from app.oci.key import PROBE_REGISTRY, Digest, InvalidName, Key, Tag, parse_image_name
-from app.pulls.record import Resolution
+from app.pulls.record import TagResolution
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
@@ -38,10 +38,10 @@ _LEADS_TO_S = 60.0
 #: If that tag is fixed, it then counts as a fallback tag for this many seconds.
 _NOT_FIXED_S = 600.0
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
-_MOST = 4096
+_MAX_TAGS = 4096
 
 
-class Choice(Enum):
+class TagRoute(Enum):
     """The way to resolve a tag."""
 
     REGISTRY = "registry"
@@ -63,43 +63,43 @@ class TagRule:
     #: Anybody can send requests (`--open`). Then only tags that a node has may make containerd check a registry.
     is_open: bool = False
     #: Is told of each tag that the cluster resolves.
-    on_resolved: Callable[[Key, Resolution], None] = lambda _tag, _resolution: None
+    on_resolved: Callable[[Key, TagResolution], None] = lambda _tag, _resolution: None
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)
         # Repository -> the tag that the cluster last resolved, and when.
-        self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MOST)
+        self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
-        self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MOST)
+        self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
         # Content -> when its download was last left to the registry.
-        self._left_at: LimitedDict[Key, float] = LimitedDict(_MOST)
+        self._left_at: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
 
-    def choose(self, tag: Key) -> Choice:
+    def choose(self, tag: Key) -> TagRoute:
         """Decide who resolves this tag. After a failed pull, this may wait for checks of the registry."""
         if self._is_fixed(tag):
-            return Choice.FIRST
+            return TagRoute.FIRST
         is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.is_down
-        return Choice.LATEST if self._is_held(tag) and is_lost(tag) else Choice.REGISTRY
+        return TagRoute.LATEST if self._is_held(tag) and is_lost(tag) else TagRoute.REGISTRY
 
-    def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[Choice, str]:
+    def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[TagRoute, str]:
         """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
 
         `is_held`: a node would give the tag. `is_down`: other nodes have found the registry down.
         """
         is_down |= self.registries.is_suspect(tag) and self.registries.has_failed(tag)
         if is_held and self._is_fixed(tag):
-            return Choice.FIRST, "the tag matches --fixed-tags"
+            return TagRoute.FIRST, "the tag matches --fixed-tags"
         if is_held and self._falls_back(tag) and self.registries.last_check(tag) is not CheckResult.WORKS:
-            return Choice.LATEST, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
+            return TagRoute.LATEST, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
         if is_held and is_down:
-            return Choice.LATEST, f"{tag.registry} is down"
+            return TagRoute.LATEST, f"{tag.registry} is down"
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
         elif is_held and self.fixed.search(tag.image_name):
             why = "the tag matches --fixed-tags, but it has lately led to content that no node has"
         else:
             why = f"{tag.registry} checks the credential, and says which image the tag means now"
-        return Choice.REGISTRY, why
+        return TagRoute.REGISTRY, why
 
     def requested(self, query: Query) -> None:
         """Call this first for each request."""
@@ -112,16 +112,16 @@ class TagRule:
         elif query.is_download:
             self.registries.came_back(key, key.reference)
 
-    def resolved(self, tag: Key, choice: Choice, digest: Digest, age_s: float | None) -> None:
+    def resolved(self, tag: Key, choice: TagRoute, digest: Digest, age_s: float | None) -> None:
         """Record that the cluster resolves the tag to this digest, which the registry confirmed `age_s` ago."""
-        if choice is Choice.LATEST:
-            self.on_resolved(tag, Resolution("fallback" if self._falls_back(tag) else "outage", age_s))
+        if choice is TagRoute.LATEST:
+            self.on_resolved(tag, TagResolution("fallback" if self._falls_back(tag) else "outage", age_s))
         else:
-            self.on_resolved(tag, Resolution("fixed", age_s))
+            self.on_resolved(tag, TagResolution("fixed", age_s))
         self.registries.bypassed(tag)
         self.confirmations.add(tag, digest, age_s)
         self._resolved[tag.registry, tag.repository] = tag, self.clock()
-        if choice is Choice.LATEST:
+        if choice is TagRoute.LATEST:
             self.metrics.outage_tags.inc()
             details = {"digest": str(digest), "confirmed_s_ago": None if age_s is None else round(age_s)}
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(tag), **details)

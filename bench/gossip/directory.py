@@ -37,7 +37,7 @@ from app.directory.index import FilterIndex
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.service import PIECES_A_TURN
 from app.directory.versions import FilterSnapshot, Version, origin_of
-from app.fetch.settings import MOST_RANKED
+from app.fetch.settings import MAX_RANKED
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from tests.clusters.directory_on_swim import SwimDirectories
@@ -94,7 +94,7 @@ def lookups(size: int) -> tuple[float, float, float]:
         index.add(owner, everybody)
         if owner % (size // 3) == 0 and owner < size - size % 3:
             index.add(owner, three)
-    return tuple(_fastest(partial(index.sample, key, MOST_RANKED, rng)) for key in (nobody, three, everybody))  # type: ignore[return-value]
+    return tuple(_fastest(partial(index.sample, key, MAX_RANKED, rng)) for key in (nobody, three, everybody))  # type: ignore[return-value]
 
 
 def _fastest(act: Callable[[], object]) -> float:

@@ -20,7 +20,7 @@ FIGURES = {
 }
 BEGIN, END = "<!-- `make bench-peers` writes from here -->\n", "<!-- to here -->\n"
 #: If other programs use more than this share of the CPUs, times say little.
-_MOST_BUSY = 0.3
+_MAX_BUSY = 0.3
 
 
 def number(value: float) -> str:
@@ -41,7 +41,7 @@ def remarks(runs: Runs) -> list[str]:
 def sample(record: Record) -> str:
     """Return the number of runs, and a warning if the machine was busy."""
     runs, busy = len(record["busy"]), mean(record["busy"])
-    warning = " on a busy machine, so the times say little" if busy > _MOST_BUSY else ""
+    warning = " on a busy machine, so the times say little" if busy > _MAX_BUSY else ""
     return f"{runs} run{'s' * (runs > 1)}{warning}"
 
 

@@ -80,16 +80,16 @@ def main() -> int:
     with cluster:
         ballasts = [*(Random(number).randbytes(90 * MEBIBYTE) for number in range(5)), bytes(150 * MEBIBYTE)]
         images = [cluster.push(pause_image(each), f"test/{number}") for number, each in enumerate(ballasts)]
-        is_well = run_pods(cluster, "without", images, disk)
+        is_healthy = run_pods(cluster, "without", images, disk)
         cluster.run("kubectl", "delete", "pods", "--all")
         eventually(lambda: not node.has_containers("without"), 90, "the containers are removed")
         for image in images:
             node.remove(image).outcome()
         mirrors = Release(cluster, build_image(cluster.directory))
         mirrors.install_plain(mirroredRegistries=[f"http://{REGISTRY}"], containerd__minFreeDisk=options.min_free_disk)
-        is_well &= run_pods(cluster, "with", images, disk)
+        is_healthy &= run_pods(cluster, "with", images, disk)
         print(mirrors.ask("n1", "status")["store"])
-    return 0 if is_well else 1
+    return 0 if is_healthy else 1
 
 
 if __name__ == "__main__":

@@ -137,7 +137,7 @@ def _missed_bars(case: Case, baseline: Baseline | None, run: Run) -> list[str]:
         "FAILED": any(not each.ok and not (is_slow and each.status == _TIMED_OUT) for each in run.outcomes.values()),
         "SLOW": is_slow,
         "TRAFFIC": run.copies > case.most_copies,
-        "MEMORY": run.growth_mb > case.most_growth_mb,
+        "MEMORY": run.growth_mb > case.max_growth_mb,
     }
     return [name for name, is_missed in bars.items() if is_missed]
 
@@ -161,7 +161,7 @@ def _figures(case: Case, baseline: Baseline | None, run: Run) -> str:
 def _remarks(case: Case, run: Run) -> str:
     """Return the figures that only some cases have, and the errors of failed pulls."""
     text = f", attempt {run.attempts}" if case.attempts > 1 else ""
-    if case.most_growth_mb < inf:
+    if case.max_growth_mb < inf:
         text += f", a mirror grew by {run.growth_mb:.0f} MB"
     for node, outcome in run.outcomes.items():
         if outcome.status not in ("OK", _TIMED_OUT):

@@ -57,7 +57,7 @@ class Case:
     attempts: int = 1
     most_copies: float = inf
     #: How much memory a mirror may gain during the pulls.
-    most_growth_mb: float = inf
+    max_growth_mb: float = inf
 
     @property
     def nodes(self) -> int:
@@ -133,7 +133,7 @@ CASES = {
 def huge_layer(size_gb: float) -> Case:
     """Return the case in which three nodes share one large layer."""
     case = Case([size_gb * 1000], _together(3), uplink=400, links=0, has_history=False)
-    return replace(case, time_bar="none", most_copies=1.05, most_growth_mb=50)
+    return replace(case, time_bar="none", most_copies=1.05, max_growth_mb=50)
 
 
 def mixture(seed: int) -> Case:

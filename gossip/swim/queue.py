@@ -62,11 +62,11 @@ class BroadcastQueue:
         self._insert(message)
         return True
 
-    def take(self, budget_bytes: int, overhead_bytes: int, transmit_limit: int, most: int) -> list[bytes]:
-        """Return up to `most` messages for one packet. Each uses its size + `overhead_bytes` of the budget."""
+    def take(self, budget_bytes: int, overhead_bytes: int, transmit_limit: int, maximum: int) -> list[bytes]:
+        """Return up to `maximum` messages for one packet. Each uses its size + `overhead_bytes` of the budget."""
         taken: list[_Message] = []
         for tier in self._tiers:
-            while tier and budget_bytes > overhead_bytes and len(taken) < most:
+            while tier and budget_bytes > overhead_bytes and len(taken) < maximum:
                 index = bisect_left(tier, (budget_bytes - overhead_bytes + 1,)) - 1
                 if index < 0:
                     break

@@ -43,7 +43,7 @@ def test_one_download(run: Run, fleet: Fleet) -> None:
 
 
 def test_the_larger_machine_is_the_root(run: Run) -> None:
-    """All other nodes look late, but at most the first scout gets the rest of the image from the registry."""
+    """All other nodes look late, but at most the first canary gets the rest of the image from the registry."""
     (rollout,) = run(replace(_LARGER, first=[15]))
     assert rollout.copies < 2.1
     assert rollout.last_s < 3 * rollout.alone_s
@@ -118,6 +118,6 @@ def test_the_registry_becomes_slower(run: Run) -> None:
 
 
 def test_a_slow_holder(run: Run) -> None:
-    """If the registry can feed all nodes, they follow the scouts there. The holder alone would need over 40 s."""
+    """If the registry can feed all nodes, they follow the canaries there. The holder alone would need over 40 s."""
     (rollout,) = run(replace(_FAST, uplink=_NO_LIMIT, is_held=True, faults=[Fault(Mishap.SLOW, -1, 60, host=0)]))
     assert rollout.last_s < 2.6 * rollout.alone_s + 10  # the promise for 12 nodes

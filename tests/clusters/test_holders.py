@@ -77,7 +77,7 @@ def test_a_slow_disk(run: Run, holders: int) -> None:
     assert run(replace(scenario, uplink=125 * MB)).pulls[-1].registry_bytes < NO_LAYER
 
 
-def test_the_timekeeper_passes_on_the_speeds(run: Run) -> None:
+def test_the_aggregator_passes_on_the_speeds(run: Run) -> None:
     """After the only host that knows the registry's speed has restarted, a slow root is still noticed."""
     images, faults = [Image("earlier", [20 * MB]), Image("app", [5 * MB] * 8)], [Fault(Mishap.RESTART, 6, 1, host=0)]
     pulls = [Pull(0, "earlier"), Pull(1, "app", 10), Pull(2, "app", 10.1), Pull(3, "app", 10.1)]
@@ -150,11 +150,11 @@ def test_the_only_holder_is_killed(run: Run, release: str) -> None:
     assert pull.seconds < 6 + 1
 
 
-@pytest.mark.parametrize(("options", "most_s"), [({}, promised_s(6)), (NO_DEADLINE, 20 + 6 + 6)])
-def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], most_s: float) -> None:
+@pytest.mark.parametrize(("options", "max_s"), [({}, promised_s(6)), (NO_DEADLINE, 20 + 6 + 6)])
+def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
     outcome = run(held([Host()], [Host(options=options)], Fault(Mishap.FREEZE, AT_S + 0.1, 60, host=0)))
-    assert 6 < outcome.pulls[1].seconds < most_s
+    assert 6 < outcome.pulls[1].seconds < max_s
 
 
 def test_busy_holders_without_a_deadline(run: Run) -> None:

@@ -29,8 +29,8 @@ def formed(size: int, key: ClusterKey = OLD) -> Cluster:
 def untroubled(cluster: Cluster) -> bool:
     """Return whether all nodes are alive and healthy, and none ever saw another one as suspect, failed or left."""
     told = {what for recorder in cluster.recorders.values() for what, _ in recorder.told}
-    unwell = [node for node in cluster.nodes.values() if node.swim._view.health]
-    return cluster.complete() and told == {"joined"} and not unwell
+    unhealthy = [node for node in cluster.nodes.values() if node.swim._view.health]
+    return cluster.complete() and told == {"joined"} and not unhealthy
 
 
 def step(cluster: Cluster, change: Callable[[Keyring], None]) -> None:

@@ -25,7 +25,7 @@ from tests.clusters.pulls.scenario import (
 
 _BEGIN_S = 10.0
 #: The model of containerd can't check registries. Without this option, each doctor would warn of that.
-_WELL = Host(options={"fallback_tags": "."})
+_HEALTHY = Host(options={"fallback_tags": "."})
 
 
 @pytest.fixture(scope="module")
@@ -37,19 +37,21 @@ def simulator() -> Iterator[Simulator]:
 @pytest.mark.parametrize(("hosts", "for_s"), [(2, 30), (3, 8)])
 @pytest.mark.parametrize("mishap", Mishap, ids=lambda mishap: mishap.name.lower())
 def test_only_the_broken_node_is_blamed(simulator: Simulator, mishap: Mishap, hosts: int, for_s: float) -> None:
-    """During a fault of n1, the other mirrors show no other node as not well. Soon after it, all nodes are well.
+    """During a fault of n1, the other mirrors show no other node as not healthy. Soon after it, all nodes are healthy.
 
     Each look makes all doctors run. The first one comes before the gossip has noticed the fault.
     """
     during, after = [_BEGIN_S + 0.1, _BEGIN_S + for_s - 2.5], _BEGIN_S + for_s + 30
     pulls, fault = [Pull(host, "app") for host in range(hosts)], Fault(mishap, _BEGIN_S, for_s, host=1)
-    outcome = simulator.run(Scenario([_WELL] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after]))
+    outcome = simulator.run(
+        Scenario([_HEALTHY] * hosts, [Image("app", [MB])], pulls, [fault], looks_s=[*during, after])
+    )
     assert not outcome.errors
     names = {f"n{host}" for host in range(hosts)}
 
     def blamed(at_s: float, asked: str) -> dict[str, object]:
         nodes = outcome.seen[at_s, asked]["nodes"]
-        return {each["node"]: each for each in nodes if each["state"] != "well" or each["findings"]}
+        return {each["node"]: each for each in nodes if each["state"] != "healthy" or each["findings"]}
 
     is_lost = mishap in (Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT)
     for asked in names - {"n1"}:

@@ -189,7 +189,7 @@ def test_the_commands_of_the_notes(cluster: Cluster, mirrors: Release) -> None:
     for wanted in (
         'daemon set "rykte" successfully rolled out',
         r"rykte-test\n(.*\n)*Phase: +Succeeded",
-        r"(n[123] +well .*\n){3}",
+        r"(n[123] +healthy .*\n){3}",
         "running in the cluster",
         'deployment "rykte-pull-noted" successfully rolled out',
     ):
@@ -246,7 +246,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     labels = "app.kubernetes.io/component=mirror", "helm.sh/chart=rykte-0.1.0"
     cluster.run("kubectl", "label", "--namespace=default", "pod/impostor", *labels)
     for words, wanted in {
-        "kubectl rykte status": r"(n[123] +well .*\n){3}",
+        "kubectl rykte status": r"(n[123] +healthy .*\n){3}",
         f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
         "rykte pulls": "running in the cluster",
         "kubectl rykte pulls pod/impostor -n default": r"running on n2\b[\s\S]*/test/impostor:",

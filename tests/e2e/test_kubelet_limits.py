@@ -1,4 +1,4 @@
-"""What `app/pulls/room.py` assumes about the kubelet."""
+"""What `app/retention/room.py` assumes about the kubelet."""
 
 import shutil
 import socket
@@ -11,7 +11,7 @@ from gevent.pool import Group
 
 from app.config.config import Config
 from app.content.values import Disk
-from app.pulls.room import shortage
+from app.retention.room import shortage
 from tests.kubernetes.cluster import Cluster
 from tests.real.lab.command import run
 

@@ -1,7 +1,7 @@
 """Runs one target of `targets` under a coverage-guided fuzzer: `python -m tests.fuzz.guided NAME SECONDS`.
 
 It needs atheris (libFuzzer for Python), which `make fuzz` installs. It stops with an error if an input raises an
-exception, uses more than `_MEMORY_MB`, or takes longer than `_LONGEST_S`. Then it prints the name of a file with the
+exception, uses more than `_MEMORY_MB`, or takes longer than `_TIMEOUT_S`. Then it prints the name of a file with the
 input. To make a test of this input, write it as hexadecimal digits into a file `found/NAME/*.hex`. Without arguments,
 it prints the names of all targets.
 """
@@ -16,7 +16,7 @@ with atheris.instrument_imports(include=["app", "gossip"]):
 
 ROOT = Path(__file__).parent.parent.parent / ".cache" / "fuzz"
 _MEMORY_MB = 512
-_LONGEST_S = 10
+_TIMEOUT_S = 10
 
 
 def main() -> None:
@@ -32,7 +32,7 @@ def main() -> None:
         for number, content in enumerate(contents):
             (directory / str(number)).write_bytes(content)
     limits = [f"-max_total_time={seconds}", f"-max_len={target.most}", f"-rss_limit_mb={_MEMORY_MB}"]
-    words = [f"-timeout={_LONGEST_S}", f"-artifact_prefix={ROOT / name}/", "-print_final_stats=1", "-verbosity=0"]
+    words = [f"-timeout={_TIMEOUT_S}", f"-artifact_prefix={ROOT / name}/", "-print_final_stats=1", "-verbosity=0"]
     atheris.Setup([sys.argv[0], *limits, *words, str(corpus), str(seeds)], target.run)
     atheris.Fuzz()
 

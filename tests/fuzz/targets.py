@@ -20,7 +20,7 @@ from app.access.access import PLATFORM, Access, Gate, containerd_token, http_key
 from app.access.key_file import parse_keys
 from app.admin import overview, reports
 from app.admin.bounds import read_document
-from app.admin.collector import Collected, ReportRequest
+from app.admin.collector import CollectedReport, ReportRequest
 from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
 from app.content.values import Descriptor
@@ -49,7 +49,7 @@ from app.herd.messages import (
 from app.oci.key import Digest
 from app.peers.http_message import MessageError, read_head
 from app.peers.messages import BadMessage, parse_message
-from app.pulls.speeds import Speed, SpeedReport, Speeds
+from app.rates.aggregator import RateAggregator, RateReport, RegistryRate
 from app.registry.oci import OciError, parse_path, requested_span
 from app.server.plain_head import environ_of, read_plain
 from app.telemetry.metrics import Metrics
@@ -311,11 +311,11 @@ PEER_MESSAGES = (
     RootIs("n1"),
     Noted(waiting=("n1",)),
     Wanted(is_pulled=True, size=10),
-    SpeedReport("n1", "docker.io", 1, 10_000_000, 1000, known=Speed(5, 9)),
-    Speed(5, 9, 2, 500),
+    RateReport("n1", "docker.io", 1, 10_000_000, 1000, known=RegistryRate(5, 9)),
+    RegistryRate(5, 9, 2, 500),
     ReportRequest("a" * 64, 5),
 )
-_PEER_MESSAGE = ToCoordinator | Wants | Advice | RootIs | Noted | Wanted | SpeedReport | Speed | ReportRequest
+_PEER_MESSAGE = ToCoordinator | Wants | Advice | RootIs | Noted | Wanted | RateReport | RegistryRate | ReportRequest
 
 
 def peer_message(data: bytes) -> None:
@@ -330,16 +330,16 @@ def peer_message(data: bytes) -> None:
             Coordinator(float).decide(message)
         case Report():
             Coordinator(float).report(message)
-        case SpeedReport():
-            parse_message(Speeds(float).report(message).to_json(), Speed)
-        case Speed():
-            assert message.pace > 0
+        case RateReport():
+            parse_message(RateAggregator(float).report(message).to_json(), RegistryRate)
+        case RegistryRate():
+            assert message.expected_rate > 0
 
 
 _PULL = msgspec.structs.replace(fake_pull("n1", "a.test/app:1", 0.5, layers=1), began_at=990.0)
 REPORTS = (
     reports.StateReport("1", 5.0, history=[Sample(995, 1, 2)], outages=["a.test"], running=[_PULL], finished=[_PULL]),
-    reports.Holdings("linux/amd64", [held_image("a.test/app:1")]),
+    reports.ImagesReport("linux/amd64", [held_image("a.test/app:1")]),
 )
 
 
@@ -347,12 +347,12 @@ def report(data: bytes) -> None:
     """Decode the report of two peers, and merge it. The commands must be able to decode the responses."""
     members = [fake_mirror(number).member for number in range(2)]
     try:
-        told: Document = read_document(data, reports.Holdings if b'"platform"' in data else reports.StateReport)
+        told: Document = read_document(data, reports.ImagesReport if b'"platform"' in data else reports.StateReport)
     except (ValueError, RecursionError):
         return
-    collected: list[Collected[Any]] = [Collected(each, told) for each in members]
+    collected: list[CollectedReport[Any]] = [CollectedReport(each, told) for each in members]
     responses: list[Document]
-    if isinstance(told, reports.Holdings):
+    if isinstance(told, reports.ImagesReport):
         responses = [overview.images_of(collected, "", False, 10)]
     else:
         responses = [overview.nodes_of(collected, 1000.0, is_cluster=True), overview.pulls_of(collected, 1000.0, 10)]

@@ -18,17 +18,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from app.admin.bounds import MOST_CHARACTERS, MOST_RESPONSE_BYTES
-from app.admin.collector import MOST_REPORT_BYTES
+from app.admin.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES
+from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import Document, FindingInfo, to_json
 from app.admin.reports import StateReport
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.directory import DirectoryError, antientropy
 from app.directory.bloom import MAX_LOG2, Bloom
 from app.directory.versions import FilterSnapshot, Version, origin_of
-from app.json_size import MOST_VALUES, count_values
+from app.json_size import MAX_VALUES, count_values
 from app.peers.messages import MAX_BYTES, PeerMessage
-from app.pulls.speeds import SpeedReport, Speeds
+from app.rates.aggregator import RateAggregator, RateReport
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec
@@ -96,12 +96,12 @@ def _inside(value: Any, change: Callable[[Any], Iterator[Any]]) -> Iterator[Any]
 
 def blown_up(valid: Any, limit: int) -> Iterator[bytes]:
     """Yield messages of up to `limit` bytes: with one long text, with one long list, and with both."""
-    room, values = limit - len(encode(valid)), MOST_VALUES - count_values(encode(valid))
+    room, values = limit - len(encode(valid)), MAX_VALUES - count_values(encode(valid))
     yield from map(encode, longest(valid, room))
     yield from map(encode, most(valid, room, values))
     for crowded in most(valid, room // 2, values):  # a response may repeat a text for each entry of a list
         for name in (name for name, each in valid.items() if isinstance(each, str)):
-            yield encode(crowded | {name: "\1" * min(MOST_CHARACTERS, room // 12)})
+            yield encode(crowded | {name: "\1" * min(MAX_CHARACTERS, room // 12)})
 
 
 def responses(body: bytes) -> None:
@@ -113,8 +113,8 @@ def responses(body: bytes) -> None:
             query = {"scope": "cluster", "wait": 30} | ({} if path == "nodes" else {"limit": 100_000})
             response = fleet.app.test_client().get(f"/api/v1/{path}", query_string=query)
             assert response.status_code == 200
-            assert len(response.data) < MOST_RESPONSE_BYTES
-            assert b"x" * MOST_CHARACTERS not in response.data
+            assert len(response.data) < MAX_RESPONSE_BYTES
+            assert b"x" * MAX_CHARACTERS not in response.data
     finally:
         fleet.api.stop()
 
@@ -124,7 +124,7 @@ def test_reports(valid: Document) -> None:
     """No report makes the API need much memory, and no response has a long text of it."""
     if isinstance(valid, StateReport):
         valid = replace(valid, not_ready="starting", findings=[FindingInfo(*"abcdef")], finished=[])
-    for body in blown_up(json.loads(to_json(valid)), MOST_REPORT_BYTES):
+    for body in blown_up(json.loads(to_json(valid)), MAX_REPORT_BYTES):
         assert growth(partial(responses, body)) < ALLOWED_BYTES, body[:300]
 
 
@@ -136,12 +136,12 @@ def test_small_messages(valid: PeerMessage) -> None:
 
 
 def test_speeds_of_invented_nodes() -> None:
-    """The timekeeper's memory is limited for all registries together."""
-    speeds = Speeds(float)
+    """The aggregator's memory is limited for all registries together."""
+    speeds = RateAggregator(float)
 
     def flood() -> None:
         for number in range(40_000):
-            speeds.report(SpeedReport(f"\N{BOMB}{number:x<250}", f"registry-{number // 10_000}"))
+            speeds.report(RateReport(f"\N{BOMB}{number:x<250}", f"registry-{number // 10_000}"))
 
     assert growth(flood) < ALLOWED_BYTES
 
@@ -155,7 +155,7 @@ def test_manifests() -> None:
     """A manifest needs little memory, also if a field that nobody reads has many small values."""
     child = {"digest": f"sha256:{'0' * 64}", "size": 1, "mediaType": "a", "platform": {"os": "a", "architecture": "b"}}
     keys = map(hex, count())
-    paddings = ([{}] * (MAX_MANIFEST_BYTES // 4), [{next(keys): {next(keys): {}}} for _ in range(MOST_VALUES // 4 - 9)])
+    paddings = ([{}] * (MAX_MANIFEST_BYTES // 4), [{next(keys): {next(keys): {}}} for _ in range(MAX_VALUES // 4 - 9)])
     for valid in ({"manifests": [child]}, {"config": child, "layers": [child]}):
         for content in blown_up(valid, MAX_MANIFEST_BYTES):
             assert growth(partial(parse, content)) < ALLOWED_BYTES, content[:300]

@@ -6,10 +6,27 @@ from typing import Any
 
 import pytest
 
-from app.admin.documents import MOST, Document, to_json
+from app.admin.documents import MAX_SAFE_INTEGER, Document, to_json
 from tests.fuzz.targets import REPORTS, report
 
-VALUES = (None, True, -1, 0, MOST, MOST + 1, 10**400, 1e308, 5e-324, "", "\ud800", "\0\x1b", "running", [], [[]], {})
+VALUES = (
+    None,
+    True,
+    -1,
+    0,
+    MAX_SAFE_INTEGER,
+    MAX_SAFE_INTEGER + 1,
+    10**400,
+    1e308,
+    5e-324,
+    "",
+    "\ud800",
+    "\0\x1b",
+    "running",
+    [],
+    [[]],
+    {},
+)
 
 
 def changed(value: Any) -> Iterator[Any]:

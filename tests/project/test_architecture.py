@@ -17,7 +17,7 @@ PRODUCT = sorted(
     for path in [*ROOT.glob("app/**/*.py"), *ROOT.glob("gossip/**/*.py"), ROOT / "wsgi.py"]
     if not path.name.endswith("_pb2.py")
 )
-LONGEST_TURN_S = 0.05  # longest sleep in a unit test: enough to let other greenlets run, or to simulate a slow client
+MAX_TURN_S = 0.05  # longest sleep in a unit test: enough to let other greenlets run, or to simulate a slow client
 
 
 def relative(path: Path) -> str:
@@ -69,6 +69,6 @@ def test_no_sleep_in_unit_tests():
         for path in sorted((ROOT / "tests").glob("**/test_*.py"))
         if not with_real_parts.intersection(path.parents)
         for number, line in enumerate(path.read_text().splitlines(), 1)
-        if (call := re.search(r"^\s*\w*\.?sleep\((\d[\d.]*)\)", line)) and float(call[1]) > LONGEST_TURN_S
+        if (call := re.search(r"^\s*\w*\.?sleep\((\d[\d.]*)\)", line)) and float(call[1]) > MAX_TURN_S
     ]
     assert sleeping == []

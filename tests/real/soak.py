@@ -31,7 +31,7 @@ from tests.real.lab.waiting import eventually
 
 STEADY = ("n1", "n2")
 NODES = (*STEADY, "n3", "n4", "n5")
-_MOST_PULLS = 3
+_MAX_PULLS = 3
 _KEPT_IMAGES = 8
 _DOWN_S = (0.2, 3.0)
 #: The memory may still grow by this much in the second half, because of the allocator and new metric labels.
@@ -126,7 +126,7 @@ class Soak:
     # -- pulls ------------------------------------------------------------------
 
     def _pull(self) -> None:
-        if len(self._running) >= _MOST_PULLS:
+        if len(self._running) >= _MAX_PULLS:
             return
         node = self._rng.choice([node for node in self._lab.nodes.values() if not self._is_cut_off(node)])
         if not self._images or self._rng.random() < 0.25:

@@ -80,7 +80,7 @@ def _start(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     assert harness.store.listed.wait(TIMEOUT_S)
 
 
-def _well(store: ContainerdStore) -> bool:
+def _healthy(store: ContainerdStore) -> bool:
     return store.problem is None
 
 
@@ -103,7 +103,7 @@ def test_restart(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     _start(harness, watcher)
     told = list(watcher.told)
     harness.containerd.stop()
-    eventually(lambda: not _well(harness.store), TIMEOUT_S, "the problem is told")
+    eventually(lambda: not _healthy(harness.store), TIMEOUT_S, "the problem is told")
     assert str(harness.containerd.socket) in str(harness.store.problem)
     assert harness.store.stat(image.digest) == image.target
     blob = harness.store.open(image.digest)
@@ -112,7 +112,7 @@ def test_restart(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     assert harness.store.resolve(Key.parse("registry.test:5000", "team/app", "before")).target == image.target
 
     harness.containerd.start()
-    eventually(lambda: _well(harness.store), TIMEOUT_S, "the store has recovered")
+    eventually(lambda: _healthy(harness.store), TIMEOUT_S, "the store has recovered")
     assert watcher.told == told, "nothing was withdrawn meanwhile"
     after = build_image([b"after"])
     harness.containerd.put_image(NAMESPACE, f"{NAME}:after", after)

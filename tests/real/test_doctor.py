@@ -146,7 +146,7 @@ def test_as_in_the_charts_pod(node: Node):
     user = ("setpriv", "--reuid=65532", "--regid=65532", "--groups=0", *_WITHOUT_CAPABILITIES[1:])
     user = ("env", *(f"{name}={value}" for name, value in variables.items()), "sh", "-c", _OPEN_HOME, "sh", *user)
     wait_for_faults(lambda: _command(node, before=user))
-    wait_for_faults(lambda: _command(node, "--api", "http://127.0.0.1:1", before=user), "node-silent")
+    wait_for_faults(lambda: _command(node, "--api", "http://127.0.0.1:1", before=user), "node-unreachable")
 
 
 def _mirror(lab: Lab, *settings: str) -> str:
@@ -202,7 +202,7 @@ def test_socket_of_another_user(node: Node):
         os.chown(socket, 0, 0)
         socket.chmod(0o660)
     assert code == 3
-    assert {"socket-refused", "node-silent"} <= checks_of(report)
+    assert {"socket-refused", "node-unreachable"} <= checks_of(report)
     (told,) = [each["what"] for each in report["findings"] if each["check"] == "socket-refused"]
     assert "belongs to 65532:0 with mode 0600, this process is user 0" in told
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from gevent.pywsgi import WSGIServer
 
-from app.mirrors.files import HostsFiles
-from app.mirrors.plan import Mirrors, Registry, parse_mirror
+from app.hosts.files import HostsFiles
+from app.hosts.plan import Mirrors, Registry, parse_mirror
 from tests.real.containerd import LocalContainerd
 from tests.real.lab.containerd import Release
 from tests.real.lab.rykte import COMMAND

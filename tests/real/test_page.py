@@ -223,10 +223,10 @@ def test_a_lost_connection_is_shown_and_repaired(page: Page) -> None:
     """Without the mirror, the page says so and keeps its data. Then it continues by itself."""
     fleet = fake_cluster()
     page.serve(fleet)
-    page.open("", "3 of 3 are well")
+    page.open("", "3 of 3 are healthy")
     page.is_connected, page.expected_error = False, "status of 502"
     page.wait_for("The mirror does not respond", "[role=alert]")
-    assert page.browser.shows("of 3 are well")
+    assert page.browser.shows("of 3 are healthy")
     assert page.barriers() == []
     fleet.mirrors[2].fail()
     page.is_connected = True

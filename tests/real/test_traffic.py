@@ -68,8 +68,8 @@ def logged(node: Node, name: str, mebibytes: int) -> dict[str, Any]:
         sums = {key: sum(each.get(key, 0) for each in lines) for key in ("from_peers", "from_registry", "failovers")}
         if sums["from_peers"] + sums["from_registry"] < mebibytes * MEBIBYTE:
             return None
-        reasons = ",".join(sorted({each["why_registry"] for each in lines if "why_registry" in each}))
-        return {key: value for each in lines for key, value in each.items()} | sums | {"why_registry": reasons}
+        reasons = ",".join(sorted({each["fallback_reasons"] for each in lines if "fallback_reasons" in each}))
+        return {key: value for each in lines for key, value in each.items()} | sums | {"fallback_reasons": reasons}
 
     return eventually(line, 20, f"{node.name} has logged the pull of {name}")
 
@@ -131,7 +131,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
     fail_over(lab)
     line = logged(third, "failover", 16)
     assert line["outcome"] == "done"
-    assert "peers_failed" in line["why_registry"]
+    assert "peers_failed" in line["fallback_reasons"]
     assert line["from_peers"] > 10 * MEBIBYTE
     assert line["failovers"] >= 2
     assert line["slowest_peer"] in ("n1", "n2")
@@ -155,7 +155,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
 
     miss, hit, outage = (logged(node, "app", 40) for node in lab.nodes.values())
     assert (miss["from_peers"], hit["from_registry"], outage["from_registry"]) == (0, 0, 0)
-    assert "first" in miss["why_registry"]
+    assert "first" in miss["fallback_reasons"]
     assert third.rykte.sample("rykte_registry_down", registry=NAME) == 1
     from_registry = sum(each.sent_bytes for each in lab.upstream.requests() if each.method == "GET")
     east = line["from_peers"] + outage["from_peers"] + shared[2]["from_peers"]
@@ -201,5 +201,5 @@ def test_cancelled_and_unseen_pulls(shared_lab: Lab) -> None:
     uplink.full_speed()
     assert call.outcome().ok
     line = logged(node, "unseen", 12)
-    assert (line["why_registry"], line["from_registry"]) == ("unseen", pytest.approx(12 * MEBIBYTE, rel=_CLOSE))
+    assert (line["fallback_reasons"], line["from_registry"]) == ("unseen", pytest.approx(12 * MEBIBYTE, rel=_CLOSE))
     assert node.rykte.sample("rykte_registry_bytes_total") - before == pytest.approx(12 * MEBIBYTE, rel=_CLOSE)

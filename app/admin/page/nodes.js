@@ -9,19 +9,19 @@ import { dash, empty, finding, icon, key, more, nodeLink, prose, rows, search, t
 /** The values of `NodeState`, the worst first. `kind` chooses colour and icon. */
 export const STATES = {
   failed: { text: "Failed", kind: "error" },
-  silent: { text: "Silent", kind: "error" },
-  faulty: { text: "Faulty", kind: "error" },
+  unreachable: { text: "Unreachable", kind: "error" },
+  unhealthy: { text: "Unhealthy", kind: "error" },
   warning: { text: "Warning", kind: "warning" },
   other_version: { text: "Other version", kind: "notice" },
   pending: { text: "Pending", kind: "waiting" },
-  well: { text: "Well", kind: "good" },
+  healthy: { text: "Healthy", kind: "good" },
 };
 const SEVERITIES = ["error", "warning", "notice"];
 /** A finding names at most this many nodes. */
-const MOST_PLACES = 3;
+const MAX_PLACES = 3;
 
 export const needNodes = () => needOfCluster("nodes", 2);
-export const isUnwell = (node) => !["well", "pending"].includes(node.state);
+export const isUnhealthy = (node) => !["healthy", "pending"].includes(node.state);
 
 export const nodes = {
   title: "Nodes",
@@ -30,15 +30,15 @@ export const nodes = {
     const text = (route.query.get("q") ?? "").trim().toLowerCase();
     const words = (node) => [node.node, node.host, node.zone, ...node.findings.map((each) => each.check)];
     const found = all.nodes.filter((node) => words(node).some((word) => word.toLowerCase().includes(text)));
-    const unwell = found.filter((node) => node.state !== "well");
-    const shown = route.query.has("faulty") ? unwell : found;
+    const unhealthy = found.filter((node) => node.state !== "healthy");
+    const shown = route.query.has("unhealthy") ? unhealthy : found;
     return html`
       <div class="heading">
         <h1>Nodes</h1><span class="muted">${number(shown.length)}${shown.length < all.nodes.length ? ` of ${number(all.nodes.length)}` : ""}</span>
-        <div class="tools">${search(route, "Search by name, zone or finding")}${toggle(route, "faulty", html`Not well <b>${number(unwell.length)}</b>`)}</div>
+        <div class="tools">${search(route, "Search by name, zone or finding")}${toggle(route, "unhealthy", html`Not healthy <b>${number(unhealthy.length)}</b>`)}</div>
       </div>
       ${findings(shown)}
-      ${shown.length ? table(shown, all, route) : empty(found.length ? "All these nodes are well" : "No node matches", "Change the search or the filter to see more.")}
+      ${shown.length ? table(shown, all, route) : empty(found.length ? "All these nodes are healthy" : "No node matches", "Change the search or the filter to see more.")}
     `;
   },
 };
@@ -95,9 +95,9 @@ function findings(shown) {
   if (!byCheck.size) return nothing;
   const places = ({ check, places }) => html`
     <ul class="places">
-      ${places.slice(0, shown.length > 1 ? MOST_PLACES : Infinity).map(([node, what]) => html`<li>${nodeLink(node)}: ${prose(what)}</li>`)}
-      ${shown.length > 1 && places.length > MOST_PLACES
-        ? html`<li><a href="#/nodes?q=${encodeURIComponent(check)}">and ${number(places.length - MOST_PLACES)} more</a></li>`
+      ${places.slice(0, shown.length > 1 ? MAX_PLACES : Infinity).map(([node, what]) => html`<li>${nodeLink(node)}: ${prose(what)}</li>`)}
+      ${shown.length > 1 && places.length > MAX_PLACES
+        ? html`<li><a href="#/nodes?q=${encodeURIComponent(check)}">and ${number(places.length - MAX_PLACES)} more</a></li>`
         : nothing}
     </ul>
   `;

@@ -1,17 +1,17 @@
-// The first view: what the mirrors save, whether all nodes are well, and the pulls.
+// The first view: what the mirrors save, whether all nodes are healthy, and the pulls.
 
 import { bytes, clock, count, number, percent, rate, roughly, shortNode, sum } from "./format.js";
-import { STATES, isUnwell, needNodes } from "./nodes.js";
+import { STATES, isUnhealthy, needNodes } from "./nodes.js";
 import { needPulls, pullSections } from "./pulls.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { icon, key, split } from "./widgets.js";
 
-const MOST_ROLLOUTS = 6;
+const MAX_ROLLOUTS = 6;
 /** The chart has at most this many bars. It shows the shortest of these times that has all the traffic. */
 const BARS = 60;
 const WINDOWS_S = [120, 300, 900, 3600];
 /** With more nodes, a cell stands for several, and shows the worst of them. */
-const MOST_CELLS = 60;
+const MAX_CELLS = 60;
 
 export const overview = {
   title: "Overview",
@@ -20,12 +20,12 @@ export const overview = {
     <h1 class="hidden">Overview</h1>
     <div role="status">${outage(nodes.outages.filter((each) => each.has_worked))}</div>
     <div class="card summary">${saved(nodes)}${chart(nodes)}${health(nodes)}</div>
-    ${pullSections(pulls, MOST_ROLLOUTS, showAll, deadNames(nodes))}
+    ${pullSections(pulls, MAX_ROLLOUTS, showAll, deadNames(nodes))}
   `,
 };
 
-const showAll = (total) => (total > MOST_ROLLOUTS ? html`<p class="more"><a href="#/pulls">Show all</a></p>` : nothing);
-const deadNames = ({ nodes }) => new Set(nodes.filter((node) => ["failed", "silent"].includes(node.state)).map((node) => node.node));
+const showAll = (total) => (total > MAX_ROLLOUTS ? html`<p class="more"><a href="#/pulls">Show all</a></p>` : nothing);
+const deadNames = ({ nodes }) => new Set(nodes.filter((node) => ["failed", "unreachable"].includes(node.state)).map((node) => node.node));
 
 /** Names every registry, so that none can push out another. */
 function outage(down) {
@@ -91,18 +91,18 @@ function health({ nodes, outages }) {
   const unreachable = outages.filter((each) => !each.has_worked).map((each) => each.registry);
   const further = unreachable.length > 3 ? ` and ${number(unreachable.length - 3)} more` : "";
   const inState = (state) => nodes.filter((node) => node.state === state).length;
-  const others = Object.entries(STATES).filter(([state]) => state !== "well" && inState(state));
+  const others = Object.entries(STATES).filter(([state]) => state !== "healthy" && inState(state));
   const cell = (node) => html`<i class=${STATES[node.state].kind} title="${node.node}: ${STATES[node.state].text}"></i>`;
   const line = (kind, content) => html`<li><span class=${kind}>${icon(kind)}</span><span>${content}</span></li>`;
   const states = others.map(([state, { text }]) => `${number(inState(state))} ${text.toLowerCase()}`).join(", ");
-  const only = nodes.length - inState("well") === 1 ? `: ${shortNode(nodes[0].node)}` : "";
+  const only = nodes.length - inState("healthy") === 1 ? `: ${shortNode(nodes[0].node)}` : "";
   return html`
     <section aria-labelledby="health">
       <h2 id="health">Nodes</h2>
-      <p class="big">${number(inState("well"))} <small>of ${number(nodes.length)} ${inState("well") === 1 ? "is" : "are"} well</small></p>
-      <div class="cells" aria-hidden="true">${nodes.filter((_, index) => index % Math.ceil(nodes.length / MOST_CELLS) === 0).map(cell)}</div>
+      <p class="big">${number(inState("healthy"))} <small>of ${number(nodes.length)} ${inState("healthy") === 1 ? "is" : "are"} healthy</small></p>
+      <div class="cells" aria-hidden="true">${nodes.filter((_, index) => index % Math.ceil(nodes.length / MAX_CELLS) === 0).map(cell)}</div>
       <ul class="lines">
-        ${states ? line(nodes.some(isUnwell) ? STATES[nodes[0].state].kind : "waiting", html`<a href="#/nodes?faulty=true">${states}${only}</a>`) : nothing}
+        ${states ? line(nodes.some(isUnhealthy) ? STATES[nodes[0].state].kind : "waiting", html`<a href="#/nodes?unhealthy=true">${states}${only}</a>`) : nothing}
         ${!states && nodes.length > 1 ? line("good", "All mirrors respond") : nothing}
         ${nodes.length === 1 ? line("notice", html`No peers yet. Start more mirrors, or check <code>--bootstrap</code>.`) : nothing}
         ${unreachable.length ? line("notice", `Down, or a wrong name: ${unreachable.slice(0, 3).join(", ")}${further}`) : nothing}

@@ -11,9 +11,9 @@ import { back, dash, empty, fact, icon, imageName, imageUrl, key, more, nodeLink
 /** A finished rollout keeps its place for this many seconds. */
 const LINGER_S = 8;
 /** The lists ask for this many running pulls, and as many finished ones. */
-const MOST_PULLS = 200;
+const MAX_PULLS = 200;
 /** In a list, a rollout shows at most this many nodes. Its own view shows all. */
-const MOST_ROWS = 60;
+const MAX_ROWS = 60;
 /** With more nodes than this, the rows have no details. */
 const FEW = 8;
 /** With more nodes than this, the rows are in several columns. */
@@ -26,7 +26,7 @@ const TINY = 13;
  */
 const GRAPH = { row: 32, label: 13, between: 24, perNode: 19, height: 444, depth: 6 };
 
-export const needPulls = () => needOfCluster("pulls", 1, { limit: MOST_PULLS });
+export const needPulls = () => needOfCluster("pulls", 1, { limit: MAX_PULLS });
 
 export const pulls = {
   title: "Pulls",
@@ -41,7 +41,7 @@ export const rollout = {
     const found = { ...summarize(rollout.pulls), summary: rollout.summary };
     return html`
       <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
-      ${card(found, Infinity)}${rolloutWaterfall(found, pullUrl, MOST_ROWS)}
+      ${card(found, Infinity)}${rolloutWaterfall(found, pullUrl, MAX_ROWS)}
     `;
   },
 };
@@ -79,12 +79,12 @@ export function pullSections(pulls, most, rest, dead) {
         <span class="muted">${pulls.running_total ? count(pulls.running_total, "pull") : "No pull is running"}</span>
         ${all.length ? legend : nothing}
       </div>
-      ${all.length ? repeat(shown, (each) => each.id, (each) => card(each, MOST_ROWS, dead)) : noPulls}
+      ${all.length ? repeat(shown, (each) => each.id, (each) => card(each, MAX_ROWS, dead)) : noPulls}
       ${beyond > 0 ? html`<p class="note">${icon("notice")}${count(beyond, "more pull is", "more pulls are")} running.</p>` : nothing}
       ${unknownNodes(pulls.unknown_nodes, "pulls")}
     </section>
     ${finished.length ? finishedTable(finished.slice(0, most), pulls.now_at, rest(finished.length)) : nothing}
-    ${pulls.finished.length >= MOST_PULLS ? html`<p class="note">Only the latest ${MOST_PULLS} finished pulls are counted.</p>` : nothing}
+    ${pulls.finished.length >= MAX_PULLS ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
   `;
 }
 
@@ -313,7 +313,7 @@ function events(pull) {
   const peers = [...new Set(pull.parts.flatMap((part) => part.peers))];
   const present = layersOf(pull).filter((part) => part.state === "present").length;
   const failovers = sum(pull.parts, (part) => part.failovers);
-  const reasons = layersOf(pull).map((part) => part.why_text).filter(Boolean);
+  const reasons = layersOf(pull).map((part) => part.fallback_text).filter(Boolean);
   return [
     pull.state !== "done" && `${bytes(pull.received)} of ${bytes(pull.size)} have arrived.`,
     pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
@@ -337,7 +337,7 @@ function partRow(part) {
     <tr>
       <td>${partName(part)}</td>
       <td class="from-medium">${segments([part], `${bytes(part.received)} of ${bytes(part.size)}`)}</td>
-      <td><span class="sources">${sources}</span>${part.why_text ? html`<small>${prose(sentence(part.why_text))}</small>` : nothing}</td>
+      <td><span class="sources">${sources}</span>${part.fallback_text ? html`<small>${prose(sentence(part.fallback_text))}</small>` : nothing}</td>
       <td class="figure">${part.size ? bytes(part.size) : dash}</td>
       <td class="figure from-wide">${part.wait_s === null ? dash : duration(part.wait_s)}</td>
       <td class="figure from-medium">${part.bytes_per_s && part.kind === "layer" ? rate(part.bytes_per_s) : dash}</td>

@@ -5,7 +5,7 @@ import { byName, sum } from "./format.js";
 /** A pull belongs to a rollout if it begins at most this many seconds after the rollout's last pull has ended. */
 const GAP_S = 20;
 /** The graph leaves out further suppliers of a node that send less than this share of its bytes. */
-const LEAST_SHARE = 0.05;
+const MIN_SHARE = 0.05;
 /** Stands for the registry among the names of nodes, which are never empty. */
 export const REGISTRY = "";
 
@@ -98,7 +98,7 @@ export function layOut(pulls) {
       edge.isInTree = true;
     }
   }
-  const matters = ({ from, to, bytes }) => (from === REGISTRY || pulls.length === 1) && bytes > byNode.get(to).size * LEAST_SHARE;
+  const matters = ({ from, to, bytes }) => (from === REGISTRY || pulls.length === 1) && bytes > byNode.get(to).size * MIN_SHARE;
   const edges = all.filter((edge) => edge.isInTree || matters(edge));
   const linked = new Set(edges.flatMap(({ from, to }) => [from, to]));
   for (const name of points.keys()) if (!linked.has(name)) points.delete(name);

@@ -10,14 +10,14 @@ const KINDS = { wait: "Waiting", peers: "From peers", registry: "From the regist
 
 const step = (pull, kind, began, ended, text = KINDS[kind]) => ({ kind, from: pull.began_at + began, to: pull.began_at + ended, text });
 const unpacking = (pull) => (pull.unpacking_s ? [step(pull, "unpacking", pull.seconds, pull.seconds + pull.unpacking_s)] : []);
-const senders = (stretch) => (stretch.source === "registry" ? "the registry" : stretch.peers.join(", ") || "peers");
+const senders = (segment) => (segment.source === "registry" ? "the registry" : segment.peers.join(", ") || "peers");
 
 function partSteps(pull, part) {
   if (part.requested_s === null || part.state === "present") return [];
-  const end = (part.state === "complete" && part.stretches.at(-1)?.ended_s) || pull.seconds;
+  const end = (part.state === "complete" && part.segments.at(-1)?.ended_s) || pull.seconds;
   const sent = (each) => step(pull, each.source, each.began_s, each.ended_s, `${bytes(each.bytes)} from ${senders(each)}`);
   const failed = ({ node, at_s, reason }) => step(pull, "broken", at_s, at_s, `${node} was given up (${reason})`);
-  return [step(pull, "wait", part.requested_s, end), ...part.stretches.map(sent), ...part.latest_failovers.map(failed)];
+  return [step(pull, "wait", part.requested_s, end), ...part.segments.map(sent), ...part.latest_failovers.map(failed)];
 }
 
 /** One row for the tag, each part that was downloaded, and the unpacking. `nameOf` returns the label of a part. */

@@ -111,7 +111,7 @@ export function more(route, total) {
 export function unknownNodes(nodes, missing) {
   if (!nodes) return nothing;
   const subject = nodes === 1 ? "1 node has" : `${number(nodes)} nodes have`;
-  return html`<p class="note">${icon("notice")}<span><a href="#/nodes?faulty=true">${subject}</a> sent no report, so ${missing} may be missing.</span></p>`;
+  return html`<p class="note">${icon("notice")}<span><a href="#/nodes?unhealthy=true">${subject}</a> sent no report, so ${missing} may be missing.</span></p>`;
 }
 
 /** A fault that the doctor has found. `places` says where. */

@@ -10,9 +10,9 @@ from gevent.event import Event
 
 from app import __version__
 from app.admin.api import Api
-from app.admin.documents import PartInfo, PullInfo, Sample, StretchInfo, Traffic
+from app.admin.documents import PartInfo, PullInfo, Sample, SegmentInfo, Traffic
 from app.admin.explain import Explainer
-from app.admin.reports import STEP_S, HeldImage, Holdings, StateReport
+from app.admin.reports import STEP_S, HeldImage, ImagesReport, StateReport
 from app.admin.status import NodeStatus
 from app.admin.views import create_admin
 from app.config.config import Config
@@ -45,11 +45,11 @@ class FakeMirror:
     def name(self) -> str:
         return self.member.tags["node"]
 
-    def report(self, _most_finished: int, _for_peer: bool) -> StateReport:
+    def report(self, _max_finished: int, _for_peer: bool) -> StateReport:
         return self.state
 
-    def holdings(self, _most_finished: int, _for_peer: bool) -> Holdings:
-        return Holdings("linux/amd64", self.images)
+    def holdings(self, _max_finished: int, _for_peer: bool) -> ImagesReport:
+        return ImagesReport("linux/amd64", self.images)
 
     def fail(self) -> None:
         """Let the gossip find the node failed."""
@@ -129,7 +129,7 @@ class FakeFleet:
 
 
 def fake_mirror(number: int, name: str = "") -> FakeMirror:
-    """Return a node that is well, and has no images."""
+    """Return a node that is healthy, and has no images."""
     tags = {"node": name or f"node-{number}", "http": "7950", "zone": f"zone-{'abc'[number % 3]}", "since": "1"}
     member = Member(f"member-{number}", f"10.0.{number // 250}.{number % 250}", 7946, MemberState.ALIVE, tags)
     return FakeMirror(member, StateReport(__version__, round(time.time()) - 3600))
@@ -153,13 +153,13 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
         peers, why = ([parent], None) if parent else ([], "first")
         text = why and "no other node offered it, so this node downloaded it for all"
         began_s = (received - left - got) / (20 * MB)
-        stretch = StretchInfo("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
+        segment = SegmentInfo("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
         counts = (got, 0) if parent else (0, got)
         parts.append(
             PartInfo(
                 *(digest, "layer", size, got, "complete" if got == size else "running"),
                 *("peers" if parent else "registry", *counts, peers, 0, why, text, 0.02, 20.0 * MB),
-                *(began_s, [stretch]),
+                *(began_s, [segment]),
             )
         )
     seconds = received / (20 * MB)

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 from msgspec import field
 
-from app.admin.bounds import MOST_CHARACTERS, MOST_RESPONSE_BYTES, TooLarge, fit_response, read_document
+from app.admin.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES, TooLarge, fit_response, read_document
 from app.admin.documents import Document, to_json
-from app.json_size import MOST_VALUES
+from app.json_size import MAX_VALUES
 from tests.app.admin.fakes import FakeFleet
 from tests.app.commands.node_api import run, serving
 
@@ -26,7 +26,7 @@ def shapes(text: str) -> Shapes:
 
 def test_each_text_is_cut() -> None:
     """A text is cut wherever it is, although its field declares no limit. A text at the limit stays."""
-    whole = "x" * MOST_CHARACTERS
+    whole = "x" * MAX_CHARACTERS
     assert read_document(to_json(shapes(whole)), Shapes) == shapes(whole)
     assert read_document(to_json(shapes(whole + "x")), Shapes) == shapes(whole[3:] + "...")
 
@@ -34,7 +34,7 @@ def test_each_text_is_cut() -> None:
 def test_too_many_values() -> None:
     """A document with many small values is refused."""
     with pytest.raises(TooLarge):
-        read_document(to_json(Shapes(texts=[""] * MOST_VALUES)), Shapes)
+        read_document(to_json(Shapes(texts=[""] * MAX_VALUES)), Shapes)
 
 
 def test_the_largest_entries_are_left_out() -> None:
@@ -51,7 +51,7 @@ def test_a_response_about_many_large_members(fleet_of: Callable[..., FakeFleet])
         mirror.member = replace(mirror.member, tags={**mirror.member.tags, "zone": "\1" * 900})
         mirror.fail()
     response = fleet.app.test_client().get("/api/v1/members")
-    assert len(response.data) < MOST_RESPONSE_BYTES + 100
+    assert len(response.data) < MAX_RESPONSE_BYTES + 100
     assert {"node-0", "node-1", "node-2"} < {each["node"] for each in response.get_json()["members"]}
     with serving(fleet) as address:
         assert "Entries left out: " in run(address, "status", "--cluster", "--json").stderr

@@ -6,26 +6,26 @@ import pytest
 from msgspec.structs import replace
 
 from app.admin.causes import cause
-from app.admin.documents import Failover, PartInfo, PullInfo, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
 from tests.app.admin.fakes import MB, fake_pull
 
 
 def _pull(
-    *layers: list[StretchInfo],
+    *layers: list[SegmentInfo],
     node: str = "n1",
     resolving_s: float = 0,
     unpacking_s: float = 0,
     failovers: Sequence[Failover] = (),
 ) -> PullInfo:
     part = PartInfo("", "layer", 0, 0, "complete", requested_s=0, latest_failovers=list(failovers))
-    parts = [replace(part, wait_s=each[0].began_s, stretches=each) for each in layers]
+    parts = [replace(part, wait_s=each[0].began_s, segments=each) for each in layers]
     seconds = max(each[-1].ended_s for each in layers)
     times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": resolving_s + seconds + unpacking_s}
     return replace(fake_pull(node, "app", 1), began_at=100, seconds=seconds, parts=parts, **times)
 
 
-def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> StretchInfo:
-    return StretchInfo("peers", began_s, ended_s, megabytes * MB, peers.split())
+def _sent(peers: str, began_s: float, ended_s: float, megabytes: int) -> SegmentInfo:
+    return SegmentInfo("peers", began_s, ended_s, megabytes * MB, peers.split())
 
 
 _SENTENCES = {
@@ -62,7 +62,7 @@ def test_the_largest_cause_comes_first(sentence: str) -> None:
 @pytest.mark.parametrize(("began_at", "is_named"), [(99, True), (80, False)])
 def test_a_sender_that_was_pulling_too(began_at: float, is_named: bool) -> None:
     """The registry's speed is named only if the sender was downloading during the wait."""
-    root = replace(_pull([StretchInfo("registry", 0, 8, 16 * MB)], node="n2"), began_at=began_at)
+    root = replace(_pull([SegmentInfo("registry", 0, 8, 16 * MB)], node="n2"), began_at=began_at)
     assert ("the registry sent n2 16.0 MB at 2.0 MB/s" in cause(_pull([_sent("n2", 7, 8, 16)]), [root])) == is_named
 
 
@@ -73,7 +73,7 @@ def test_no_sentence_without_the_beginning() -> None:
 
 def test_a_failed_pull() -> None:
     """The sentence names the source of the unfinished layer, and does not claim to know why the pull has ended."""
-    pull = _pull([StretchInfo("registry", 0, 4, MB)])
+    pull = _pull([SegmentInfo("registry", 0, 4, MB)])
     part = replace(pull.parts[0], state="failed", source="registry", from_registry=MB)
     pull = replace(pull, state="failed", parts=[part])
     assert cause(pull, []).startswith("The pull failed or was cancelled while it waited for the registry.")
@@ -81,8 +81,8 @@ def test_a_failed_pull() -> None:
 
 def test_the_first_cause_comes_before_a_hand_back() -> None:
     """A hand-back does not hide the failover that has led to it."""
-    pull = _pull([_sent("n2", 0, 2, 4), StretchInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
-    said = cause(replace(pull, parts=[replace(pull.parts[0], why="deadline")]), [])
+    pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
+    said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline")]), [])
     assert said.startswith("n2 broke off after 2.0s")
     assert "left the rest to the registry" in said
 
@@ -90,8 +90,8 @@ def test_the_first_cause_comes_before_a_hand_back() -> None:
 def test_a_registry_that_is_slow_for_one_node() -> None:
     """It is not said to have become slower if another node gets its usual speed."""
     fast, slow = (
-        _pull([StretchInfo("registry", 0, 1, 8 * MB)], node="n2"),
-        _pull([StretchInfo("registry", 0, 8, 8 * MB)]),
+        _pull([SegmentInfo("registry", 0, 1, 8 * MB)], node="n2"),
+        _pull([SegmentInfo("registry", 0, 8, 8 * MB)]),
     )
     earlier = replace(fast, began_at=50)
     assert cause(slow, [earlier]).endswith("at 1.0 MB/s, down from 8.0 MB/s in earlier pulls.")
@@ -116,13 +116,13 @@ def test_a_containerd_that_does_not_read() -> None:
 @pytest.mark.parametrize(("megabytes", "has_stalled"), [(20, True), (2, False)])
 def test_a_registry_that_stalls(megabytes: int, has_stalled: bool) -> None:
     """A node that was fast afterwards proves nothing. The gaps between the pieces of a slow download are no stall."""
-    pull = _pull([StretchInfo("registry", 0, 15, megabytes * MB, gap=(10, 2))])
-    said = cause(pull, [_pull([StretchInfo("registry", 13, 14, 8 * MB)], node="n2")])
+    pull = _pull([SegmentInfo("registry", 0, 15, megabytes * MB, gap=(10, 2))])
+    said = cause(pull, [_pull([SegmentInfo("registry", 13, 14, 8 * MB)], node="n2")])
     assert ("stalled for 10.0s" in said, "although" in said) == (has_stalled, not has_stalled)
 
 
 @pytest.mark.parametrize(("second", "is_named"), [(_sent("n3", 10, 20, 10), True), (_sent("n3", 10, 12, 16), False)])
-def test_a_node_for_which_all_senders_are_slow(second: StretchInfo, is_named: bool) -> None:
+def test_a_node_for_which_all_senders_are_slow(second: SegmentInfo, is_named: bool) -> None:
     """One fast sender clears the node."""
     said = cause(_pull([_sent("n2", 0, 10, 10), second]), [_pull([_sent("n2", 0, 2, 20)], node="n3")])
     assert ("check the network and the load of n1" in said) == is_named

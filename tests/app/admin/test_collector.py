@@ -10,7 +10,7 @@ from gevent.event import Event
 
 from app.admin.collector import Collector, ReportRequest
 from app.admin.documents import Document, NodeState
-from app.json_size import MOST_VALUES
+from app.json_size import MAX_VALUES
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name
@@ -100,9 +100,9 @@ def test_unchanged_reports_are_not_sent_again(crowd: Crowd) -> None:
 @pytest.mark.parametrize(
     ("fault", "state"),
     [
-        (PeerError("timeout", "x", "did not answer in time"), NodeState.SILENT),
-        (PeerError("denied", "x", "has another key"), NodeState.SILENT),
-        (Declined("x", 503, "is full"), NodeState.SILENT),
+        (PeerError("timeout", "x", "did not answer in time"), NodeState.UNREACHABLE),
+        (PeerError("denied", "x", "has another key"), NodeState.UNREACHABLE),
+        (Declined("x", 503, "is full"), NodeState.UNREACHABLE),
         (Declined("x", 404, "knows no reports"), NodeState.OTHER_VERSION),
         (b'{"number": "many"}', NodeState.OTHER_VERSION),
         (b"\xff", NodeState.OTHER_VERSION),
@@ -120,12 +120,12 @@ def test_node_without_a_report(crowd: Crowd, fault: PeerError | bytes, state: No
     assert crowd.collect()["node-1"] == 0
 
 
-def test_silent_nodes_are_not_awaited_again(crowd: Crowd) -> None:
-    """Once a node has been silent, requests of the API don't wait for it."""
+def test_unreachable_nodes_are_not_awaited_again(crowd: Crowd) -> None:
+    """Once a node has been unreachable, requests of the API don't wait for it."""
     crowd.faults = dict.fromkeys(("node-1", "node-2"), PeerError("timeout", "x", "did not answer in time"))
     crowd.collect()
     crowd.gate.clear()
-    assert crowd.collect(wait_s=1e6)["node-1"] is NodeState.SILENT
+    assert crowd.collect(wait_s=1e6)["node-1"] is NodeState.UNREACHABLE
 
 
 def test_requests_are_bounded(crowd: Crowd) -> None:
@@ -186,17 +186,17 @@ def test_restart_after_the_clock_was_set_back(crowd: Crowd, state: MemberState) 
 def test_memory_is_bounded(crowd: Crowd, padding: bytes) -> None:
     """If the reports together are too large, the largest ones are dropped, and never those of the modest nodes."""
     crowd.all = [fake_mirror(number).member for number in range(6)]
-    crowd.collector.most_kept_bytes = 10_000
+    crowd.collector.max_kept_bytes = 10_000
     crowd.faults = dict.fromkeys(("node-1", "node-2", "node-3"), b'{"number":1,"x":%b}' % padding)
     for _ in range(3):
         assert Counter(crowd.collect().values()) == {0: 3, 1: 1, NodeState.WARNING: 2}
 
 
-@pytest.mark.parametrize("most_kept_bytes", [1000, 10**9], ids=["no room", "too many values"])
-def test_dropped_report_is_not_requested_each_time(crowd: Crowd, most_kept_bytes: int) -> None:
+@pytest.mark.parametrize("max_kept_bytes", [1000, 10**9], ids=["no room", "too many values"])
+def test_dropped_report_is_not_requested_each_time(crowd: Crowd, max_kept_bytes: int) -> None:
     """A node whose report was too large is asked again only after a minute."""
-    crowd.collector.most_kept_bytes = most_kept_bytes
-    crowd.faults["node-1"] = b'{"number":1,"x":[%b0]}' % (b"0," * (MOST_VALUES if most_kept_bytes > 1000 else 100))
+    crowd.collector.max_kept_bytes = max_kept_bytes
+    crowd.faults["node-1"] = b'{"number":1,"x":[%b0]}' % (b"0," * (MAX_VALUES if max_kept_bytes > 1000 else 100))
     crowd.collect()
     crowd.faults.clear()
     assert (crowd.collect(after_s=59)["node-1"], list(dict(crowd.responses))) == (NodeState.WARNING, ["node-2"])
@@ -220,7 +220,7 @@ def test_one_answer_at_a_time(crowd: Crowd) -> None:
     assert steps == ["begin", "end"] * 3
 
 
-@pytest.mark.parametrize("body", [b"", b"{}x", b'{"most_finished": -1}', ReportRequest("x" * 256).to_json()], ids=len)
+@pytest.mark.parametrize("body", [b"", b"{}x", b'{"max_finished": -1}', ReportRequest("x" * 256).to_json()], ids=len)
 def test_invalid_request(crowd: Crowd, body: bytes) -> None:
     """A request that no mirror would send is refused."""
     with pytest.raises(BadMessage):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import MOST, Sample, Traffic
+from app.admin.documents import MAX_SAFE_INTEGER, Sample, Traffic
 from app.admin.status import findings_of
 from app.doctor.diagnosis import Diagnosis, Finding
 from gossip.membership import Member, MemberState
@@ -35,13 +35,13 @@ def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
     fleet.mirrors[7].fail()
     assert [(each["node"][-1], each["state"]) for each in get(fleet, "nodes", scope="cluster")["nodes"]] == [
         ("7", "failed"),
-        ("6", "silent"),
-        ("3", "faulty"),
-        ("4", "faulty"),
+        ("6", "unreachable"),
+        ("3", "unhealthy"),
+        ("4", "unhealthy"),
         ("2", "warning"),
         ("5", "other_version"),
-        ("0", "well"),
-        ("1", "well"),
+        ("0", "healthy"),
+        ("1", "healthy"),
     ]
 
 
@@ -61,9 +61,14 @@ def test_sums(fleet_of: FleetOf) -> None:
 def test_a_lying_node(fleet_of: FleetOf) -> None:
     """A node can't report a pull in another's name, count twice, or make a sum invalid."""
     fleet = fleet_of(2)
-    change(fleet, 1, traffic=Traffic.of(MOST, MOST, MOST, MOST), running=[fake_pull("node-0", WEB, 0.5)])
+    change(
+        fleet,
+        1,
+        traffic=Traffic.of(MAX_SAFE_INTEGER, MAX_SAFE_INTEGER, MAX_SAFE_INTEGER, MAX_SAFE_INTEGER),
+        running=[fake_pull("node-0", WEB, 0.5)],
+    )
     fleet.mirrors[1].images = [held_image(WEB)] * 2
-    assert get(fleet, "nodes", scope="cluster")["traffic"]["from_peers"] == MOST
+    assert get(fleet, "nodes", scope="cluster")["traffic"]["from_peers"] == MAX_SAFE_INTEGER
     assert [each["node"] for each in get(fleet, "pulls", scope="cluster")["running"]] == ["node-1"]
     assert get(fleet, "images", scope="cluster")["images"][0]["copies"] == 1
 
@@ -77,17 +82,17 @@ def test_a_flood_of_entries(fleet_of: FleetOf) -> None:
 
 
 def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> None:
-    """The reporters stay well, also if the fault is outside the cluster. Their notices about others are dropped."""
+    """The reporters stay healthy, also if the fault is outside the cluster. Their notices about others are dropped."""
     fleet = fleet_of(4)
     shut, failed = Finding("peer-registry-unreachable", "shut", ("node-2",)), Finding("peer-failed", "", ("node-3",))
     change(fleet, 0, findings=findings_of(Diagnosis((shut, failed))))
     change(fleet, 1, findings=findings_of(Diagnosis((shut, Finding("gossip-foreign", "packets", ("stranger",))))))
     nodes = get(fleet, "nodes", scope="cluster")["nodes"]
     assert [(each["node"], each["state"], [found["what"] for found in each["findings"]]) for each in nodes] == [
-        ("node-2", "faulty", ["node-0 reports: shut"]),
-        ("node-0", "well", []),
-        ("node-1", "well", ["packets"]),
-        ("node-3", "well", []),
+        ("node-2", "unhealthy", ["node-0 reports: shut"]),
+        ("node-0", "healthy", []),
+        ("node-1", "healthy", ["packets"]),
+        ("node-3", "healthy", []),
     ]
 
 

@@ -6,7 +6,7 @@ import pytest
 from app.admin.documents import PullInfo, to_json
 from app.admin.progress import describe
 from app.oci.key import Key, Tag
-from app.pulls.record import Origin, Why
+from app.pulls.record import FallbackReason, Origin
 from app.source import Kind
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query
 
@@ -85,12 +85,12 @@ def test_a_range_beyond_the_end(knows_size: bool) -> None:
     assert document.from_registry < 11 * MB or not knows_size
 
 
-@pytest.mark.parametrize("why", Why)
-def test_reasons_and_short_digests(why: Why) -> None:
+@pytest.mark.parametrize("why", FallbackReason)
+def test_reasons_and_short_digests(why: FallbackReason) -> None:
     """Each reason has a sentence. No layer's whole digest is told, since it would give access to the layer."""
     scene = PullScene()
-    scene.begin().parts[FIRST.digest].why = why
+    scene.begin().parts[FIRST.digest].fallback_reason = why
     document = described(scene)
-    assert (document.parts[2].why, document.parts[2].digest) == (why, str(FIRST.digest)[:19])
-    assert document.parts[2].why_text
+    assert (document.parts[2].fallback_reason, document.parts[2].digest) == (why, str(FIRST.digest)[:19])
+    assert document.parts[2].fallback_text
     assert FIRST.digest.hex not in repr(document)

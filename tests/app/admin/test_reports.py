@@ -3,10 +3,10 @@
 import pytest
 
 from app.admin.bounds import read_document
-from app.admin.collector import MOST_REPORT_BYTES
+from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import Sample, to_json
-from app.admin.logbooks import Logbooks
-from app.admin.reports import HISTORY_S, Holdings, Reports, StateReport
+from app.admin.pull_history import PullHistories
+from app.admin.reports import HISTORY_S, ImagesReport, Reports, StateReport
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
@@ -21,8 +21,8 @@ class Bench:
         self.store, self.clock = self.pulling.store, self.pulling.clock
         self.scene = Scene(self.store, **options)
         self.clock.now = 10_000.0
-        logbooks = Logbooks(self.scene.node, lambda *_: b"", self.clock)
-        self.reports = Reports(self.scene.status, self.pulling.pulls, logbooks, self.clock, self.clock)
+        pull_histories = PullHistories(self.scene.node, lambda *_: b"", self.clock)
+        self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, self.clock, self.clock)
 
     def pull(self) -> None:
         self.pulling.begin()
@@ -111,17 +111,17 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
         bench.pulling.wait(5)
 
 
-@pytest.mark.parametrize(("most_finished", "most_bytes"), [(250, MOST_REPORT_BYTES), (1, 110_000)])
-def test_huge_pulls_hide_no_other(most_finished: int, most_bytes: int) -> None:
+@pytest.mark.parametrize(("max_finished", "max_bytes"), [(250, MAX_REPORT_BYTES), (1, 110_000)])
+def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
     bench = Bench()
     bench.pull()
     bench.pulling.wait(3)
     for number in range(5):
         bench.pulling.begin(wide_image(number))
-    body = to_json(bench.reports.report(most_finished, True))
+    body = to_json(bench.reports.report(max_finished, True))
     report = read_document(body, StateReport)
-    assert len(body) <= most_bytes
+    assert len(body) <= max_bytes
     assert (len(report.running), len(report.finished[0].parts)) == (5, 5)
 
 
@@ -133,5 +133,5 @@ def test_long_names_hide_no_image(images: int) -> None:
     for number in range(3900):
         bench.store.put_image(f"{'tenant.' * 30}test/{'a' * 250}:{number:0128}", own[number % images])
     body = to_json(bench.reports.holdings(0, True))
-    assert len(body) <= MOST_REPORT_BYTES
-    assert [NAME] in [each.names for each in read_document(body, Holdings).images]
+    assert len(body) <= MAX_REPORT_BYTES
+    assert [NAME] in [each.names for each in read_document(body, ImagesReport).images]

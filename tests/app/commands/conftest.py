@@ -19,7 +19,7 @@ def node() -> Iterator[NodeApi]:
 
 @pytest.fixture
 def fleet() -> FakeFleet:
-    """Three nodes that are well. Change them before the first request, since reports are cached."""
+    """Three nodes that are healthy. Change them before the first request, since reports are cached."""
     return fake_cluster(3, clock=float)
 
 

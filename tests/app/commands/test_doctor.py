@@ -66,7 +66,7 @@ def test_a_node_that_does_not_run(tmp_path: Path) -> None:
     result = _run("--json", RYKTE_API="http://127.0.0.1:1", RYKTE_CONTAINERD_SOCKET=str(socket))
     found = {each["check"]: each["what"] for each in json.loads(result.stdout)["findings"]}
     assert result.exit_code == 3
-    assert "http://127.0.0.1:1" in found["node-silent"]
+    assert "http://127.0.0.1:1" in found["node-unreachable"]
     assert str(socket) in found["socket-missing"]
 
 
@@ -77,7 +77,7 @@ def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Pa
     result = _run("--api", node.url, "--json", "--containerd-socket", str(tmp_path / "none.sock"))
     found = {each["check"] for each in json.loads(result.stdout)["findings"]}
     assert result.exit_code == 3
-    assert {"node-silent", "socket-missing"} <= found
+    assert {"node-unreachable", "socket-missing"} <= found
 
 
 def _seen(node: str, *findings: tuple[str, str], unchecked: str = "") -> dict[str, Any]:
@@ -124,7 +124,7 @@ def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     first, second, *_, last = result.stdout.splitlines()
     assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
     assert "and 245 more" in second
-    assert last == "3 nodes examined, the mirrors are well"
+    assert last == "3 nodes examined, the mirrors are healthy"
     assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
 
 
@@ -148,7 +148,7 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
     lines = result.stdout.splitlines()
     assert result.exit_code == 1
-    assert lines[0] == "error: node-silent: 127.0.0.3"
+    assert lines[0] == "error: node-unreachable: 127.0.0.3"
     start = lines.index("error: mirror-not-asked: n1, n2")
     assert lines[start + 1 :] == [
         "  n1: not found",

@@ -74,7 +74,7 @@ def kubectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: str) -> FakeKu
 @pytest.mark.parametrize(
     ("command", "wanted"),
     [
-        ("status", "nodes 3 well"),
+        ("status", "nodes 3 healthy"),
         ("pulls", "No pull running in the cluster."),
         ("images", "0 images in the cluster."),
         ("explain redis:7", "image docker.io/library/redis:7"),
@@ -192,7 +192,10 @@ def test_the_doctor_of_a_cluster_names_a_silent_node(kubectl: FakeKubectl, fleet
     """A node that does not respond is the one with the fault."""
     fleet.mirrors[2].fault = "refuses"
     result = _plugin("doctor")
-    assert (result.exit_code, words(result)[:2]) == (1, ["error: node-silent: node-2", "node-2: Connection refused"])
+    assert (result.exit_code, words(result)[:2]) == (
+        1,
+        ["error: node-unreachable: node-2", "node-2: Connection refused"],
+    )
 
 
 def test_measuring_names_the_command_for_the_pod(kubectl: FakeKubectl) -> None:
@@ -234,7 +237,7 @@ def test_the_commands_import_nothing_that_needs_linux() -> None:
     lines = metadata()["options"]["install_requires"].splitlines()
     linux = names("\n".join(each for each in lines if "linux" in each)) - {"grpcio", "protobuf"}
     packages = *(each.replace("-", "_") for each in linux), "grpc", "google.protobuf"
-    missing = *packages, "app.server", "app.transfer", "app.mirrors", "fcntl", "grp", "pwd", "resource", "termios"
+    missing = *packages, "app.server", "app.transfer", "app.hosts", "fcntl", "grp", "pwd", "resource", "termios"
     script = (
         "import os, signal, socket, sys\n"
         f"sys.modules.update(dict.fromkeys({missing!r}))\n"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Failover, PartInfo, PullInfo, PullList, StretchInfo
+from app.admin.documents import Failover, PartInfo, PullInfo, PullList, SegmentInfo
 from app.admin.rollouts import describe_rollout, rollout_of
 from tests.app.admin.fakes import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
@@ -86,8 +86,8 @@ def test_one_pull(node: NodeApi) -> None:
 def _timed(node: str, began_at: float, source: str, seconds: float) -> PullInfo:
     """Return a pull that has 2 s for the tag, waits for 3 s, gets a layer, and unpacks it in 10 s."""
     counts = {"from_peers": 0, "from_registry": 0, f"from_{source}": 120 * MB}
-    stretches = [StretchInfo(source, 3, seconds, 120 * MB)]
-    layer = replace(_PARTS[1], size=120 * MB, requested_s=0, stretches=stretches, **counts)
+    segments = [SegmentInfo(source, 3, seconds, 120 * MB)]
+    layer = replace(_PARTS[1], size=120 * MB, requested_s=0, segments=segments, **counts)
     times = {"began_at": began_at, "resolving_s": 2, "seconds": seconds, "unpacking_s": 10, "took_s": seconds + 12}
     return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause="That is why.", **times, **counts)
 

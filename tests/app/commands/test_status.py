@@ -23,7 +23,7 @@ _STATUS = Status(
 def _answer(node: NodeApi, **told: Any) -> None:
     node.answers(replace(_STATUS, **told))
     traffic = told.get("traffic", _STATUS.traffic)
-    own = NodeInfo("n1", "10.0.0.1", "", NodeState.WELL)
+    own = NodeInfo("n1", "10.0.0.1", "", NodeState.HEALTHY)
     node.documents["/api/v1/nodes"] = repeat(NodeList("n1", 1000, [own], traffic, [], [], 0, 0, 400, 0))
 
 
@@ -31,14 +31,14 @@ def _finding(severity: str) -> FindingInfo:
     return FindingInfo(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The remedy.")
 
 
-def test_a_node_that_is_well(node: NodeApi) -> None:
-    """For a node that is well, `status` prints these lines, and exits with 0."""
+def test_a_node_that_is_healthy(node: NodeApi) -> None:
+    """For a node that is healthy, `status` prints these lines, and exits with 0."""
     _answer(node)
     result = run(node.url, "status")
     assert (result.exit_code, result.stderr) == (0, "")
     assert words(result) == [
         "node n1",
-        "state well",
+        "state healthy",
         "version 0.1.0",
         "uptime 1h 2m",
         "from peers 900.0 MB, 5.0 MB of it from other zones",
@@ -109,10 +109,10 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
     assert words(result) == [
         "NODE STATE ADDRESS ZONE VERSION UPTIME FROM PEERS FROM REGISTRY TO PEERS FINDINGS",
         "node-2 failed 10.0.0.2 zone-c - - - - - -",
-        f"node-1 faulty 10.0.0.1 zone-b {__version__} 0s 300.0 MB 0 B 0 B some-notice,some-error",
-        f"node-0 well 10.0.0.0 zone-a {__version__} 0s 0 B 100.0 MB 300.0 MB -",
+        f"node-1 unhealthy 10.0.0.1 zone-b {__version__} 0s 300.0 MB 0 B 0 B some-notice,some-error",
+        f"node-0 healthy 10.0.0.0 zone-a {__version__} 0s 0 B 100.0 MB 300.0 MB -",
         "",
-        "nodes 1 well, 1 faulty, 1 failed",
+        "nodes 1 healthy, 1 unhealthy, 1 failed",
         "from peers 300.0 MB, 1.0 MB with an unknown zone",
         "from registry 100.0 MB",
         "to peers 300.0 MB",
@@ -138,7 +138,7 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
     [("", "notice", 0), ("", "warning", 1), ("refuses", "notice", 1), ("old", "error", 3)],
 )
 def test_exit_code_of_a_cluster(fleet: FakeFleet, api: str, fault: str, severity: str, code: int) -> None:
-    """The exit code is 1 if a node is not well, and 3 if the state of one is unknown."""
+    """The exit code is 1 if a node is not healthy, and 3 if the state of one is unknown."""
     peer = fleet.mirrors[1]
     peer.fault, peer.state = fault, replace(peer.state, findings=[_finding(severity)])
     result = run(api, "status", "--cluster", "--json")

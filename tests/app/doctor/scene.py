@@ -11,7 +11,7 @@ import msgspec
 from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.docker import DockerSettings
-from app.doctor.examination import Examination, Places
+from app.doctor.examination import Examination, NodePaths
 from app.doctor.network import Identity
 from app.doctor.node import ExaminedNode, failed_nodes, peer_mirrors
 from app.net.address import Address
@@ -169,7 +169,7 @@ class Scene:
         members = [_from_row(row) for row in self.members["members"]]
         failed = failed_nodes(members, members[0])
         return Examination(
-            places=Places(self.socket, self.namespace, self.config, self.certs, Path("docker.sock")),
+            places=NodePaths(self.socket, self.namespace, self.config, self.certs, Path("docker.sock")),
             docker=self.docker,
             containerd=self.containerd,
             network=self.network,

@@ -10,8 +10,8 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Topic, Unchecked
 from app.doctor.network import Identity
-from app.mirrors.plan import HEAD, INCLUDES
-from app.mirrors.routes import check_settings
+from app.hosts.plan import HEAD, INCLUDES
+from app.hosts.routes import check_settings
 from tests.app.doctor.scene import MIRROR, Scene
 
 Plant = Callable[[Scene], None]
@@ -485,8 +485,8 @@ def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[st
 
 
 def test_every_fault_is_tested() -> None:
-    """`PLANTED` has every fault in `FAULTS` except `node-silent`, which the command reports, not `Examination`."""
-    assert {fault for _, fault, _, _ in PLANTED.values()} | {"node-silent"} == FAULTS.keys()
+    """`PLANTED` has every fault in `FAULTS` except `node-unreachable`, which the command reports, not `Examination`."""
+    assert {fault for _, fault, _, _ in PLANTED.values()} | {"node-unreachable"} == FAULTS.keys()
 
 
 def test_healthy_node(scene: Scene) -> None:

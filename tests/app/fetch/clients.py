@@ -12,11 +12,10 @@ import gevent
 from gevent import socket
 
 from app.access.access import Access
-from app.fetch.attempts import Attempts
 from app.fetch.bodies import Bodies
-from app.fetch.fetch import Means
-from app.fetch.history import History
+from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
+from app.fetch.recent import RecentDownloads
 from app.fetch.rechecks import Rechecks
 from app.fetch.resolver import Resolver
 from app.fetch.source import PeerSource
@@ -24,7 +23,8 @@ from app.herd.herd import Herd
 from app.oci.admission import Admission
 from app.oci.key import Key
 from app.peers.client import Peers
-from app.pulls.exchange import SpeedExchange
+from app.pulls.attempts import Attempts
+from app.rates.exchange import RateExchange
 from app.source import Body, Interrupted, Query, Span
 from gossip.membership import Member, MemberState
 from tests.app.pulls.scene import PullScene
@@ -76,20 +76,24 @@ class RelayBench(PullScene):
         super().__init__()
         self.holders, self.directory, self.registries = holders, FixedDirectory(members(holders)), FakeRegistries()
         self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
-        self.health, self.history, membership = self.peers.health, History(self.clock), self.directory.membership
+        self.health, self.history, membership = (
+            self.peers.health,
+            RecentDownloads(self.clock),
+            self.directory.membership,
+        )
         self.rechecks = Rechecks(self.store, self.history, membership, self.peers)
         shared = {"peers": self.peers, "metrics": self.metrics, "rng": InOrder()}
         rules = RaceRules(resolve_timeout_s=LONG, deadline_s=LONG, width=1)
         self.resolver = Resolver(directory=self.directory, rules=rules, clock=time.monotonic, **shared)
-        means = Means(
+        services = FetchServices(
             resolver=self.resolver, store=self.store, registries=self.registries, rechecks=self.rechecks, **shared
         )
-        exchange = SpeedExchange(membership, self.peers, self.clock)
+        exchange = RateExchange(membership, self.peers, self.clock)
         self.attempts = Attempts(self.pulls, exchange, self.registries, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
         herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
         self.bodies = Bodies(self.history, **({"buffering_s": LONG} | options))
-        self.source = PeerSource(means, self.attempts, herd, self.bodies, Admission(private=("private.test/",)))
+        self.source = PeerSource(services, self.attempts, herd, self.bodies, Admission(private=("private.test/",)))
 
     def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:
         """Find the content and open it, as a whole or a part."""

@@ -278,7 +278,7 @@ _HUGE_DIGEST = Digest.of(HUGE)
 )
 def test_stripes(second: Behaviour, most: int, is_striped: bool) -> None:
     """If a holder is slow, all holders send stripes. The client gets each byte once."""
-    with relay(_hesitant, second, most_parallel=most) as bench:
+    with relay(_hesitant, second, max_parallel=most) as bench:
         assert receive(bench.open(HUGE)) == (HUGE, None)
         assert bench.count("rykte_relay_striped_total") <= is_striped
         assert bool(bench.holders[1].asked_for("GET")) >= is_striped

@@ -16,13 +16,13 @@ from app.fetch.plan import (
     Advised,
     Ask,
     Candidate,
+    ContentRequest,
     Copy,
     Defer,
     Done,
     EmptyResponses,
     Failed,
     Leave,
-    Need,
     Open,
     Opened,
     Pause,
@@ -34,22 +34,26 @@ from app.fetch.plan import (
     SendEmpty,
     SendHead,
     Slow,
-    Trouble,
+    SourceFailure,
     WaitEnd,
 )
-from app.herd.messages import MOST_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
+from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
 from app.herd.settings import HOLD_S
 from app.peers.health import PeerHealth
-from app.pulls.record import Why
+from app.pulls.record import FallbackReason
 from gossip.membership import Member, MemberState
 
 SIZE = 10_000_000
-ALONE = Need(SIZE, is_layer=True)
-LAYER, MANIFEST, UNKNOWN = replace(ALONE, may_share=True), Need(is_manifest=True, may_share=True), Need(may_share=True)
-GIVEN_UP, FAILED = Leave(Why.PEERS_FAILED, WaitEnd.GIVEN_UP), Leave(Why.PEERS_FAILED)
-#: What a peer does, besides a `Trouble` before its first bytes.
+ALONE = ContentRequest(SIZE, is_layer=True)
+LAYER, MANIFEST, UNKNOWN = (
+    replace(ALONE, may_share=True),
+    ContentRequest(is_manifest=True, may_share=True),
+    ContentRequest(may_share=True),
+)
+GIVEN_UP, FAILED = Leave(FallbackReason.PEERS_FAILED, WaitEnd.GIVEN_UP), Leave(FallbackReason.PEERS_FAILED)
+#: What a peer does, besides a `SourceFailure` before its first bytes.
 SENDS, CRAWLS, STALLS, BREAKS = "sends", "crawls", "stalls", "breaks"
-Peer = Trouble | str
+Peer = SourceFailure | str
 _RANKS = st.sampled_from([Rank.DUE, Rank.EARLY, Rank.VERY_EARLY])
 
 
@@ -61,7 +65,7 @@ class World:
     #: What a peer does from `heals_at` on.
     healed: Peer = SENDS
     heals_at: float = 1e9
-    parent: Peer = Trouble.ABSENT
+    parent: Peer = SourceFailure.ABSENT
     advice: Iterator[Advice | None] = field(default_factory=lambda: repeat(AskAgain()))
     is_slot_needed: Callable[[float], bool] = lambda _now: False
     registry_works: bool = True
@@ -87,7 +91,7 @@ class World:
     def silent_s(self) -> float:
         return max(0.0, self.now - self.last_byte_at)
 
-    def request(self, need: Need = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
+    def request(self, need: ContentRequest = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
         """Return the last action, or the peer that sends the rest. `head_at` is when there was an early head."""
         plan, self.head_at = Plan(need, self, self.health, Random(1), excluded), None
         while self.now < 1000:
@@ -122,15 +126,15 @@ class World:
 
     def _open(self, source: Candidate, limit_s: float) -> PlanEvent:
         peer, asked_at = self._peer(source), self.now
-        if peer in (Trouble.SLOW, Trouble.UNREACHABLE):
-            self.now += limit_s if peer is Trouble.SLOW else 0.3
-            self.health.unanswered(source.name, asked_at, is_connected=peer is Trouble.SLOW)
-        return Failed(peer) if isinstance(peer, Trouble) else Opened()
+        if peer in (SourceFailure.SLOW, SourceFailure.UNREACHABLE):
+            self.now += limit_s if peer is SourceFailure.SLOW else 0.3
+            self.health.unanswered(source.name, asked_at, is_connected=peer is SourceFailure.SLOW)
+        return Failed(peer) if isinstance(peer, SourceFailure) else Opened()
 
     def _copy(self, source: Candidate) -> PlanEvent:
         peer = self._peer(source)
         if peer == BREAKS:
-            return Failed(Trouble.CLOSED, has_head=True, gained=1000)
+            return Failed(SourceFailure.CLOSED, has_head=True, gained=1000)
         self.now += source.longest_pause_s
         if peer == CRAWLS:
             self.health.delivered(source.name)
@@ -138,7 +142,7 @@ class World:
         self.health.failed(source.name, source.longest_pause_s)
         return Slow()
 
-    def count_empty(self, need: Need) -> int:
+    def count_empty(self, need: ContentRequest) -> int:
         """Repeat a request as containerd does, until it gets a 404. Return the number of responses without a byte."""
         count = 0
         while isinstance(self.request(need), SendEmpty):
@@ -163,7 +167,7 @@ def always(_now: float) -> bool:
 
 # -- holders --
 
-_BAD = [*Trouble, STALLS, BREAKS]
+_BAD = [*SourceFailure, STALLS, BREAKS]
 
 
 @pytest.mark.parametrize("first", [*_BAD, CRAWLS])
@@ -177,26 +181,26 @@ def test_the_next_holder_takes_over(first: Peer) -> None:
 @pytest.mark.parametrize(
     ("holder", "end", "after_s"),
     [
-        (Trouble.ABSENT, Leave(Why.NO_HOLDER), 0),
-        (Trouble.WRONG, FAILED, 0),
-        (Trouble.CLOSED, FAILED, 0),
+        (SourceFailure.ABSENT, Leave(FallbackReason.NO_HOLDER), 0),
+        (SourceFailure.WRONG, FAILED, 0),
+        (SourceFailure.CLOSED, FAILED, 0),
         (BREAKS, FAILED, 0),
-        (Trouble.UNREACHABLE, FAILED, 0.6),
-        (Trouble.SLOW, FAILED, settings.LAST_SOURCE_S),
+        (SourceFailure.UNREACHABLE, FAILED, 0.6),
+        (SourceFailure.SLOW, FAILED, settings.LAST_SOURCE_S),
         (STALLS, FAILED, settings.LAST_SOURCE_S),
-        (Trouble.BUSY, FAILED, settings.LAST_SOURCE_S),
+        (SourceFailure.BUSY, FAILED, settings.LAST_SOURCE_S),
     ],
 )
 def test_the_only_holder(holder: Peer, end: Leave, after_s: float) -> None:
     """A refusal sends the request to the registry at once. A missed time limit does not."""
     world = World({"a": holder})
-    assert world.request(ALONE) == (Leave(Why.BUSY) if holder is Trouble.BUSY else end)
+    assert world.request(ALONE) == (Leave(FallbackReason.BUSY) if holder is SourceFailure.BUSY else end)
     assert after_s <= world.now < after_s + 2.2
 
 
-@pytest.mark.parametrize("holder", [Trouble.SLOW, Trouble.BUSY, STALLS])
+@pytest.mark.parametrize("holder", [SourceFailure.SLOW, SourceFailure.BUSY, STALLS])
 @pytest.mark.parametrize("need", [ALONE, LAYER])
-def test_the_only_holder_comes_back(holder: Peer, need: Need) -> None:
+def test_the_only_holder_comes_back(holder: Peer, need: ContentRequest) -> None:
     """The request waits for its last source. A coordinator hears of it, and so sends nobody to the registry."""
     world = World({"a": holder}, heals_at=10)
     assert world.request(need) == "a"
@@ -212,7 +216,7 @@ def test_slow_holders_deliver() -> None:
 
 def test_back_to_the_slow_holder() -> None:
     """If the other holder is worse, the slow one goes on."""
-    world = World({"a": CRAWLS, "b": Trouble.SLOW}, heals_at=500)
+    world = World({"a": CRAWLS, "b": SourceFailure.SLOW}, heals_at=500)
     assert world.request() == "a"
     assert world.opened == ["a", "b", "a"]
 
@@ -222,12 +226,12 @@ def test_back_to_the_slow_holder() -> None:
 )
 def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, after_s: float) -> None:
     """A holder that can't be connected to is awaited while the registry is checked, and longer if that has failed."""
-    world = World({"a": Trouble.UNREACHABLE}, registry_works=works, registry_has_failed=has_failed)
+    world = World({"a": SourceFailure.UNREACHABLE}, registry_works=works, registry_has_failed=has_failed)
     assert world.request(ALONE) == FAILED
     assert after_s <= world.now < after_s + 2
 
 
-@pytest.mark.parametrize("holder", [Trouble.SLOW, STALLS, Trouble.UNREACHABLE])
+@pytest.mark.parametrize("holder", [SourceFailure.SLOW, STALLS, SourceFailure.UNREACHABLE])
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_a_silent_holder_delays_only_one_request(holder: Peer, names: str) -> None:
     """The next request does not wait again, unless the registry has failed."""
@@ -243,13 +247,13 @@ def test_a_silent_holder_delays_only_one_request(holder: Peer, names: str) -> No
 @pytest.mark.parametrize("works", [True, False])
 def test_lookup(works: bool) -> None:
     """A HEAD request has no deadline. It waits for a holder only while the registry is not known to work."""
-    world = World({"a": Trouble.SLOW}, heals_at=5, registry_works=works)
-    assert world.request(Need(is_manifest=True, is_lookup=True)) == (FAILED if works else "a")
+    world = World({"a": SourceFailure.SLOW}, heals_at=5, registry_works=works)
+    assert world.request(ContentRequest(is_manifest=True, is_lookup=True)) == (FAILED if works else "a")
 
 
 def test_busy_holder_that_delivers() -> None:
     """The wait for an upload slot lasts as long as the holder sends other content. containerd gets its head in time."""
-    world = World({"a": Trouble.BUSY}, heals_at=100)
+    world = World({"a": SourceFailure.BUSY}, heals_at=100)
     world.health.is_delivering = lambda _name: True
     assert world.request(ALONE) == "a"
     assert settings.HEAD_S < world.head_at < 30
@@ -259,7 +263,7 @@ def test_busy_holder_that_delivers() -> None:
 @pytest.mark.parametrize(("advice", "insists"), [(AskAgain(), False), (None, True)])
 def test_a_busy_holder_may_refuse(advice: Advice | None, insists: bool) -> None:
     """The coordinator decides which node a busy holder must accept. Only without one, a node insists by itself."""
-    world = World({"a": Trouble.BUSY}, heals_at=10, advice=repeat(advice))
+    world = World({"a": SourceFailure.BUSY}, heals_at=10, advice=repeat(advice))
     assert (world.request(), world.all(Open)[-1].insists) == ("a", insists)
 
 
@@ -272,7 +276,9 @@ def test_a_parent_replaces_a_silent_holder() -> None:
 
 def test_a_dead_holder_is_no_parent() -> None:
     """The coordinator may still count on a dead holder. It is told to avoid it, and hears of the busy one."""
-    world = World({"dead": Trouble.UNREACHABLE, "busy": Trouble.BUSY}, heals_at=1, advice=repeat(UseParent("busy")))
+    world = World(
+        {"dead": SourceFailure.UNREACHABLE, "busy": SourceFailure.BUSY}, heals_at=1, advice=repeat(UseParent("busy"))
+    )
     assert world.request() == "busy"
     assert all(ask.holder == "busy" and "dead" in ask.avoid for ask in world.all(Ask))
 
@@ -289,15 +295,15 @@ def test_excluded_peers() -> None:
     excluded = tuple(f"n{number}" for number in range(12))
     world = World({"n0": SENDS}, advice=repeat(UseParent("n0")))
     assert (world.request(excluded=excluded), world.opened) == (GIVEN_UP, [])
-    assert len(world.all(Ask)[0].avoid) == MOST_NAMES
+    assert len(world.all(Ask)[0].avoid) == MAX_NAMES
 
 
 _PEERS = st.sampled_from(_BAD)
 
 
 @given(st.lists(_PEERS, max_size=8), st.integers(0, 8), st.sampled_from([ALONE, LAYER, MANIFEST]))
-def test_a_good_holder_is_found(bad: list[Peer], place: int, need: Need) -> None:
-    """If one holder is well, the content comes from it, whatever the others do."""
+def test_a_good_holder_is_found(bad: list[Peer], place: int, need: ContentRequest) -> None:
+    """If one holder is healthy, the content comes from it, whatever the others do."""
     peers = [*bad[:place], SENDS, *bad[place:]]
     world = World({f"n{number}": peer for number, peer in enumerate(peers)})
     assert world.request(need) == f"n{peers.index(SENDS)}"
@@ -310,15 +316,15 @@ def test_a_good_holder_is_found(bad: list[Peer], place: int, need: Need) -> None
 @pytest.mark.parametrize(
     ("advice", "end"),
     [
-        (None, Leave(Why.NO_HOLDER, WaitEnd.NO_COORDINATOR)),
-        (UseRegistry(), Leave(Why.FIRST, WaitEnd.UPSTREAM)),
+        (None, Leave(FallbackReason.NO_HOLDER, WaitEnd.NO_COORDINATOR)),
+        (UseRegistry(), Leave(FallbackReason.FIRST, WaitEnd.UPSTREAM)),
         (UseParent("n2"), "n2"),
     ],
 )
 def test_advice(advice: Advice | None, end: Action | str) -> None:
     """The request follows the advice, unless containerd has left."""
     assert World(parent=SENDS, advice=repeat(advice)).request() == end
-    assert World(advice=repeat(advice), has_left=True).request() == Leave(Why.NO_HOLDER, WaitEnd.CANCELLED)
+    assert World(advice=repeat(advice), has_left=True).request() == Leave(FallbackReason.NO_HOLDER, WaitEnd.CANCELLED)
 
 
 def test_between_two_requests() -> None:
@@ -344,7 +350,7 @@ def test_other_layers_arrive() -> None:
 
 
 @pytest.mark.parametrize(("need", "excluded"), [(MANIFEST, ()), (UNKNOWN, ()), (LAYER, ("n2",))])
-def test_doubt(need: Need, excluded: tuple[str, ...]) -> None:
+def test_doubt(need: ContentRequest, excluded: tuple[str, ...]) -> None:
     """A wait ends early if the content is no known layer, or if a source has dropped out."""
     world = World(last_byte_at=500)
     assert world.request(need, excluded) == GIVEN_UP
@@ -373,7 +379,7 @@ def test_early_head_counts_once(needed_at: float) -> None:
 
 
 @pytest.mark.parametrize(("need", "action"), [(MANIFEST, SendEmpty(SIZE)), (UNKNOWN, GIVEN_UP)])
-def test_size_from_the_coordinator(need: Need, action: Action) -> None:
+def test_size_from_the_coordinator(need: ContentRequest, action: Action) -> None:
     """A blob of an unknown image gets no empty response, since an earlier process may have sent some."""
     world = World(advice=repeat(AskAgain(total=SIZE)), is_slot_needed=always)
     assert world.request(need) == action
@@ -400,22 +406,26 @@ def test_requeued_layer_frees_its_slot() -> None:
 
 
 @pytest.mark.parametrize(("need", "offset"), [(LAYER, 5), (replace(UNKNOWN, size=SIZE), 0)], ids=["rest", "config"])
-def test_request_keeps_its_slot(need: Need, offset: int) -> None:
+def test_request_keeps_its_slot(need: ContentRequest, offset: int) -> None:
     """A request gets no empty response if that would not let containerd request another layer."""
     assert World(rank=Rank.EARLY, offset=offset).request(need) == GIVEN_UP
 
 
 @pytest.mark.parametrize(
     ("need", "parent", "opened"),
-    [(MANIFEST, Trouble.ABSENT, settings.MOST_MANIFEST_REFUSALS + 1), (LAYER, Trouble.WRONG, 1), (LAYER, STALLS, 2)],
+    [
+        (MANIFEST, SourceFailure.ABSENT, settings.MAX_MANIFEST_REFUSALS + 1),
+        (LAYER, SourceFailure.WRONG, 1),
+        (LAYER, STALLS, 2),
+    ],
 )
-def test_hopeless_parent(need: Need, parent: Peer, opened: int) -> None:
+def test_hopeless_parent(need: ContentRequest, parent: Peer, opened: int) -> None:
     """If a parent keeps refusing a manifest, has another size, or sends nothing, the wait soon ends."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
     assert (world.request(need), len(world.opened)) == (GIVEN_UP, opened)
 
 
-@pytest.mark.parametrize("parent", [Trouble.UNREACHABLE, Trouble.SLOW])
+@pytest.mark.parametrize("parent", [SourceFailure.UNREACHABLE, SourceFailure.SLOW])
 def test_parent_is_out_of_reach(parent: Peer) -> None:
     """If only this node gets no response from a parent, it soon goes to the registry. The next layer goes sooner."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
@@ -425,16 +435,16 @@ def test_parent_is_out_of_reach(parent: Peer) -> None:
     assert (world.request(), world.opened) == (replace(GIVEN_UP, lost="n2"), ["n2"])
 
 
-@pytest.mark.parametrize(("pace_ms", "pause_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
-def test_time_limit_for_a_parent(pace_ms: int, pause_s: float) -> None:
+@pytest.mark.parametrize(("max_gap_ms", "pause_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
+def test_time_limit_for_a_parent(max_gap_ms: int, pause_s: float) -> None:
     """A parent may pause longer if the registry does, but a dead parent is always noticed."""
-    assert Candidate("n2", parent=UseParent("n2", pace_ms=pace_ms)).longest_pause_s == pause_s
+    assert Candidate("n2", parent=UseParent("n2", max_gap_ms=max_gap_ms)).longest_pause_s == pause_s
 
 
 def test_parent_may_refuse() -> None:
     """Refusals that the coordinator has allowed don't make a parent hopeless. After them, the node insists."""
     world = World(advice=chain([UseParent("n2", may_refuse=True)] * 20, [UseParent("n2"), UseRegistry()]))
-    assert world.request(MANIFEST) == Leave(Why.FIRST, WaitEnd.UPSTREAM)
+    assert world.request(MANIFEST) == Leave(FallbackReason.FIRST, WaitEnd.UPSTREAM)
     assert [action.insists for action in world.all(Open)] == [False] * 20 + [True]
 
 
@@ -474,7 +484,7 @@ _ADVICE = (
     st.tuples(_RANKS, st.booleans(), st.booleans()),
 )
 def test_each_request_ends(
-    holders: list[Peer], parent: Peer, advice: list[Advice], need: Need, flags: tuple[Rank, bool, bool]
+    holders: list[Peer], parent: Peer, advice: list[Advice], need: ContentRequest, flags: tuple[Rank, bool, bool]
 ) -> None:
     """Whatever peers and coordinators do, content that nobody delivers goes to the registry before containerd gives up.
 

@@ -7,7 +7,7 @@ import pytest
 from gevent import socket
 from gevent.pool import Pool
 
-from app.fetch.plan import Searched, Trouble
+from app.fetch.plan import Searched, SourceFailure
 from app.fetch.race import RaceRules
 from app.fetch.resolver import CONFIRM_BYTES
 from app.local.body import HELD_BYTES
@@ -39,19 +39,19 @@ def test_known_peers_are_not_asked() -> None:
 @pytest.mark.parametrize(
     ("behave", "trouble"),
     [
-        (fake_peers.status(503), Trouble.BUSY),
-        (fake_peers.status(500), Trouble.WRONG),
-        (fake_peers.closing, Trouble.CLOSED),
-        (fake_peers.silent, Trouble.SLOW),
-        (None, Trouble.UNREACHABLE),
+        (fake_peers.status(503), SourceFailure.BUSY),
+        (fake_peers.status(500), SourceFailure.WRONG),
+        (fake_peers.closing, SourceFailure.CLOSED),
+        (fake_peers.silent, SourceFailure.SLOW),
+        (None, SourceFailure.UNREACHABLE),
     ],
 )
-def test_failed_probe(behave: fake_peers.Behaviour | None, trouble: Trouble) -> None:
+def test_failed_probe(behave: fake_peers.Behaviour | None, failure: SourceFailure) -> None:
     """The plan learns why a peer that may have the content has not confirmed that."""
     with relay(behave) as bench:
-        bench.resolver.rules = RaceRules(deadline_s=0.05 if trouble is Trouble.SLOW else LONG)
+        bench.resolver.rules = RaceRules(deadline_s=0.05 if failure is SourceFailure.SLOW else LONG)
         bench.directory.members = bench.directory.members if behave else [fake_peers.dead_member()]
-        assert bench.resolver.search(QUERY) == (Searched((), [(bench.directory.members[0], trouble)]), None)
+        assert bench.resolver.search(QUERY) == (Searched((), [(bench.directory.members[0], failure)]), None)
 
 
 def test_first_peers_do_not_respond() -> None:
@@ -77,7 +77,7 @@ def test_the_number_of_probes_is_limited() -> None:
         (peer,), bench.resolver.probes = bench.holders, Pool(1)
         first = gevent.spawn(bench.resolver.search, QUERY)
         peer.asked.wait()
-        assert bench.resolver.search(QUERY)[0].failed == [(peer.member, Trouble.BUSY)]
+        assert bench.resolver.search(QUERY)[0].failed == [(peer.member, SourceFailure.BUSY)]
         bench.resolver.stop()
         assert first.get()[1] is None
 

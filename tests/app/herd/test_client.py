@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from app.herd.messages import AskAgain, ParentRequest, UseRegistry
-from app.herd.settings import CONNECT_S, MOST_TRIED
+from app.herd.settings import CONNECT_S, MAX_TRIED
 from app.oci.key import Digest
 from tests.app.herd.network import DIGEST, MIB, NAMES, Network, ask, report
 from tests.fake_clock import FakeClock
@@ -87,7 +87,7 @@ def test_no_coordinator_responds() -> None:
     network.down = set("abcdefgh")
     last = network.nodes["a"].sharers.coordinators(DIGEST)[-1].name
     assert [network.nodes[last].send(ask(last)) for _ in range(5)] == [None] * 5
-    assert len(network.sent) == MOST_TRIED
+    assert len(network.sent) == MAX_TRIED
 
 
 def test_coordinators_share_the_work() -> None:

@@ -9,16 +9,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from app.herd.coordinator import MOST_DIGESTS, MOST_ROWS, Coordinator, Decision, Parent, Upstream, Wait
+from app.herd.coordinator import MAX_DIGESTS, MAX_ROWS, Coordinator, Decision, Parent, Upstream, Wait
 from app.herd.messages import ParentRequest, Report
 from app.herd.settings import (
     CHAIN_TIMEOUT_S,
     CHILDREN,
     CONFIRMED_S,
     LEASE_S,
+    MAX_CHILDREN,
     MAX_SHORT_CHAIN,
     MIN_HOP_BYTES,
-    MOST_CHILDREN,
     OVERDUE_S,
     PATIENCE_S,
 )
@@ -324,7 +324,7 @@ def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
         bench.report("a", 5 * MIB, upstream=True)
     assert bench.ask("b", 5 * MIB) == Wait()
     bench.report("a", 6 * MIB, upstream=True)
-    assert bench.coordinator.pace_s(DIGEST) == 0
+    assert bench.coordinator.max_gap_s(DIGEST) == 0
 
 
 def test_slow_registry(bench: Bench) -> None:
@@ -338,7 +338,7 @@ def test_slow_registry(bench: Bench) -> None:
     bench.clock.now += 20
     bench.report("a", 4 * MIB)
     assert bench.ask("b", 4 * MIB) == Wait()
-    assert bench.coordinator.pace_s(DIGEST) == 2.5
+    assert bench.coordinator.max_gap_s(DIGEST) == 2.5
 
 
 def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
@@ -406,19 +406,19 @@ def test_large_herds(crowd: str) -> None:
 
 def test_bounded(bench: Bench) -> None:
     """The size of the tables is limited, whatever nodes report."""
-    for number in range(MOST_DIGESTS + 10):
+    for number in range(MAX_DIGESTS + 10):
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "a", 1, 1, upstream=False, received=0, complete=False, ended=False))
-    assert len(bench.coordinator._herds) == MOST_DIGESTS
-    for number in range(MOST_ROWS + 10):
+    assert len(bench.coordinator._herds) == MAX_DIGESTS
+    for number in range(MAX_ROWS + 10):
         bench.report(f"n{number}", 1)
-    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MOST_ROWS
+    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MAX_ROWS
 
 
 def test_invented_layers_make_room_first(bench: Bench) -> None:
     """Layers of which no node has a byte don't push out a running download, whatever size they claim."""
     bench.report("a", MIB, upstream=True)
-    for number in range(2 * MOST_DIGESTS):
+    for number in range(2 * MAX_DIGESTS):
         bench.coordinator.decide(ParentRequest(Digest.of(b"%d" % number), "c", 0, "", (), "", SIZE, 0))
     assert bench.ask("b") == Parent("a")
 
@@ -426,7 +426,7 @@ def test_invented_layers_make_room_first(bench: Bench) -> None:
 def test_ends_of_unknown_downloads_take_no_room(bench: Bench) -> None:
     """Any client of an open mirror can cause such reports."""
     assert bench.ask("a") == Upstream()
-    for number in range(MOST_DIGESTS):
+    for number in range(MAX_DIGESTS):
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "c", 0, 0, upstream=False, received=0, complete=False, ended=True))
     assert bench.ask("b") == Wait()
@@ -464,7 +464,7 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
         for herd in bench.coordinator._herds.values():
             parents = [row.parent for row in herd.rows.values() if row.parent in herd.rows]
             for name, row in herd.rows.items():
-                assert len(row.children) == parents.count(name) <= MOST_CHILDREN
+                assert len(row.children) == parents.count(name) <= MAX_CHILDREN
             assert all(zone.parents.keys() <= herd.rows.keys() for zone in herd.zones.values())
             assert herd.downloaders <= herd.rows.keys()
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from app.herd.messages import (
-    MOST_NAMES,
+    MAX_NAMES,
     Advice,
     AskAgain,
     Noted,
@@ -31,7 +31,7 @@ MESSAGES = [
     ReplaceRoot(DIGEST, "n1", "n2"),
     Wants(DIGEST),
     UseRegistry(),
-    UseParent("n1", "n2", 2, may_refuse=True, pace_ms=300),
+    UseParent("n1", "n2", 2, may_refuse=True, max_gap_ms=300),
     AskAgain("n1", 10, 300),
     RootLost("n1"),
     RootIs("n1"),
@@ -59,7 +59,7 @@ def test_round_trip(message: PeerMessage) -> None:
         ("offset", ASK.total + 1),
         ("offset", True),
         ("offset", 1.5),
-        ("avoid", ["n"] * (MOST_NAMES + 1)),
+        ("avoid", ["n"] * (MAX_NAMES + 1)),
         ("avoid", [1]),
         ("avoid", "n1"),
     ],

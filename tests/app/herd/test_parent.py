@@ -8,7 +8,7 @@ from random import Random
 import gevent
 import pytest
 
-from app.content.growth import Growth
+from app.content.growth import GrowthWatcher
 from app.herd.parent import GrowingSource
 from app.oci.key import Digest
 from app.source import Interrupted, SourceGone, Span
@@ -24,7 +24,7 @@ class Bench:
     """A source with one growing file, and its reporter."""
 
     def __init__(self, directory: Path) -> None:
-        self.growth = Growth()
+        self.growth = GrowthWatcher()
         self.store = FakeStore()
         self.children: list[tuple[str, Digest]] = []
         self.source = GrowingSource(self.store, self.growth, self, may_serve=lambda _digest: True)

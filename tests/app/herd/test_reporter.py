@@ -9,7 +9,7 @@ import gevent
 import pytest
 from gevent.queue import Queue
 
-from app.content.growth import Growth
+from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
 from app.herd.messages import Noted, Report, Wanted, Wants
 from app.herd.reporter import Reporter
@@ -29,7 +29,7 @@ class Bench(Pulling):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.growth = Growth()
+        self.growth = GrowthWatcher()
         self.reports: Queue[Report] = Queue()
         self.reply: Noted | None = None
         self.on_report: Callable[[Report], None] = lambda _report: None

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from app.herd.messages import Advice, AskAgain, ReplaceRoot, RootIs, RootLost, UseParent, UseRegistry, Wanted
-from app.herd.settings import LEASE_S, MOST_HELD, PATIENCE_S, SETTLE_S
+from app.herd.settings import LEASE_S, MAX_HELD, PATIENCE_S, SETTLE_S
 from app.peers.errors import Reason
 from app.peers.messages import BadMessage, PeerMessage, parse_message
 from tests.app.herd.network import DIGEST, MIB, NAMES, Listener, Network, ask, report
@@ -77,9 +77,9 @@ def test_held_requests_are_limited() -> None:
     it = network.nodes["a"].server
     it.answer("ParentRequest", ask("a").to_json(), network.members["a"].local().host)
     request = ("ParentRequest", ask("b", hold_ms=2000).to_json(), network.members["b"].local().host)
-    waiting = [gevent.spawn(it.answer, *request) for _ in range(MOST_HELD + 10)]
-    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MOST_HELD:]
-    assert {type(parse_message(each.get(), Advice)) for each in waiting[MOST_HELD:]} == {AskAgain}
+    waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_HELD + 10)]
+    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_HELD:]
+    assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_HELD:]} == {AskAgain}
     gevent.killall(waiting)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 import gevent
 import pytest
 
-from app.content.growth import Growth
+from app.content.growth import GrowthWatcher
 from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, Report, RootIs, UseParent, UseRegistry
 from app.herd.reporter import Reported, Reporter
 from app.herd.share import Share, Sharing
@@ -48,7 +48,7 @@ class Bench(Pulling):
     def __init__(self) -> None:
         super().__init__()
         self.coordinator = it = Coordinator()
-        self.reporter = Reporter(self.store, self.pulls, self.roots, Growth(), it, it, self.clock)
+        self.reporter = Reporter(self.store, self.pulls, self.roots, GrowthWatcher(), it, it, self.clock)
         self.sharing = Sharing(it, it, self.roots, self.reporter, self.clock, self.metrics)
 
     def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, *, in_chunks: bool = False) -> Share:

@@ -242,7 +242,7 @@ def test_leaving_node(tmp_path: Path) -> None:
         assert first.node.not_ready() == "starting or stopping"
         # the second node has forgotten the first one, which would return with a new gossip name
         assert len(second.node.peers.idle) == 0
-        assert second.node.peers.health.state(first.name) is PeerState.WELL
+        assert second.node.peers.health.state(first.name) is PeerState.HEALTHY
 
 
 def test_node_that_was_not_started(tmp_path: Path) -> None:
@@ -288,7 +288,7 @@ def test_sharing_needs_containerds_files(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(("option", "holders"), [({}, 3), ({"upload_rate": "25MB"}, 1)])
 def test_limited_uploads(tmp_path: Path, option: dict[str, str], holders: int) -> None:
     """If nodes limit their uploads, each download comes from one holder at a time."""
-    assert make_node(tmp_path, 1, **option)._peer_source.bodies.most_parallel == holders
+    assert make_node(tmp_path, 1, **option)._peer_source.bodies.max_parallel == holders
 
 
 def test_single_node_is_ready(tmp_path: Path) -> None:

@@ -358,7 +358,7 @@ def test_old_connection_is_not_used() -> None:
     client.close()
 
 
-@pytest.mark.parametrize(("limits", "kept"), [({"most_idle": 2}, 2), ({}, 3)])
+@pytest.mark.parametrize(("limits", "kept"), [({"max_idle": 2}, 2), ({}, 3)])
 def test_idle_connections_are_limited(limits: dict[str, int], kept: int) -> None:
     """Above the limit, the connection that has been idle for the longest time is closed."""
     client = Peers("node-x", Access((), float), idle_s=LONG, **limits)

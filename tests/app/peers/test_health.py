@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest
-from app.peers.health import SILENT_S, PeerHealth, PeerState
+from app.peers.health import UNRESPONSIVE_TIMEOUT_S, PeerHealth, PeerState
 from gossip.membership import Member, MemberState
 from tests.fake_clock import FakeClock
 
@@ -27,7 +27,7 @@ def health(clock: FakeClock) -> PeerHealth:
 def rest_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
     """Return for how many seconds from now the peer is avoided, in steps of 0.25 s."""
     started = clock.now
-    while health.state(name) is not PeerState.WELL:
+    while health.state(name) is not PeerState.HEALTHY:
         clock.now += 0.25
     rested, clock.now = clock.now - started, started
     return rested
@@ -35,7 +35,7 @@ def rest_s(health: PeerHealth, clock: FakeClock, name: str) -> float:
 
 def test_an_unknown_peer_is_healthy(health: PeerHealth) -> None:
     """An unknown peer counts as healthy."""
-    assert health.state("a") is PeerState.WELL
+    assert health.state("a") is PeerState.HEALTHY
     assert health.latency_s("a") is None
     assert health.in_flight("a") == 0
     assert "a" not in health.excluded(DIGEST)
@@ -79,18 +79,18 @@ def test_back_off(health: PeerHealth, clock: FakeClock) -> None:
     assert rests == [2, 4, 8, 16, 32, 60, 60]
     health.delivered("a")
     health.failed("a")
-    assert (rest_s(health, clock, "a"), health.state("b")) == (2, PeerState.WELL)
+    assert (rest_s(health, clock, "a"), health.state("b")) == (2, PeerState.HEALTHY)
 
 
 def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
     """A peer is silent after 20 s without a body, however many requests have waited. Heads don't help it."""
-    for _ in range(int(SILENT_S)):
-        assert health.state("a") is not PeerState.SILENT
+    for _ in range(int(UNRESPONSIVE_TIMEOUT_S)):
+        assert health.state("a") is not PeerState.UNRESPONSIVE
         clock.now += 1
         for _ in range(3):
             health.answered("a", 0.001)
             health.failed("a", 1.0)
-    assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.SILENT, 60)
+    assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.UNRESPONSIVE, 60)
     clock.now += 121
     health.failed("a", 1.0)
     assert (health.state("a"), health.silent_s("a")) == (PeerState.FAILING, 1)
@@ -101,7 +101,7 @@ def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool
     """A peer is silent if a later connection fails too, unless its bodies arrive. Any response ends that."""
     if is_delivering:
         health.delivered("a")
-    for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.SILENT:
+    for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.UNRESPONSIVE:
         asked_at, clock.now = clock.now, clock.now + 0.25
         health.unanswered("a", asked_at, is_connected=False)
         health.unanswered("a", asked_at, is_connected=False)
@@ -137,7 +137,7 @@ def test_forget(health: PeerHealth) -> None:
     """When a member leaves, everything about it is forgotten."""
     health.failed("a")
     health.forget("a")
-    assert health.state("a") is PeerState.WELL
+    assert health.state("a") is PeerState.HEALTHY
     health.forget("a")
 
 
@@ -148,9 +148,9 @@ def test_limited_number_of_peers(health: PeerHealth) -> None:
     for number in range(20_000):
         health.failed(f"made-up-{number}")
         health.gave_wrong_bytes(f"made-up-{number}", DIGEST)
-    assert health.state("first") is PeerState.WELL
+    assert health.state("first") is PeerState.HEALTHY
     assert "first" not in health.excluded(DIGEST)
-    assert health.state("made-up-19999") is not PeerState.WELL
+    assert health.state("made-up-19999") is not PeerState.HEALTHY
 
 
 def test_load(health: PeerHealth, clock: FakeClock) -> None:
@@ -178,10 +178,10 @@ def test_rank_by_zone_transfers_load_and_latency(health: PeerHealth) -> None:
     health.reported_load("loaded", 1)
     health.began("busy")
     health.failed("resting")
-    names = ("busy", "loaded", "slow", "well", "resting")
+    names = ("busy", "loaded", "slow", "healthy", "resting")
     members = [member("far", "there"), *map(member, names)]
     order = [each.name for each in health.rank(members, "here", Random(1))]
-    assert order == ["well", "slow", "loaded", "busy", "far", "resting"]
+    assert order == ["healthy", "slow", "loaded", "busy", "far", "resting"]
 
 
 @given(st.lists(st.sampled_from("abcdefgh"), unique=True), st.sets(st.sampled_from("abcdefgh")), st.integers(0, 9))

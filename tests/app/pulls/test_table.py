@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.oci.key import Digest, Key, Tag, parse_image_name
-from app.pulls.record import Ending, Origin, Part, Why
+from app.pulls.record import FallbackReason, Origin, Part, PullOutcome
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
@@ -33,11 +33,11 @@ def test_a_whole_pull(scene: PullScene) -> None:
     scene.request(FIRST, 4 * MB)  # the peer's body has ended, and the rest comes from the registry
     scene.grow(SECOND, 2 * MB)
     scene.wait(1)
-    assert (pull.missing, pull.ending) == (24 * MB, None)
+    assert (pull.missing, pull.outcome) == (24 * MB, None)
     for layer in IMAGE.layers:
         scene.commit(layer)
     scene.wait(3)
-    assert (scene.pulls.running, list(scene.pulls.finished), pull.ending) == ([], [pull], Ending.DONE)
+    assert (scene.pulls.running, list(scene.pulls.finished), pull.outcome) == ([], [pull], PullOutcome.DONE)
     assert (pull.name, pull.index, pull.manifest) == (f"{REGISTRY}/app:v1", image.digest, IMAGE.digest)
     part = pull.parts[FIRST.digest]
     assert (part.from_peers, part.from_registry, part.complete_at) == (4 * MB, 6 * MB, pytest.approx(101))
@@ -53,7 +53,7 @@ def test_log_line_and_duration(scene: PullScene) -> None:
     first, second, third = (pull.parts[layer.digest] for layer in IMAGE.layers)
     first.origin, first.senders, first.waited_s = Origin.PEERS, {"tiny": 10, "fast": 10 * MB}, {"tiny": 0.1, "fast": 3}
     second.origin, second.senders, second.waited_s = Origin.PEERS, {"slow": 4 * MB}, {"slow": 2}
-    second.failovers, third.why = 1, Why.BUSY
+    second.failovers, third.fallback_reason = 1, FallbackReason.BUSY
     with capture_logs() as logs:
         scene.wait(7)
         assert pull.seconds(scene.clock()) == pytest.approx(7)
@@ -74,7 +74,7 @@ def test_log_line_and_duration(scene: PullScene) -> None:
         "from_registry": pull.received - 20 * MB,
         "slowest_peer": "slow",
         "failovers": 1,
-        "why_registry": "busy",
+        "fallback_reasons": "busy",
     }
     assert scene.count("rykte_pull_duration_seconds_sum", source="peers") == pytest.approx(7)
 
@@ -82,7 +82,7 @@ def test_log_line_and_duration(scene: PullScene) -> None:
 def test_excluded_content(scene: PullScene) -> None:
     """The record knows that the configuration leaves a part to the registry."""
     scene.requested(query(Kind.MANIFEST, IMAGE.digest, registry="private.test"))
-    assert scene.pulls.running[0].parts[IMAGE.digest].why is Why.NOT_SHARED
+    assert scene.pulls.running[0].parts[IMAGE.digest].fallback_reason is FallbackReason.NOT_SHARED
 
 
 @pytest.mark.parametrize("image", [IMAGE, build_index({"linux/amd64": IMAGE})], ids=["manifest", "index"])
@@ -101,7 +101,11 @@ def test_a_pull_without_the_mirror(scene: PullScene, image: TestImage) -> None:
         size,
         size,
     )
-    assert [part.why for part in pull.parts.values() if part.is_layer] == [None, Why.UNSEEN, Why.UNSEEN]
+    assert [part.fallback_reason for part in pull.parts.values() if part.is_layer] == [
+        None,
+        FallbackReason.UNSEEN,
+        FallbackReason.UNSEEN,
+    ]
 
 
 def test_a_layer_without_a_request(scene: PullScene) -> None:
@@ -110,7 +114,10 @@ def test_a_layer_without_a_request(scene: PullScene) -> None:
     before = scene.metrics.traffic().from_registries
     scene.grow(FIRST, 0)
     scene.commit(FIRST)
-    assert (pull.parts[FIRST.digest].why, scene.metrics.traffic().from_registries - before) == (Why.UNSEEN, 10 * MB)
+    assert (pull.parts[FIRST.digest].fallback_reason, scene.metrics.traffic().from_registries - before) == (
+        FallbackReason.UNSEEN,
+        10 * MB,
+    )
     assert not scene.pulls.runs
 
 
@@ -119,7 +126,7 @@ def test_another_client_at_the_registry(scene: PullScene) -> None:
     pull = scene.begin()
     scene.requested(replace(query(Kind.BLOB, SECOND.digest), client=Client()))
     scene.wait(3)
-    assert (pull.ending, pull.parts[SECOND.digest].from_registry, pull.missing) == (Ending.DONE, 10 * MB, 0)
+    assert (pull.outcome, pull.parts[SECOND.digest].from_registry, pull.missing) == (PullOutcome.DONE, 10 * MB, 0)
 
 
 @pytest.mark.parametrize("stores_layers", [False, True])
@@ -134,11 +141,15 @@ def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers:
     scene.wait(400)
     for layer in (SECOND, THIRD) if stores_layers else ():
         scene.pulls.arrived(scene.store.put_blob(layer.content))
-    assert pull.ending is None
+    assert pull.outcome is None
     scene.store.put_name(f"{REGISTRY}/app:v1", image.target)
     scene.wait(3)
-    assert (pull.ending, scene.metrics.traffic().from_registries - before) == (Ending.DONE, 20 * MB)
-    assert [part.why for part in pull.parts.values() if part.is_layer] == [None, Why.SNAPSHOTTER, Why.SNAPSHOTTER]
+    assert (pull.outcome, scene.metrics.traffic().from_registries - before) == (PullOutcome.DONE, 20 * MB)
+    assert [part.fallback_reason for part in pull.parts.values() if part.is_layer] == [
+        None,
+        FallbackReason.SNAPSHOTTER,
+        FallbackReason.SNAPSHOTTER,
+    ]
     assert pull.seconds(scene.clock()) == pytest.approx(400, abs=1)
     assert not scene.pulls.runs  # nothing was measured, so the registry's speed stays unknown
 
@@ -150,7 +161,7 @@ def test_a_remote_snapshotter_fails(scene: PullScene) -> None:
     scene.wait(10)
     scene.cancel()
     scene.wait(0.2)
-    assert (pull.ending, pull.from_registry < MB) == (Ending.FAILED, True)
+    assert (pull.outcome, pull.from_registry < MB) == (PullOutcome.FAILED, True)
 
 
 def test_ambiguous_tags_give_no_name(scene: PullScene) -> None:
@@ -176,10 +187,10 @@ def test_a_pull_waits_for_its_slots(scene: PullScene) -> None:
     pull = scene.begin()
     scene.request(FIRST)
     scene.wait(100)
-    assert pull.ending is None
+    assert pull.outcome is None
     scene.cancel()
     scene.wait(0.2)
-    assert pull.ending is Ending.FAILED
+    assert pull.outcome is PullOutcome.FAILED
 
 
 def test_unpacked_layers_are_not_missing(scene: PullScene) -> None:
@@ -191,7 +202,7 @@ def test_unpacked_layers_are_not_missing(scene: PullScene) -> None:
     assert pull.missing == 10 * MB
     scene.commit(THIRD)
     scene.wait(3)
-    assert pull.ending is Ending.DONE
+    assert pull.outcome is PullOutcome.DONE
 
 
 def test_first_layer_may_come_last(scene: PullScene) -> None:
@@ -228,25 +239,27 @@ def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: 
     """Each attempt has its own record. It has no deadline if the registry has refused what was handed back to it."""
     first = scene.begin(image)
     scene.request(FIRST)
-    first.parts[FIRST.digest].why = Why.DEADLINE if "handed back" in end else None
+    first.parts[FIRST.digest].fallback_reason = FallbackReason.DEADLINE if "handed back" in end else None
     scene.grow(FIRST, 0 if "refused" in end else MB)
     scene.wait(0.2)
     scene.cancel()
     scene.wait(pause_s)
     second = scene.begin(image)
-    assert (first.ending, scene.pulls.running, second.needs_peers) == (Ending.FAILED, [second], "refused" in end)
+    assert (first.outcome, scene.pulls.running, second.needs_peers) == (PullOutcome.FAILED, [second], "refused" in end)
 
 
-@pytest.mark.parametrize("why", list(Why))
+@pytest.mark.parametrize("why", list(FallbackReason))
 @pytest.mark.parametrize("pause_s", [0, 10])
-def test_a_holder_may_have_had_it(scene: PullScene, why: Why, pause_s: float) -> None:
+def test_a_holder_may_have_had_it(scene: PullScene, why: FallbackReason, pause_s: float) -> None:
     """If the registry refuses a layer for which holders were given up, the next attempt is patient with them."""
     first = scene.begin()
     scene.request(FIRST)
-    first.parts[FIRST.digest].why = why
+    first.parts[FIRST.digest].fallback_reason = why
     scene.cancel()
     scene.wait(pause_s)
-    assert scene.begin().needs_peers == (why in (Why.DEADLINE, Why.PEERS_FAILED, Why.BUSY))
+    assert scene.begin().needs_peers == (
+        why in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
+    )
 
 
 def test_a_run(scene: PullScene) -> None:

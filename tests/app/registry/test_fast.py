@@ -13,7 +13,7 @@ from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
-from app.registry.record import Recorder
+from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
@@ -59,7 +59,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
     metrics = Metrics()
     store = FakeStore()
     store.put_image("docker.io/library/nginx:1.27", IMAGE)
-    recorder = Recorder(metrics, ["docker.io"])
+    recorder = RequestRecorder(metrics, ["docker.io"])
     settings = {
         "default_registry": "docker.io",
         "exclusion": lambda key, _: "private" if key.registry == "private.io" else None,

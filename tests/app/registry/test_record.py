@@ -1,4 +1,4 @@
-"""Tests the labels with which requests are counted, and that `Later` lets other greenlets run first."""
+"""Tests the labels with which requests are counted, and that `DeferredCalls` lets other greenlets run first."""
 
 from dataclasses import replace
 from functools import partial
@@ -9,7 +9,7 @@ import pytest
 
 from app.content.values import Descriptor
 from app.oci.key import Digest
-from app.registry.record import Later, Record, RecordedBody, Recorder
+from app.registry.record import DeferredCalls, RecordedBody, RequestRecord, RequestRecorder
 from app.source import Content
 from app.telemetry.metrics import Metrics
 from tests.fake_peers import query_for
@@ -21,7 +21,7 @@ HIT = {"kind": "blob", "outcome": "hit", "source": "peer"}
 def test_other_greenlets_run_first() -> None:
     """Greenlets that are ready run before postponed calls, which keep their order."""
     made = list[str]()
-    later = Later()
+    later = DeferredCalls()
     for name in ("first", "second"):
         later(partial(made.append, name))
     gevent.spawn(made.append, "other")
@@ -39,7 +39,7 @@ def test_other_greenlets_run_first() -> None:
 def test_a_postponed_call_fails() -> None:
     """If one of the postponed calls fails, the others are made all the same."""
     made = list[str]()
-    later = Later()
+    later = DeferredCalls()
     for call in (partial(made.append, "first"), partial(int, "no number"), partial(made.append, "third")):
         later(call)
     with gevent.Timeout(LONG):
@@ -50,7 +50,7 @@ def test_a_postponed_call_fails() -> None:
 
 def test_limited_number_of_labels() -> None:
     """A registry has its own label if it is configured, or among the first ones with a hit. The rest share `other`."""
-    recorder = Recorder(metrics := Metrics(), ["docker.io"])
+    recorder = RequestRecorder(metrics := Metrics(), ["docker.io"])
     assert recorder.label("docker.io", "miss") == "docker.io"
     assert recorder.label("quay.io", "miss") == "other"
     assert recorder.label("quay.io", "hit") == "other"  # until Prometheus has seen its time series at 0
@@ -79,7 +79,7 @@ def test_counters_move_with_a_body() -> None:
 
     body = SimpleNamespace(sent=0, send_to=send_to, close=lambda: None)
     content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: body)
-    recorded = RecordedBody(body, Record(Recorder(metrics, []), query, "GET", ("local", content)))
+    recorded = RecordedBody(body, RequestRecord(RequestRecorder(metrics, []), query, "GET", ("local", content)))
     recorded.send_to(None)
     recorded.close()
     assert [*seen, metrics.traffic().to_peers] == [1, 3, 5]
@@ -91,6 +91,8 @@ def test_empty_response_is_no_hit(peers: tuple[str, ...], outcome: str) -> None:
     """A response that ends before any peer is found counts as refused, since the client will repeat its request."""
     metrics, query = Metrics(), query_for(b"layer")
     content = Content(Descriptor(Digest.of(b"layer"), 5, ""), lambda _span: pytest.fail("opened"), peers=lambda: peers)
-    Record(Recorder(metrics, [query.key.registry]), query, "GET", ("peer", content)).close(problem="ended early")
+    RequestRecord(RequestRecorder(metrics, [query.key.registry]), query, "GET", ("peer", content)).close(
+        problem="ended early"
+    )
     labels = {"registry": query.key.registry, "kind": "blob", "source": "peer", "outcome": outcome}
     assert metrics.registry.get_sample_value("rykte_mirror_requests_total", labels) == 1

@@ -19,7 +19,7 @@ from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.registry.content import ContentHandler
 from app.registry.probes import EXAMINATION
-from app.registry.record import Recorder
+from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
 from app.telemetry.metrics import Metrics
@@ -126,7 +126,7 @@ class Registry:
         examine: Callable[[], Mapping[str, Any]] = dict,
     ) -> FlaskClient:
         self.store.put_image(NAME, self.image, updated_at=1700000000.25)
-        recorder = Recorder(self.metrics, ["docker.io"])
+        recorder = RequestRecorder(self.metrics, ["docker.io"])
         rule = self.tag_rule or make_tag_rule(self.store)
         verifier = Verifier(self.store, self.metrics)
         handler = ContentHandler(

@@ -14,7 +14,7 @@ from app.oci.key import Digest
 from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
-from app.transfer.uploads import BUSY_BODIES, LEAST_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
+from app.transfer.uploads import BUSY_BODIES, MIN_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
 from tests.app.registry.test_views import Registry
 from tests.fake_store import MemoryBlob
 
@@ -33,7 +33,7 @@ def body(content: bytes) -> Body:
 
 def uploads(slots: float = 0, **more: Any) -> Uploads:
     """Return an `Uploads` with metrics of its own, and the rate that gives this number of slots."""
-    return Uploads(Metrics(), int(slots * LEAST_SHARE_BYTES_PER_S), **more)
+    return Uploads(Metrics(), int(slots * MIN_SHARE_BYTES_PER_S), **more)
 
 
 def start(given: Uploads, content: bytes, times: int = 1) -> list[Body]:
@@ -183,7 +183,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
 def test_no_free_slot() -> None:
     """If no slot is free, other mirrors get a 503 for a large body, but not for HEAD. Local clients are served."""
     registry = Registry()
-    registry.uploads = given = Uploads(registry.metrics, LEAST_SHARE_BYTES_PER_S, wait_s=0.0)
+    registry.uploads = given = Uploads(registry.metrics, MIN_SHARE_BYTES_PER_S, wait_s=0.0)
     registry.store.put_blob(LARGE)
     client = registry.client()
     held = client.get(PATH, headers=MIRROR, buffered=False)

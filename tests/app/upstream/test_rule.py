@@ -11,7 +11,7 @@ from app.content.values import Image
 from app.oci.key import Key, parse_image_name
 from app.source import Client, Kind, Query
 from app.upstream.result import CheckResult
-from app.upstream.rule import Choice
+from app.upstream.rule import TagRoute
 from tests.fake_store import FakeStore
 from tests.fake_upstream import NO_TAG, FakeUpstream, make_tag_rule
 from tests.images import TestImage, build_image
@@ -31,10 +31,10 @@ class Bench:
         self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
         self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, is_open=is_open)
 
-    def attempt(self, tag: Key = TAG) -> Choice:
+    def attempt(self, tag: Key = TAG) -> TagRoute:
         """Request the tag, as containerd does."""
         choice = self.rule.choose(tag)
-        if choice is Choice.REGISTRY:
+        if choice is TagRoute.REGISTRY:
             self.rule.not_found(Query(Kind.MANIFEST, tag, begins_pull=True))
         else:
             self.rule.resolved(tag, choice, OLD.digest, 50.0)
@@ -66,9 +66,9 @@ def make() -> Iterator[Make]:
 
 
 @pytest.mark.parametrize(
-    ("fixed", "choice"), [(".", Choice.FIRST), ("nginx:m", Choice.FIRST), ("v[0-9]", Choice.REGISTRY)]
+    ("fixed", "choice"), [(".", TagRoute.FIRST), ("nginx:m", TagRoute.FIRST), ("v[0-9]", TagRoute.REGISTRY)]
 )
-def test_fixed_tags(make: Make, fixed: str, choice: Choice) -> None:
+def test_fixed_tags(make: Make, fixed: str, choice: TagRoute) -> None:
     """The cluster resolves fixed tags, and the registry all others, even if this node has them."""
     bench = make(fixed)
     assert bench.rule.predict(TAG, is_held=True)[0] is bench.attempt() is choice
@@ -80,13 +80,13 @@ def test_an_outage(make: Make) -> None:
     bench = make()
     bench.upstream.go_down(UNHELD)
     with capture_logs() as lines:
-        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [Choice.LATEST, Choice.REGISTRY]
+        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [TagRoute.LATEST, TagRoute.REGISTRY]
     assert [line["confirmed_s_ago"] for line in lines] == [50]
 
 
 @pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
-@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, Choice.REGISTRY), ("nginx", Choice.LATEST)])
-def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: Choice) -> None:
+@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, TagRoute.REGISTRY), ("nginx", TagRoute.LATEST)])
+def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: TagRoute) -> None:
     """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
     bench, choices = make(fallback=fallback), []
     bench.upstream.result = result
@@ -95,7 +95,7 @@ def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: C
         choices.append(bench.attempt())
         assert predicted is choices[-1]
         bench.wait()
-    assert choices == [Choice.REGISTRY, second, Choice.REGISTRY]
+    assert choices == [TagRoute.REGISTRY, second, TagRoute.REGISTRY]
 
 
 @pytest.mark.parametrize("sign", ["download", "record"])
@@ -103,7 +103,7 @@ def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
     """As long as pulls get a digest, a fallback tag stays with the registry."""
     bench = make(fallback=".")
     for _ in range(3):
-        assert bench.attempt() is Choice.REGISTRY
+        assert bench.attempt() is TagRoute.REGISTRY
         bench.download(NEW) if sign == "download" else bench.record(OLD)
         bench.wait()
 
@@ -113,7 +113,7 @@ def test_a_build_never_looks_failed(make: Make) -> None:
     bench = make(fallback=".")
     bench.upstream.result = CheckResult.UNKNOWN
     for _ in range(3):
-        assert bench.rule.choose(TAG) is Choice.REGISTRY
+        assert bench.rule.choose(TAG) is TagRoute.REGISTRY
         bench.rule.not_found(Query(Kind.MANIFEST, TAG, client=Client(is_builder=True), begins_pull=True))
         bench.wait()
 
@@ -122,13 +122,13 @@ def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
     """If no node has what a fixed tag has led to, the registry is asked first for a while."""
     bench = make(".")
     bench.upstream.result = CheckResult.LACKS
-    assert bench.attempt() is Choice.FIRST
+    assert bench.attempt() is TagRoute.FIRST
     bench.rule.not_found(bench.download(OLD))
-    assert bench.attempt() is Choice.REGISTRY
+    assert bench.attempt() is TagRoute.REGISTRY
     bench.wait()
-    assert [bench.attempt(), bench.attempt(UNHELD)] == [Choice.LATEST, Choice.FIRST]
+    assert [bench.attempt(), bench.attempt(UNHELD)] == [TagRoute.LATEST, TagRoute.FIRST]
     bench.wait(600)
-    assert bench.attempt() is Choice.FIRST
+    assert bench.attempt() is TagRoute.FIRST
 
 
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
@@ -173,7 +173,7 @@ def test_the_cluster_passes_the_age_on(make: Make) -> None:
     """A pull that the cluster resolves keeps the holder's confirmation."""
     bench = make()
     bench.upstream.go_down(TAG)
-    assert bench.attempt() is Choice.LATEST
+    assert bench.attempt() is TagRoute.LATEST
     bench.wait(5)
     assert bench.record(OLD) == 55
 
@@ -222,12 +222,12 @@ def test_a_fallback_tag_of_many_pods(make: Make) -> None:
     """Each attempt that has failed is repeated by the cluster, and no further one."""
     bench = make(fallback=".")
     bench.upstream.result = CheckResult.LIMITS
-    assert [bench.attempt() for _ in range(3)] == [Choice.REGISTRY] * 3
+    assert [bench.attempt() for _ in range(3)] == [TagRoute.REGISTRY] * 3
     bench.wait()
     for _ in range(3):
-        assert bench.attempt() is Choice.LATEST
+        assert bench.attempt() is TagRoute.LATEST
         assert bench.record(OLD) == 50
-    assert bench.attempt() is Choice.REGISTRY
+    assert bench.attempt() is TagRoute.REGISTRY
 
 
 def test_a_pull_into_another_namespace(make: Make) -> None:
@@ -237,7 +237,7 @@ def test_a_pull_into_another_namespace(make: Make) -> None:
     for name in NAME, "no name":
         bench.rule.recorded_elsewhere(name)
     bench.wait()
-    assert (bench.attempt(), bench.upstream.checked) == (Choice.REGISTRY, [])
+    assert (bench.attempt(), bench.upstream.checked) == (TagRoute.REGISTRY, [])
 
 
 def test_no_fallback_after_a_single_error(make: Make) -> None:
@@ -247,16 +247,16 @@ def test_no_fallback_after_a_single_error(make: Make) -> None:
     bench.attempt()
     bench.wait()
     bench.upstream.result = CheckResult.WORKS
-    assert bench.attempt() is Choice.REGISTRY
+    assert bench.attempt() is TagRoute.REGISTRY
 
 
 def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     """A host in capitals has tags of its own, and the same help in an outage."""
     bench, other = make(), replace(TAG, registry=TAG.registry.upper())
     bench.upstream.go_down(other)
-    assert bench.rule.choose(other) is Choice.REGISTRY
+    assert bench.rule.choose(other) is TagRoute.REGISTRY
     bench.store.put_image(other.image_name, NEW)
-    assert bench.rule.choose(other) is Choice.LATEST
+    assert bench.rule.choose(other) is TagRoute.LATEST
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
 
 

@@ -52,7 +52,7 @@ _PIECE_BYTES = 1 << 20
 _CHUNK_BYTES = 8 << 20
 _SLOTS = 3
 _MAX_SHUFFLED_LAYERS = 8
-_MOST_EARLY_ENDS = 3
+_MAX_EARLY_ENDS = 3
 #: containerd 2 asks the next host if the head of a response takes this long.
 _HEAD_S = 30.0
 #: The time limit of containerd's dialer.
@@ -319,7 +319,7 @@ class Containerd:
                 ending.pop_all()
                 self._idle[address].append(response.connection)
         writer.early_ends += writer.received < stop
-        if writer.early_ends > _MOST_EARLY_ENDS:
+        if writer.early_ends > _MAX_EARLY_ENDS:
             raise PullFailed(f"{writer.early_ends} bodies of {blob.digest} have ended at byte {writer.received}")
         return writer.received == stop < blob.size
 

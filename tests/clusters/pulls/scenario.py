@@ -225,11 +225,11 @@ class Outcome:
         scenario, problems = self.scenario, [*self._failures(without), *self._delays(without)]
         # Hosts that share no downloads, or wait for upload slots, are slower.
         is_limited = bool({"herd", "upload_rate"} & scenario.hosts[0].options.keys())
-        most_s = scenario.healed_s + (
+        max_s = scenario.healed_s + (
             scenario.slowest_s + 15 if scenario.troubles or is_limited else 2 * scenario.fastest_s + 3
         )
-        if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > most_s:
-            problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {most_s:.1f} s")
+        if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > max_s:
+            problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {max_s:.1f} s")
         shares = "herd" not in scenario.hosts[0].options
         # Manifests and configs are not in `size`, and may come from the registry more than once.
         if shares and not scenario.troubles and self.copies > 1.05 + 50_000 / scenario.size:
@@ -255,9 +255,9 @@ class Outcome:
         for own, _ in pairs:
             has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
             if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
-                most_s = promised_s(max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3))
-                if own.seconds > most_s and not own.failures:
-                    yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {most_s:.1f} s"
+                max_s = promised_s(max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3))
+                if own.seconds > max_s and not own.failures:
+                    yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {max_s:.1f} s"
 
 
 def scenario_of(seed: int) -> Scenario:

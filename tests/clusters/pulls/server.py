@@ -17,7 +17,7 @@ from tests.clusters.pulls.registry import build
 from tests.clusters.pulls.scenario import Outcome, Scenario
 
 #: Ends a run in which the code loops without waiting. A large fleet gets `_HOST_CPU_S` for each host.
-_MOST_CPU_S, _HOST_CPU_S = 120, 5
+_MAX_CPU_S, _HOST_CPU_S = 120, 5
 
 
 def main() -> None:
@@ -29,7 +29,7 @@ def main() -> None:
 
     def run(scenario: Scenario, folder: Path) -> None:
         try:
-            resource.setrlimit(resource.RLIMIT_CPU, (max(_MOST_CPU_S, _HOST_CPU_S * len(scenario.hosts)),) * 2)
+            resource.setrlimit(resource.RLIMIT_CPU, (max(_MAX_CPU_S, _HOST_CPU_S * len(scenario.hosts)),) * 2)
             write((FleetWorld if isinstance(scenario, FleetScenario) else World)(scenario, folder).run())
             os._exit(0)
         finally:

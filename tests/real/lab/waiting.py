@@ -9,9 +9,9 @@ T = TypeVar("T")
 #: All timeouts are multiplied by this, because several tests share the CPU. Timeouts only end tests that hang.
 _SLOWER_THAN_ALONE = 3
 #: No timeout is shorter, because a virtual machine can stand still for ten seconds.
-_SHORTEST_TIMEOUT_S = 30.0
+_MIN_TIMEOUT_S = 30.0
 #: Seconds between two checks. The pause grows with the time waited, since each check takes CPU time from other tests.
-_SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 0.3
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.02, 0.3
 
 
 def eventually(condition: Callable[[], T], timeout_s: float, what: str) -> T:
@@ -22,7 +22,7 @@ def eventually(condition: Callable[[], T], timeout_s: float, what: str) -> T:
 
     The real timeout is three times `timeout_s`, which is for an idle machine, and at least 30 s.
     """
-    timeout_s = max(timeout_s * _SLOWER_THAN_ALONE, _SHORTEST_TIMEOUT_S)
+    timeout_s = max(timeout_s * _SLOWER_THAN_ALONE, _MIN_TIMEOUT_S)
     started = time.monotonic()
     while True:
         waited_s = time.monotonic() - started
@@ -37,4 +37,4 @@ def eventually(condition: Callable[[], T], timeout_s: float, what: str) -> T:
             answer = problem
         if waited_s > timeout_s:
             raise AssertionError(f"not within {timeout_s:g} s: {what} (last answer: {answer!r})")
-        time.sleep(min(max(_SHORTEST_PAUSE_S, waited_s / 10), _LONGEST_PAUSE_S))
+        time.sleep(min(max(_MIN_PAUSE_S, waited_s / 10), _MAX_PAUSE_S))

@@ -1,11 +1,11 @@
-"""The limits of the logbooks. `tests/clusters/test_seeing.py` shows that they outlive their mirrors."""
+"""The limits of the pull histories. `tests/clusters/test_seeing.py` shows that they outlive their mirrors."""
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from app.admin.documents import Traffic, to_json
-from app.admin.logbooks import HOUR_S, MOST_BYTES, Details, Hour, Logbook, Logbooks
+from app.admin.pull_history import HOUR_S, MAX_BYTES, Details, Hour, PullHistories, PullHistory
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from gossip.membership import Member
@@ -17,12 +17,12 @@ _NOON = 1000 * HOUR_S
 
 
 class Bench:
-    """The logbooks of the first of eight nodes. The members in `down` don't respond."""
+    """The pull histories of the first of eight nodes. The members in `down` don't respond."""
 
     def __init__(self) -> None:
         self.clock, self.sent, self.down = FakeClock(), [], set()
         self.clock.now = _NOON
-        self.books = Logbooks(FakeFleet([fake_mirror(number) for number in range(8)]), self._post, self.clock)
+        self.books = PullHistories(FakeFleet([fake_mirror(number) for number in range(8)]), self._post, self.clock)
 
     def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         if member.name in self.down:
@@ -32,7 +32,7 @@ class Bench:
 
     def receive(self, member: str, *hours: tuple[int, int], saved_at: float = _NOON, details: bytes = b"{}") -> None:
         counts = [Hour(at, Traffic.of(count, 0, 0, 0)) for at, count in hours]
-        book = Logbook(member, "node-0", 0, saved_at, False, counts, msgspec.Raw(details))
+        book = PullHistory(member, "node-0", 0, saved_at, False, counts, msgspec.Raw(details))
         self.books.answer("keep", to_json(book), "")
 
     def totals(self) -> dict[str, int]:
@@ -52,7 +52,7 @@ def test_only_changes_are_sent() -> None:
     assert [name in (first, second) for name, _ in bench.sent[2:]] == [True, False]
 
 
-def test_an_idle_mirror_renews_its_logbook() -> None:
+def test_an_idle_mirror_renews_its_pull_history() -> None:
     """Otherwise its neighbours would drop it at once when the mirror ends after an idle day."""
     bench, counts = Bench(), []
     for seconds in (0, HOUR_S - 1, 2):
@@ -64,16 +64,16 @@ def test_an_idle_mirror_renews_its_logbook() -> None:
 
 
 def test_large_pulls_lose_their_parts() -> None:
-    """A logbook fits into a message, and keeps the sums of all pulls."""
+    """A pull history fits into a message, and keeps the sums of all pulls."""
     bench, pulls = Bench(), [fake_pull("node-0", f"app-{number}", 1, layers=127) for number in range(20)]
     bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False)
     bench.books.send()
     body = bench.sent[0][1]
-    assert (len(body) <= MOST_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
+    assert (len(body) <= MAX_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
 
 
 def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:
-    """A running mirror reports its bytes itself. Older hours and logbooks drop out."""
+    """A running mirror reports its bytes itself. Older hours and pull histories drop out."""
     bench = Bench()
     bench.receive("member-1", (_NOON, 7))
     bench.receive("ended", (_NOON - HOUR_S, 1), (_NOON, 20), saved_at=_NOON + 1)
@@ -83,8 +83,8 @@ def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:
         assert bench.totals() == totals
 
 
-def test_the_smallest_logbooks_make_room() -> None:
-    """A mirror that restarts again and again does not push out the logbooks that matter."""
+def test_the_smallest_pull_histories_make_room() -> None:
+    """A mirror that restarts again and again does not push out the pull histories that matter."""
     bench = Bench()
     bench.receive("large", (_NOON, 7))
     for number in range(200):
@@ -92,7 +92,7 @@ def test_the_smallest_logbooks_make_room() -> None:
     assert (bench.totals()["large"], len(bench.totals())) == (7, 64)
 
 
-def test_logbooks_from_the_future() -> None:
+def test_pull_histories_from_the_future() -> None:
     """They would never get old, and so outlive the lock-out of their author and all restarts."""
     bench = Bench()
     with pytest.raises(BadMessage, match="future"):
@@ -102,7 +102,7 @@ def test_logbooks_from_the_future() -> None:
 
 
 def test_only_the_details_in_use_stay_decoded() -> None:
-    """Decoded details take ten times their bytes. A member can make each of its logbooks the latest one in turn."""
+    """Decoded details take ten times their bytes. A member can make each of its histories the latest one in turn."""
     bench, pull = Bench(), fake_pull("node-0", "app", 1, layers=1)
     details = to_json(Details([], [replace(pull, parts=[replace(pull.parts[0], peers=["ab"] * 24_000)])]))
 
@@ -114,8 +114,8 @@ def test_only_the_details_in_use_stay_decoded() -> None:
     assert growth(flood) < 20_000_000
 
 
-def test_invalid_logbooks() -> None:
-    """An invalid logbook is refused, and invalid details count as none."""
+def test_invalid_pull_histories() -> None:
+    """An invalid pull history is refused, and invalid details count as none."""
     bench = Bench()
     for body in (b"", b"{}", b"[" * 50_000):
         with pytest.raises(BadMessage):
@@ -125,9 +125,9 @@ def test_invalid_logbooks() -> None:
 
 
 def test_a_huge_pull_pushes_no_other_out() -> None:
-    """The latest pull alone would fill the logbook. It loses its parts, and the pull before it stays whole."""
+    """The latest pull alone would fill the pull history. It loses its parts, and the pull before it stays whole."""
     bench, huge, usual = Bench(), fake_pull("node-0", "huge", 1, layers=999), fake_pull("node-0", "app", 1)
     bench.books.write(0, [], Details([], [huge, usual]), is_pulling=False)
     bench.books.send()
-    book = msgspec.json.decode(bench.sent[0][1], type=Logbook)
+    book = msgspec.json.decode(bench.sent[0][1], type=PullHistory)
     assert bytes(book.details) == to_json(Details([], [replace(huge, parts=[]), usual]))

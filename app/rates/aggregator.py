@@ -1,13 +1,14 @@
-"""How fast a node would download from a registry if all nodes that are pulling went there: its *pace*. Pure.
+"""How fast a node would download from a registry if all nodes that are pulling went there: its *expected rate*. Pure.
 
-**A pace counts only as far as it has been seen lately.**
+**An expected rate counts only as far as it has been seen lately.**
 
-- While several nodes download from the registry, or have just done so, the pace is what the fastest of them gets.
-- Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a pace only costs traffic,
-  but too low a pace breaks the promise of the deadline.
-- A wrong guess would cost a copy for each node. So one late node tries the registry first, the *scout*. Another one
-  follows only if the scouts get clearly more there than it gets from its peers.
-- A node's own pace is at most its `Intake`.
+- While several nodes download from the registry, or have just done so, the expected rate is what the fastest of them
+  gets.
+- Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a rate only costs traffic,
+  but too low a rate breaks the promise of the deadline.
+- A wrong guess would cost a copy for each node. So one late node tries the registry first, the *canary*. Another one
+  follows only if the canaries get clearly more there than it gets from its peers.
+- A node's own expected rate is at most its `PeakRate`.
 
 All speeds are in bytes per second.
 """
@@ -19,60 +20,61 @@ from itertools import islice
 from math import inf
 
 from app.limited_dict import LimitedDict
-from app.peers.messages import Count, Name, Pauses, PeerMessage
-from app.pulls.record import Run
+from app.peers.messages import Backpressure, Count, Name, PeerMessage
+from app.pulls.record import RateSample
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
-#: The pace while nothing is known. A holder that is much slower than this makes the node try the registry.
-_UNKNOWN_PACE = 10_000_000
-#: A node that pulls reports at this interval, or less often if there are very many; see `Pauses`.
+#: The expected rate while nothing is known. A holder that is much slower than this makes the node try the registry.
+_DEFAULT_RATE = 10_000_000
+#: A node that pulls reports at this interval, or less often if there are very many; see `Backpressure`.
 REPORT_S = 0.4
 #: A run of `_SOLID_BYTES` shows that the registry is at least that fast. Smaller ones count only if there is no other.
 #: Only a *steady* run, which takes `STEADY_S`, shows that it is no faster: a short one consists mostly of round trips.
 _SOLID_BYTES, STEADY_S = 4 * PIECE_BYTES, 2.0
-#: It takes this many slow runs to lower the pace, since one or two nodes may just have slow links.
+#: It takes this many slow runs to lower the expected rate, since one or two nodes may just have slow links.
 _WITNESSES = 3
-#: This many late nodes may follow each scout that is fast enough, and are then scouts too. Each costs up to a copy.
+#: This many late nodes may follow each canary that is fast enough, and are then canaries too. Each costs up to a copy.
 _FOLLOWERS = 3
-#: A scout keeps its place for this long, so that its run is steady by then.
-_SCOUT_S = STEADY_S + 1.0
-#: A steady run remains a witness for this long. Scouts go one after another, so the first may end before the last.
-_WITNESS_TTL_S = _WITNESSES * _SCOUT_S
-#: A scout with less than this share of the pace may have a bad link, or share a full uplink. So nobody follows it, and
-#: it makes room for another node after `_SCOUT_S`.
-MIN_SCOUT_SHARE = 0.25
-#: The intake is measured over this long. It limits the pace for `_INTAKE_KEPT_S`, since a link may be repaired.
-_INTAKE_S, _INTAKE_KEPT_S = 1.0, 3600.0
+#: A canary keeps its place for this long, so that its run is steady by then.
+_CANARY_S = STEADY_S + 1.0
+#: A steady run remains a witness for this long. Canaries go one after another, so the first may end before the last.
+_WITNESS_TTL_S = _WITNESSES * _CANARY_S
+#: A canary with less than this share of the expected rate may have a bad link, or share a full uplink. So nobody
+#: follows it, and it makes room for another node after `_CANARY_S`.
+MIN_CANARY_SHARE = 0.25
+#: The peak rate is measured over this long. It limits the expected rate for `_PEAK_RATE_KEPT_S`, since a link may be
+#: repaired.
+_PEAK_RATE_S, _PEAK_RATE_KEPT_S = 1.0, 3600.0
 #: No report counts for more, so that the sums fit into a message.
 _HIGHEST_SPEED = 10**11
-_MOST_REGISTRIES, _MOST_NODES = 256, 16_384
+_MAX_REGISTRIES, _MAX_NODES = 256, 16_384
 
 
-class Speed(PeerMessage, frozen=True):
+class RegistryRate(PeerMessage, frozen=True):
     """What is known of a registry. 0 means unknown. `nodes` are pulling now, and may report again after `pause_ms`.
 
     `alone`: what one node has lately got. `shared`: what the fastest node gets now, if several are downloading.
-    `is_scout`: the sender may hand late pulls back.
+    `is_canary`: the sender may hand late pulls back.
     """
 
     alone: Count = 0
     shared: Count = 0
     nodes: Count = 0
     pause_ms: Count = 0
-    is_scout: bool = False
+    is_canary: bool = False
 
     @property
-    def pace(self) -> float:
+    def expected_rate(self) -> float:
         """The speed with which a pull is compared."""
-        return self.shared or self.alone or _UNKNOWN_PACE
+        return self.shared or self.alone or _DEFAULT_RATE
 
 
-class SpeedReport(PeerMessage, frozen=True):
+class RateReport(PeerMessage, frozen=True):
     """`node` pulls from `registry`, unless `is_over`. Its latest `run` has got `received` bytes in `run_ms`, or less.
 
-    `known`: what the node has learned from an earlier timekeeper, or as one.
+    `known`: what the node has learned from an earlier aggregator, or as one.
     `unseen`: so many of the `received` bytes may not have arrived yet.
-    `follows_at`: the node is late, and wants to follow scouts that get this speed. 0 if it is not late.
+    `follows_at`: the node is late, and wants to follow canaries that get this speed. 0 if it is not late.
     """
 
     node: Name
@@ -82,7 +84,7 @@ class SpeedReport(PeerMessage, frozen=True):
     run_ms: Count = 0
     is_downloading: bool = False
     is_over: bool = False
-    known: Speed | None = None
+    known: RegistryRate | None = None
     unseen: Count = 0
     follows_at: Count = 0
 
@@ -106,7 +108,7 @@ class _Puller:
 
 
 @dataclass(slots=True)
-class _Scout:
+class _Canary:
     until: float
     speed: float = 0.0  # of the bytes that have surely arrived
 
@@ -115,14 +117,15 @@ class _Scout:
 class _Registry:
     #: The latest runs by node and number: whether each is solid, and its speed.
     runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
-    nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
-    scouts: LimitedDict[str, _Scout] = field(default_factory=lambda: LimitedDict(_MOST_NODES))
+    nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
+    canaries: LimitedDict[str, _Canary] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
     #: The nodes that have last reported a steady run.
     witnesses: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_WITNESSES))
-    #: The results of `count`: the sum of the speeds of all steady runs, `Speed.shared`, and the scouts' speeds.
+    #: The results of `count`: the sum of the speeds of all steady runs, `RegistryRate.shared`, and the canaries'
+    #: speeds.
     together: float = 0.0
     shared: float = 0.0
-    scout_speeds: list[float] = field(default_factory=list)  # sorted
+    canary_speeds: list[float] = field(default_factory=list)  # sorted
     counted_at: float = -inf
 
     @property
@@ -133,7 +136,7 @@ class _Registry:
     def alone(self) -> float:
         return self.best[1]
 
-    def record(self, report: SpeedReport, until: float) -> None:
+    def record(self, report: RateReport, until: float) -> None:
         """Remember the node, and the speed of its run. A slow run counts only at its end.
 
         If other nodes have downloaded meanwhile, the run might have had their bytes too.
@@ -151,44 +154,45 @@ class _Registry:
         elif key in self.runs or self._counts(report, is_solid=is_solid):
             self.runs[key] = is_solid, max(report.speed, min(together, self.alone))
 
-    def _counts(self, report: SpeedReport, *, is_solid: bool) -> bool:
+    def _counts(self, report: RateReport, *, is_solid: bool) -> bool:
         return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
 
-    def admit(self, report: SpeedReport, until: float) -> bool:
-        """Return whether the node is a scout. A late node becomes one if a place is free.
+    def admit(self, report: RateReport, until: float) -> bool:
+        """Return whether the node is a canary. A late node becomes one if a place is free.
 
-        The number of places depends on the node: a scout that gains nothing must not hold up one whose peers are worse.
+        The number of places depends on the node: a canary that gains nothing must not hold up one whose peers are
+        worse.
         """
-        fast_scouts = len(self.scout_speeds) - bisect_left(self.scout_speeds, report.follows_at)
-        if report.follows_at and len(self.scouts) <= _FOLLOWERS * fast_scouts:
-            self.scouts.setdefault(report.node, _Scout(until + _SCOUT_S))
-        if (scout := self.scouts.get(report.node)) is not None and report.run:
-            scout.speed = 1000 * (report.received - report.unseen) / (report.run_ms or inf)
-            if report.speed >= MIN_SCOUT_SHARE * self.alone:
-                scout.until = max(scout.until, until)
-        return scout is not None
+        fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.follows_at)
+        if report.follows_at and len(self.canaries) <= _FOLLOWERS * fast_canaries:
+            self.canaries.setdefault(report.node, _Canary(until + _CANARY_S))
+        if (canary := self.canaries.get(report.node)) is not None and report.run:
+            canary.speed = 1000 * (report.received - report.unseen) / (report.run_ms or inf)
+            if report.speed >= MIN_CANARY_SHARE * self.alone:
+                canary.until = max(canary.until, until)
+        return canary is not None
 
     def count(self, now: float) -> None:
         """Forget the nodes that no longer report, and find out what the others get."""
         self.counted_at = now
-        for table in self.nodes, self.scouts, self.witnesses:
+        for table in self.nodes, self.canaries, self.witnesses:
             for node in [node for node, each in table.items() if each.until < now]:
                 del table[node]
         speeds = [each.speed for each in self.nodes.values() if each.speed]
         seen = [each.speed for each in self.witnesses.values()]
         self.together, self.shared = sum(speeds), max(speeds + seen) if speeds and len(seen) == _WITNESSES else 0.0
-        self.scout_speeds = sorted(each.speed for each in self.scouts.values())
+        self.canary_speeds = sorted(each.speed for each in self.canaries.values())
 
 
-class Speeds:
-    """The speeds of the registries, as the timekeeper sees them. The size is limited, whatever other nodes send."""
+class RateAggregator:
+    """The speeds of the registries, as the aggregator sees them. The size is limited, whatever other nodes send."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MOST_REGISTRIES, lambda each: each.alone > 0)
-        self._pauses = Pauses()
+        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MAX_REGISTRIES, lambda each: each.alone > 0)
+        self._pauses = Backpressure()
 
-    def report(self, report: SpeedReport) -> Speed:
+    def report(self, report: RateReport) -> RegistryRate:
         """Record a node's report, and return what is known now."""
         now = self._clock()
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
@@ -199,26 +203,26 @@ class Speeds:
             known.count(now)
         self._make_room()
         known.record(report, now + 2 * pause_s)
-        is_scout = known.admit(report, now + 2 * pause_s)
+        is_canary = known.admit(report, now + 2 * pause_s)
         nodes, pause_ms = len(known.nodes), int(1000 * pause_s)
-        return Speed(int(known.alone), int(known.shared), nodes, pause_ms, is_scout)
+        return RegistryRate(int(known.alone), int(known.shared), nodes, pause_ms, is_canary)
 
     def _make_room(self) -> None:
-        """Keep `_MOST_NODES` for all registries together. Those without new reports never forget their nodes."""
-        tables = [table for each in self._registries.values() for table in (each.nodes, each.scouts) if table]
-        excess = sum(map(len, tables)) - _MOST_NODES
+        """Keep `_MAX_NODES` for all registries together. Those without new reports never forget their nodes."""
+        tables = [table for each in self._registries.values() for table in (each.nodes, each.canaries) if table]
+        excess = sum(map(len, tables)) - _MAX_NODES
         for table in tables:
             while excess > 0 and table:
                 table.popitem(last=False)
                 excess -= 1
 
-    def known(self, most: int) -> Iterator[tuple[str, Speed]]:
+    def known(self, maximum: int) -> Iterator[tuple[str, RegistryRate]]:
         """Yield the measured registries that were used last, with their speeds."""
         latest = reversed(self._registries.items())
-        return islice(((name, Speed(int(each.alone))) for name, each in latest if each.alone), most)
+        return islice(((name, RegistryRate(int(each.alone))) for name, each in latest if each.alone), maximum)
 
 
-class Intake:
+class PeakRate:
     """The highest speed at which this node has ever received bytes, from peers and registries together.
 
     It shows what the node can take only after a steady run from the registry: until then, the peers may have been slow.
@@ -227,21 +231,21 @@ class Intake:
     def __init__(self) -> None:
         self._highest = 0.0
         self._began_at, self._received = -inf, 0
-        self._tried_at: LimitedDict[str, float] = LimitedDict(_MOST_REGISTRIES)
+        self._tried_at: LimitedDict[str, float] = LimitedDict(_MAX_REGISTRIES)
 
     def measure(self, now: float, received: int) -> None:
         """Call this several times a second while the node pulls. `received`: the bytes of all its pulls so far."""
-        if (passed_s := now - self._began_at) >= _INTAKE_S:
+        if (passed_s := now - self._began_at) >= _PEAK_RATE_S:
             unseen = DOWNLOAD_SLOTS * PIECE_BYTES  # containerd may not have written them yet
             self._highest = max(self._highest, (received - self._received + unseen) / passed_s)
             self._began_at, self._received = now, received
 
-    def tried(self, registry: str, run: Run) -> None:
+    def tried(self, registry: str, run: RateSample) -> None:
         """Record a run from the registry. One that has hardly got bytes shows an outage, not a slow node."""
         if run.seen_at - run.began_at >= STEADY_S and run.received >= _SOLID_BYTES:
             self._tried_at[registry] = run.seen_at
 
     def limit(self, registry: str, now: float) -> float:
-        """Return the highest pace that this node can have. Infinite if that is not known."""
-        is_known = self._highest > 0 and now - self._tried_at.get(registry, -inf) < _INTAKE_KEPT_S
+        """Return the highest expected rate that this node can have. Infinite if that is not known."""
+        is_known = self._highest > 0 and now - self._tried_at.get(registry, -inf) < _PEAK_RATE_KEPT_S
         return self._highest if is_known else inf

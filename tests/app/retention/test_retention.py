@@ -1,4 +1,4 @@
-"""When the keeper links layers, and which. tests/real/test_keeping.py shows what containerd does with the links."""
+"""When layers are linked, and which. tests/real/test_keeping.py shows what containerd does with the links."""
 
 import re
 from collections.abc import Callable, Collection, Iterator
@@ -13,8 +13,8 @@ from app.content.containerd.api import Links
 from app.content.values import Disk, NotFound, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
-from app.pulls.keeper import MAX_LINKS, MOST_LAYERS, Keeper
 from app.pulls.table import Pulls
+from app.retention.retention import MAX_LAYERS, MAX_LINKS, LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from tests.fake_clock import FakeClock
@@ -91,7 +91,7 @@ class FakeApi:
 
 
 class Scene:
-    """A keeper, and a containerd whose steps the test makes."""
+    """A retention, and a containerd whose steps the test makes."""
 
     def __init__(self) -> None:
         self.store, self.clock = StoreOnDisk(), FakeClock()
@@ -101,23 +101,23 @@ class Scene:
 
     def restart(self, admission: Admission, *, is_on: bool = True) -> None:
         self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1))
-        self.keeper = Keeper(
+        self.retention = LayerRetention(
             *(self.api, self.store, self.pulls, admission, self.clock),
             is_on=is_on,
             min_free_percent=25,
             spareness=lambda layer: (self.holders.get(layer, 0), 0),
         )
         for digest in self.store.contents:
-            self.keeper.arrived(digest)
-        self.keeper.catch_up()
+            self.retention.arrived(digest)
+        self.retention.catch_up()
 
     def request(self, kind: Kind, digest: Digest) -> None:
         query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))
         self.pulls.requested(query)
-        self.keeper.requested(query)
+        self.retention.requested(query)
 
     def store_manifest(self, image: TestImage = IMAGE) -> None:
-        self.keeper.arrived(self.store.put_blob(image.blobs[image.digest].content))
+        self.retention.arrived(self.store.put_blob(image.blobs[image.digest].content))
 
     def record(self, *linked: Digest, image: TestImage = IMAGE) -> None:
         self.api.records[image.digest] = Links(frozenset(linked), frozenset(), frozenset({SOURCE}))
@@ -140,7 +140,7 @@ class Scene:
             self.pulls.arrived(digest)
         self.clock.now += 10
         self.pulls.look()
-        self.keeper.catch_up()
+        self.retention.catch_up()
         return image
 
     def has(self, *images: TestImage) -> list[bool]:
@@ -150,7 +150,7 @@ class Scene:
         """Make the steps of an attempt that finds the manifest's file, but no record, up to its first download."""
         resolve = Query(Kind.MANIFEST, Key(*SOURCE, IMAGE.digest))
         self.pulls.requested(resolve)
-        self.keeper.requested(resolve)
+        self.retention.requested(resolve)
         self.record(IMAGE.config.digest)
         self.request(Kind.BLOB, first)
 
@@ -162,7 +162,7 @@ class Scene:
 def scene() -> Iterator[Scene]:
     scene = Scene()
     yield scene
-    scene.keeper.stop()
+    scene.retention.stop()
 
 
 def _fail() -> None:
@@ -191,25 +191,25 @@ def test_attempt_that_reuses_files(scene: Scene, is_restarted: bool, first: Dige
 
 
 def test_containerd_refuses_in_a_later_attempt(scene: Scene) -> None:
-    """The keeper tries again in the background, although it had finished with this manifest."""
+    """Layer retention tries again in the background, although it had finished with this manifest."""
     scene.begin_pull()
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.api.before_call = _fail
     scene.repeat_pull(IMAGE.config.digest)
     scene.api.before_call = lambda: None
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.kept() == LAYERS
 
 
 def test_pull_that_the_mirror_did_not_see(scene: Scene) -> None:
     """A manifest that appears without a request is linked as soon as containerd has linked its config."""
     scene.store_manifest()
-    assert scene.keeper.catch_up() < 0.1
+    assert scene.retention.catch_up() < 0.1
     scene.record()
-    assert scene.keeper.catch_up() < 0.1
+    assert scene.retention.catch_up() < 0.1
     assert not scene.kept()
     scene.record(IMAGE.config.digest)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.kept() == LAYERS
 
 
@@ -217,9 +217,9 @@ def test_containerd_that_links_the_layers(scene: Scene) -> None:
     """Nothing is written if containerd keeps the layers, also not in the moment before it links them."""
     scene.store_manifest()
     scene.record()
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.record(IMAGE.config.digest, *LAYERS)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.restart(Admission(), is_on=False)
     assert set(scene.api.calls) == {"links"}
 
@@ -229,36 +229,36 @@ def test_nothing_to_link(scene: Scene, image: TestImage) -> None:
     """An index and an image without layers get no links."""
     scene.store_manifest(image)
     scene.record(*image.blobs, image=image)
-    assert scene.keeper.catch_up() > 10
+    assert scene.retention.catch_up() > 10
     assert "link" not in scene.api.calls
 
 
 def test_manifest_that_is_never_linked(scene: Scene) -> None:
-    """After a minute, the keeper stops asking about a manifest that belongs to no pull."""
+    """After a minute, layer retention stops asking about a manifest that belongs to no pull."""
     scene.store_manifest()
     for _ in range(100):
-        scene.clock.now += scene.keeper.catch_up()
+        scene.clock.now += scene.retention.catch_up()
     assert len(scene.api.calls) < 20
 
 
 def test_many_layers(scene: Scene) -> None:
     """A manifest gets a limited number of links."""
-    image = build_image([b"%d" % number for number in range(MOST_LAYERS + 1)])
+    image = build_image([b"%d" % number for number in range(MAX_LAYERS + 1)])
     scene.begin_pull(image)
-    assert len(scene.kept(image)) == MOST_LAYERS
+    assert len(scene.kept(image)) == MAX_LAYERS
 
 
 def test_many_manifests_with_many_layers(scene: Scene) -> None:
     """All manifests together get a limited number of links, and the longest ones give way."""
     scene.store.other_bytes = -10 * DISK  # room for the manifests
-    before, layers = scene.pull(b"before"), [b"%d" % number for number in range(MOST_LAYERS - 1)]
-    for number in range(MAX_LINKS // MOST_LAYERS + 1):
+    before, layers = scene.pull(b"before"), [b"%d" % number for number in range(MAX_LAYERS - 1)]
+    for number in range(MAX_LINKS // MAX_LAYERS + 1):
         scene.store_manifest(image := build_image([*layers, b"top %d" % number]))
         scene.record(image.config.digest, image=image)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.kept(before)
     assert scene.kept(scene.pull(b"after"))
-    assert MAX_LINKS - MOST_LAYERS < sum(len(each.by_mirror) for each in scene.api.records.values()) <= MAX_LINKS
+    assert MAX_LINKS - MAX_LAYERS < sum(len(each.by_mirror) for each in scene.api.records.values()) <= MAX_LINKS
 
 
 def test_config_that_is_never_linked(scene: Scene) -> None:
@@ -266,7 +266,7 @@ def test_config_that_is_never_linked(scene: Scene) -> None:
     scene.store_manifest()
     scene.record(IMAGE.layers[0].digest)
     for _ in range(3):
-        scene.keeper.catch_up()
+        scene.retention.catch_up()
     assert scene.api.calls.count("links") == 1
 
 
@@ -290,16 +290,16 @@ def test_only_what_may_be_served(scene: Scene, admission: Admission, is_on: bool
 
 
 def test_containerd_refuses(scene: Scene) -> None:
-    """After an error, the pull goes on without further calls. The keeper tries again in the background."""
+    """After an error, the pull goes on without further calls. Layer retention tries again in the background."""
     scene.api.before_call = _fail
     scene.begin_pull()
     for layer in LAYERS:
         scene.request(Kind.BLOB, layer)
     assert scene.api.calls == ["links"]
     scene.clock.now += 1000
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.api.before_call = lambda: None
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.kept() == LAYERS
 
 
@@ -320,7 +320,7 @@ def test_requests_of_peers_never_wait(scene: Scene) -> None:
     """Only downloads of this node's containerd wait, and only for their own image."""
     scene.request(Kind.MANIFEST, IMAGE.digest)
     scene.store_manifest()
-    scene.keeper.requested(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
+    scene.retention.requested(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
     scene.request(Kind.BLOB, Digest.of(b"of another image"))
     assert not scene.api.calls
 
@@ -331,12 +331,12 @@ def test_summary(scene: Scene) -> None:
     for image in (IMAGE, other):
         scene.begin_pull(image)
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    assert scene.keeper.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 0}
+    assert scene.retention.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 0}
     for tag in ("2", "latest"):
         scene.store.put_name(f"registry.test/team/app:{tag}", other.target)
-    assert scene.keeper.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 1}
+    assert scene.retention.summary() == {"kept_bytes": 8, "dropped_layers": 0, "incomplete_images": 1}
     scene.store.drop_blob(IMAGE.digest)
-    assert scene.keeper.summary() == {"kept_bytes": 3, "dropped_layers": 0, "incomplete_images": 1}
+    assert scene.retention.summary() == {"kept_bytes": 3, "dropped_layers": 0, "incomplete_images": 1}
 
 
 def _layer(letter: bytes, percent: int = 10) -> bytes:
@@ -348,7 +348,7 @@ def test_disk_fills_later(scene: Scene) -> None:
     images = [scene.pull(_layer(letter), copies=copies) for letter, copies in ((b"a", 1), (b"b", 5), (b"c", 0))]
     for free, left in ((26, [1, 1, 1]), (24, [1, 0, 1]), (16, [0, 0, 1]), (0, [0, 0, 0])):
         scene.store.leave_free(free)
-        scene.keeper.catch_up()
+        scene.retention.catch_up()
         assert scene.has(*images) == left
 
 
@@ -360,15 +360,15 @@ def test_replaced_images_go_first(scene: Scene) -> None:
     ]
     for left, reported in ([True, False, True], 0), ([False, False, True], 1):
         scene.store.leave_free(20)
-        scene.keeper.catch_up()
-        assert (scene.has(*images), scene.keeper.summary()["dropped_layers"]) == (left, reported)
+        scene.retention.catch_up()
+        assert (scene.has(*images), scene.retention.summary()["dropped_layers"]) == (left, reported)
 
 
 def test_rollback(scene: Scene) -> None:
     """An old release that is pulled again is the latest one."""
     images = [scene.pull(_layer(each), repository="shop") for each in (b"a", b"b", b"a")]
     scene.store.leave_free(20)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.has(*images) == [True, False, True]
 
 
@@ -378,17 +378,17 @@ def test_release_on_a_dropped_base(scene: Scene) -> None:
     scene.store.leave_free(20)
     scene.begin_pull(new)
     scene.store.put_name("registry.test/team/app:2", new.target)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.store.drop_blob(old.digest)
     scene.restart(Admission())
-    assert scene.keeper.summary()["dropped_layers"] == 1
+    assert scene.retention.summary()["dropped_layers"] == 1
 
 
 def test_claims_drop_no_layer_of_a_running_pull(scene: Scene) -> None:
     """That would make no room before the pull ends."""
     scene.begin_pull(image := build_image([_layer(b"a"), _layer(b"b", 50)]))
     scene.pulls.arrived(scene.store.put_blob(_layer(b"a")))
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert len(scene.kept(image)) == 2
 
 
@@ -406,7 +406,7 @@ def test_unpacked_layers_need_no_room(scene: Scene) -> None:
     """A new image on a large base does not count the base, although the store lacks its blob."""
     base, other = scene.pull(_layer(b"a", 20), copies=1), scene.pull(_layer(b"b"))
     scene.store.leave_free(24)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.begin_pull(build_image([_layer(b"a", 20), b"new"]))
     assert scene.has(base, other) == [False, True]
 
@@ -423,7 +423,7 @@ def test_layers_that_a_pull_holds(scene: Scene, is_named: bool) -> None:
         scene.pulls.named(Key(*SOURCE, image.digest), image.digest)
     scene.store.leave_free(20)
     for _ in layers:
-        scene.keeper.catch_up()
+        scene.retention.catch_up()
     assert len(scene.kept(image)) == 2
 
 
@@ -435,7 +435,7 @@ def test_layers_of_running_pulls_go_last(scene: Scene) -> None:
     scene.pulls.arrived(scene.store.put_blob(_layer(b"b")))
     for kept in (1, 0):
         scene.store.leave_free(20)
-        scene.keeper.catch_up()
+        scene.retention.catch_up()
         assert (len(scene.kept(old)), len(scene.kept(new))) == (0, kept)
 
 
@@ -443,21 +443,21 @@ def test_dropped_layers_are_remembered(scene: Scene) -> None:
     """A shared layer loses all its links. It counts as dropped, also after a restart, until its images are removed."""
     images = [scene.pull(_layer(b"a"), top) for top in (b"1", b"2")]
     scene.store.leave_free(20)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     scene.restart(Admission())
-    assert scene.keeper.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
+    assert scene.retention.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
     for image in images:
         scene.store.drop_blob(image.digest)
-    assert scene.keeper.summary()["dropped_layers"] == 0
+    assert scene.retention.summary()["dropped_layers"] == 0
 
 
 def test_disk_is_watched_only_for_kept_layers(scene: Scene) -> None:
     """A small disk is measured often, but only while there is something to drop."""
     scene.pull(_layer(b"a"))
-    assert scene.keeper.catch_up() < 0.1
+    assert scene.retention.catch_up() < 0.1
     scene.store.leave_free(0)
-    scene.keeper.catch_up()
-    assert scene.keeper.catch_up() > 10
+    scene.retention.catch_up()
+    assert scene.retention.catch_up() > 10
 
 
 def test_disk_that_cannot_be_measured(scene: Scene) -> None:
@@ -468,13 +468,13 @@ def test_disk_that_cannot_be_measured(scene: Scene) -> None:
 
 @pytest.mark.parametrize("call", ["link", "collect_garbage"])
 def test_containerd_refuses_to_drop(scene: Scene, call: str) -> None:
-    """The keeper tries again soon."""
+    """Layer retention tries again soon."""
     image = scene.pull(_layer(b"a"))
     scene.store.leave_free(0)
     scene.api.before_call = lambda: scene.api.calls[-1] == call and _fail()
-    assert scene.keeper.catch_up() <= 1
+    assert scene.retention.catch_up() <= 1
     scene.api.before_call = lambda: None
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.has(image) == [False]
 
 
@@ -483,16 +483,16 @@ def test_image_with_the_same_config(scene: Scene) -> None:
     scene.request(Kind.MANIFEST, IMAGE.digest)
     scene.store_manifest()
     scene.record(IMAGE.config.digest)
-    scene.keeper.catch_up()
+    scene.retention.catch_up()
     assert scene.kept() == LAYERS
 
 
 def test_files_of_another_namespace(scene: Scene) -> None:
     """Layers whose records are gone get new ones, also if the image comes again while the manifest's file stays."""
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    for tell in (scene.keeper.arrived, lambda digest: scene.keeper.renamed([digest])):
+    for tell in (scene.retention.arrived, lambda digest: scene.retention.renamed([digest])):
         scene.store.adopted.clear()
         scene.record(IMAGE.config.digest)
         tell(IMAGE.digest)
-        scene.keeper.catch_up()
+        scene.retention.catch_up()
         assert (scene.kept(), scene.store.adopted) == (LAYERS, LAYERS)

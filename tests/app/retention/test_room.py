@@ -4,7 +4,7 @@ import pytest
 
 from app.content.values import Disk
 from app.oci.key import Digest
-from app.pulls.room import safe_s, shortage, spareness
+from app.retention.room import safe_s, shortage, spareness
 
 GB = 10**9
 

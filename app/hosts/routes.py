@@ -25,7 +25,7 @@ from urllib.parse import quote, urlsplit
 
 import tomli_w
 
-from app.mirrors.plan import mistakes, moved
+from app.hosts.plan import mistakes, moved
 from app.oci.key import CHECK_REGISTRY, Key
 
 ROUTES_REGISTRY = f"routes.{CHECK_REGISTRY}"

@@ -10,8 +10,8 @@ import pytest
 from gevent import socket
 
 from app.oci.key import Digest, Tag
-from app.pulls.record import Origin, Why
-from app.pulls.speeds import Speed
+from app.pulls.record import FallbackReason, Origin
+from app.rates.aggregator import RegistryRate
 from app.source import Client, Interrupted, Kind, Query, SourceGone, Span
 from tests.app.fetch.clients import RelayBench, receive, relay
 from tests.app.pulls.scene import IMAGE, MB, query
@@ -21,7 +21,7 @@ from tests.images import TestBlob
 
 FIRST, SECOND, THIRD = IMAGE.layers
 #: The registry needs 3 s for the image, so the pull may fall behind by 9 s.
-PACE = 10 * MB
+EXPECTED_RATE = 10 * MB
 
 
 class Scene(RelayBench):
@@ -42,11 +42,11 @@ class Scene(RelayBench):
             connection.sendall(head + body[: self.sent])
         return silent(peer, connection, request)
 
-    def speed(self, _registry: str) -> Speed:
-        return Speed(PACE)
+    def speed(self, _registry: str) -> RegistryRate:
+        return RegistryRate(EXPECTED_RATE)
 
-    def pace(self, _registry: str) -> float:
-        return PACE
+    def expected_rate(self, _registry: str) -> float:
+        return EXPECTED_RATE
 
     def may_leave(self, _registry: str, _follows_at: float) -> bool:
         return True
@@ -101,7 +101,7 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     for layer in (FIRST, SECOND) if end == "FIN" else (SECOND,):
         assert scene.get(scene.request(layer)).value == "404"
     parts = [scene.pull.parts[each.digest] for each in (FIRST, SECOND)]
-    assert [(part.origin, part.why) for part in parts] == [(Origin.REGISTRY, Why.DEADLINE)] * 2
+    assert [(part.origin, part.fallback_reason) for part in parts] == [(Origin.REGISTRY, FallbackReason.DEADLINE)] * 2
     scene.cancel()
     scene.wait(3)
     assert scene.count("rykte_pulls_total", ending="failed", handed_back="yes") == 1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.fetch.history import History
+from app.fetch.recent import RecentDownloads
 from app.oci.key import Digest
 from tests.fake_clock import FakeClock
 
@@ -17,7 +17,7 @@ def clock() -> FakeClock:
 
 def test_requested_again(clock: FakeClock) -> None:
     """Content is doubtful if it was sent without verification before."""
-    history = History(clock)
+    history = RecentDownloads(clock)
     assert not history.is_doubtful(DIGEST)
     history.sent_unverified(DIGEST, {"a", "b"})
     assert history.is_doubtful(DIGEST)
@@ -26,7 +26,7 @@ def test_requested_again(clock: FakeClock) -> None:
 
 def test_looked_at_since(clock: FakeClock) -> None:
     """Content is doubtful if its last download came from a peer whose bytes have not been verified."""
-    history = History(clock)
+    history = RecentDownloads(clock)
     history.sent_unverified(DIGEST, {"a", "b"})
     history.right(DIGEST, "a")
     assert history.is_doubtful(DIGEST)
@@ -38,7 +38,7 @@ def test_looked_at_since(clock: FakeClock) -> None:
 
 def test_arrived(clock: FakeClock) -> None:
     """Content that containerd has stored is not doubtful, even if the same peers send it again later."""
-    history = History(clock)
+    history = RecentDownloads(clock)
     history.sent_unverified(DIGEST, {"a"})
     history.arrived(DIGEST)
     assert not history.is_doubtful(DIGEST)
@@ -48,7 +48,7 @@ def test_arrived(clock: FakeClock) -> None:
 
 def test_forgotten(clock: FakeClock) -> None:
     """Records of downloads and of verified bytes are used for ten minutes."""
-    history = History(clock)
+    history = RecentDownloads(clock)
     history.sent_unverified(DIGEST, {"a"})
     clock.now += 599.0
     assert history.is_doubtful(DIGEST)
@@ -62,7 +62,7 @@ def test_forgotten(clock: FakeClock) -> None:
 
 def test_bounded(clock: FakeClock) -> None:
     """The oldest records are deleted first."""
-    history = History(clock, most=2)
+    history = RecentDownloads(clock, maximum=2)
     digests = [Digest.of(bytes([number])) for number in range(3)]
     for digest in digests:
         history.sent_unverified(digest, {"a"})

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from app.mirrors.atomic import Files, FileSnapshot
+from app.hosts.atomic import Files, FileSnapshot
 
 
 @pytest.fixture

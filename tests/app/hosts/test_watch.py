@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from app.mirrors.files import BACKUP_DIRECTORY, HOSTS_FILE, WATCH_FILE, HostsFiles
-from app.mirrors.plan import Mirrors, Registry
-from app.mirrors.watch import PAUSE_S, POLL_S, Mark, change_times, watch
+from app.hosts.files import BACKUP_DIRECTORY, HOSTS_FILE, WATCH_FILE, HostsFiles
+from app.hosts.plan import Mirrors, Registry
+from app.hosts.watch import PAUSE_S, POLL_S, Mark, change_times, watch
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'

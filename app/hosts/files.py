@@ -24,21 +24,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from app.mirrors.atomic import Files, FileSnapshot
-from app.mirrors.lock import locked
-from app.mirrors.plan import (
+from app.hosts.atomic import Files, FileSnapshot
+from app.hosts.lock import locked
+from app.hosts.plan import (
     DEFAULT,
     HEAD,
-    Existing,
     MirrorError,
     Mirrors,
+    OriginalSettings,
     Registry,
     certificates,
     hosts_toml,
     names_any,
     without_mirrors,
 )
-from app.mirrors.routes import (
+from app.hosts.routes import (
     ROUTES_HEADER,
     ROUTES_REGISTRY,
     UNREADABLE,
@@ -64,7 +64,7 @@ _SECRET_MODE = 0o640
 #: Only for root: the original may hold credentials.
 _BACKUP_DIRECTORY_MODE = 0o700
 _STATE_MODE = 0o600
-#: `Outcome.done` after an error of the file system.
+#: `DirectoryResult.done` after an error of the file system.
 _FAILED = "failed"
 
 
@@ -105,7 +105,7 @@ def certificate_files(directory: Path) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class DirectoryResult:
     """What was done to one directory. `kept` is why its file was left as it is."""
 
     directory: str
@@ -195,12 +195,16 @@ class _Directory:
         self._files.place(self.path, wanted)
         return "written"
 
-    def restore(self) -> Outcome | None:
+    def restore(self) -> DirectoryResult | None:
         """Restore the original and remove the backup. Returns None if there was nothing to restore."""
         if self.state is None:  # one of the directories was removed, or `add` crashed before it created them
             self._forget()
             kept = f"{self.path} has lost its backup: run `rykte mirror add` as before, and then this command again"
-            return Outcome(self.name, "kept", kept) if self.is_orphan and not self.path.parent.is_symlink() else None
+            return (
+                DirectoryResult(self.name, "kept", kept)
+                if self.is_orphan and not self.path.parent.is_symlink()
+                else None
+            )
         self._files.discard(self._files.temporary(self.path))
         if self.is_foreign:
             kept = f"{self.path} was edited since rykte wrote it"
@@ -208,7 +212,7 @@ class _Directory:
                 self._forget()
             else:
                 kept += f"; what was there before is still in {self._backup_path}"
-            return Outcome(self.name, "kept", kept)
+            return DirectoryResult(self.name, "kept", kept)
         if self.original is None:
             self._files.discard(self.path)
         elif not self._is_restored:
@@ -216,7 +220,7 @@ class _Directory:
         if self.state.made_directory:
             self._files.discard_directory(self.path.parent)
         self._forget()
-        return Outcome(self.name, "removed" if self.original is None else "restored")
+        return DirectoryResult(self.name, "removed" if self.original is None else "restored")
 
     def _read_state(self) -> _State | None:
         found = self._files.snapshot(self._state_path)
@@ -265,7 +269,7 @@ class HostsFiles:
         replace: bool = False,
         private: Iterable[Registry] = (),
         with_checks: bool = False,
-    ) -> list[Outcome]:
+    ) -> list[DirectoryResult]:
         """Put the mirrors first for these registries. With `replace`, remove them from all others.
 
         `_default` means every registry. If a registry has a directory of its own, containerd ignores `_default` for it,
@@ -292,7 +296,7 @@ class HostsFiles:
                 outcomes += self._add_checks(mirrors)
         return _checked(outcomes, all)
 
-    def remove(self) -> list[Outcome]:
+    def remove(self) -> list[DirectoryResult]:
         """Restore what was there before, in all directories that we wrote to. Raises if that failed for any."""
         try:
             if not stat.S_ISDIR(self._certs_dir.stat().st_mode):  # since Python 3.14, `is_dir` hides all errors
@@ -310,7 +314,7 @@ class HostsFiles:
             self._files.discard_directory(self._certs_dir / BACKUP_DIRECTORY)
         return _checked(outcomes, any)
 
-    def _add_checks(self, mirrors: Mirrors) -> list[Outcome]:
+    def _add_checks(self, mirrors: Mirrors) -> list[DirectoryResult]:
         """Write the files for checks. They follow from all other files, so they come last."""
         routes = partial(read_routes, self._certs_dir, lambda token: token == mirrors.token)
         hosts = [host for name, it in routes().items() if not is_check_registry(name) for host in it.hosts]
@@ -322,7 +326,7 @@ class HostsFiles:
         header = {ROUTES_HEADER: encode_routes(routes())}
         return outcomes + self._attempt(ROUTES_REGISTRY, partial(self._put_check, mirrors, {"header": header}))
 
-    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> Outcome:
+    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> DirectoryResult:
         """Write a file for checks. It keeps no other settings, and replaces an edited one too."""
         directory = self._open(name)
         if directory.is_orphan:
@@ -330,7 +334,7 @@ class HostsFiles:
         content = (HEAD + check_settings(mirrors.urls[0], options)).encode()
         # The options may come from files that only root may read.
         wanted = FileSnapshot(content, _SECRET_MODE if options else _FILE_MODE, os.geteuid(), os.getegid())
-        return Outcome(name, directory.write(wanted, mirrors, by_default=False))
+        return DirectoryResult(name, directory.write(wanted, mirrors, by_default=False))
 
     def _unnamed(self, named: Collection[str], *, replace: bool) -> dict[str, Registry]:
         """Return the registries for which containerd ignores `_default`, by the name of their directory.
@@ -395,21 +399,21 @@ class HostsFiles:
             found.state, found.original, found.is_made = None, current, False
         return found
 
-    def _attempt(self, name: str, act: Callable[[str], Outcome | None]) -> list[Outcome]:
+    def _attempt(self, name: str, act: Callable[[str], DirectoryResult | None]) -> list[DirectoryResult]:
         """Return the outcome of `act`, if it has one. An error becomes an outcome, so that the caller can continue."""
         try:
             outcome = act(name)
         except MirrorError as error:
-            outcome = Outcome(name, "kept", str(error))
+            outcome = DirectoryResult(name, "kept", str(error))
         except OSError as error:
-            outcome = Outcome(name, _FAILED, _reason(error))
+            outcome = DirectoryResult(name, _FAILED, _reason(error))
         return [] if outcome is None else [outcome]
 
-    def _put(self, registry: Registry, mirrors: Mirrors, name: str, *, by_default: bool) -> Outcome:
+    def _put(self, registry: Registry, mirrors: Mirrors, name: str, *, by_default: bool) -> DirectoryResult:
         directory = self._open(name)
         if directory.is_foreign:
             reason = "was edited since rykte wrote it: to let rykte write it again, remove it first"
-            return Outcome(name, "kept", f"{directory.path} {reason}")
+            return DirectoryResult(name, "kept", f"{directory.path} {reason}")
         if directory.is_orphan:
             self._recover(directory, registry, mirrors)
         try:
@@ -424,7 +428,7 @@ class HostsFiles:
         mode = _FILE_MODE if source is None else source.mode
         uid, gid = (os.geteuid(), os.getegid()) if source is None or has_secrets else (source.uid, source.gid)
         wanted = FileSnapshot(content, mode & _SECRET_MODE if has_secrets else mode, uid, gid)
-        return Outcome(name, directory.write(wanted, mirrors, by_default=by_default))
+        return DirectoryResult(name, directory.write(wanted, mirrors, by_default=by_default))
 
     def _recover(self, directory: _Directory, registry: Registry, mirrors: Mirrors) -> None:
         """Find the original of a file that has lost its backup: none if we'd write the same without one."""
@@ -434,7 +438,7 @@ class HostsFiles:
             directory.original = replace(orphan, content=without_mirrors(orphan.content, mirrors.urls))
             directory.is_made = False
 
-    def _existing(self, directory: _Directory, registry: Registry) -> tuple[FileSnapshot | None, Existing]:
+    def _existing(self, directory: _Directory, registry: Registry) -> tuple[FileSnapshot | None, OriginalSettings]:
         """Return the hosts.toml that our file overrides (or None), and the settings that ours must keep.
 
         Raises `MirrorError` if they can't be seen from here.
@@ -451,7 +455,7 @@ class HostsFiles:
                 if not (self._certs_dir / self._name(hidden)).is_dir():
                     raise MirrorError(f"{place} is not created, because it would hide {self._source(hidden)}")
             if source is None:
-                return None, Existing()
+                return None, OriginalSettings()
             if source.parent == self._certs_dir:
                 other = self._open(source.name)
                 place, file, moved_from = source, other.current if other.is_foreign else other.original, source.name
@@ -464,7 +468,7 @@ class HostsFiles:
                 " can't be seen here: replace the link by a copy"
             )
         content = file.content if file else None
-        return file, Existing(str(place / HOSTS_FILE), content, certificate_files(place), moved_from)
+        return file, OriginalSettings(str(place / HOSTS_FILE), content, certificate_files(place), moved_from)
 
     def _source(self, registry: Registry) -> Path | None:
         """Return the directory that containerd would use without ours, or one of `later` that can't be searched."""
@@ -476,14 +480,14 @@ class HostsFiles:
                     return root / name
         return None
 
-    def _restore_all(self, is_chosen: Callable[[str], bool], more: Collection[str] = ()) -> list[Outcome]:
+    def _restore_all(self, is_chosen: Callable[[str], bool], more: Collection[str] = ()) -> list[DirectoryResult]:
         root = self._certs_dir / BACKUP_DIRECTORY
         names = sorted(
             {name for name in self._files.names(root) if is_chosen(name) and (root / name).is_dir()} | {*more}
         )
         return [outcome for name in names for outcome in self._attempt(name, self._restore)]
 
-    def _restore(self, name: str) -> Outcome | None:
+    def _restore(self, name: str) -> DirectoryResult | None:
         return _Directory(self._certs_dir, name, self._files).restore()
 
     def _name(self, registry: Registry) -> str:
@@ -516,7 +520,7 @@ def _reason(error: OSError) -> str:
     )
 
 
-def _checked(outcomes: list[Outcome], enough: Callable[[Iterable[bool]], bool]) -> list[Outcome]:
+def _checked(outcomes: list[DirectoryResult], enough: Callable[[Iterable[bool]], bool]) -> list[DirectoryResult]:
     """Return the outcomes. Raises `MirrorError` if one of them failed (`enough` is `any`), or if all did (`all`)."""
     failures = [each.kept or "" for each in outcomes if each.done == _FAILED]
     if failures and enough(each.done == _FAILED for each in outcomes):

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.mirrors.plan import (
+from app.hosts.plan import (
     DEFAULT,
     OPTIONS,
-    Existing,
     MirrorError,
     Mirrors,
+    OriginalSettings,
     Registry,
     hosts_toml,
     later_directories,
@@ -28,12 +28,12 @@ _HUB = Registry.parse("https://docker.io")
 
 
 def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: Any) -> dict[str, Any]:
-    return tomllib.loads(hosts_toml(registry, mirrors, Existing(**existing)).decode())
+    return tomllib.loads(hosts_toml(registry, mirrors, OriginalSettings(**existing)).decode())
 
 
 def test_the_file_for_docker_hub() -> None:
     """The whole file for Docker Hub: the mirror first. Then containerd finds the API's host by itself."""
-    assert hosts_toml(_HUB, _MIRRORS, Existing()).decode().splitlines() == [
+    assert hosts_toml(_HUB, _MIRRORS, OriginalSettings()).decode().splitlines() == [
         "# Written by `rykte mirror add`. `rykte mirror remove` gives back what was here before.",
         '[host."http://127.0.0.1:5000"]',
         "capabilities = [",
@@ -302,7 +302,7 @@ _BROKEN = (
 def test_unusable_file(content: bytes) -> None:
     """The error for an invalid hosts.toml names the file."""
     with pytest.raises(MirrorError, match=r"/certs/docker\.io/hosts\.toml .*fix or remove it"):
-        hosts_toml(_HUB, _MIRRORS, Existing("/certs/docker.io/hosts.toml", content))
+        hosts_toml(_HUB, _MIRRORS, OriginalSettings("/certs/docker.io/hosts.toml", content))
 
 
 @pytest.mark.parametrize("content", _BROKEN)
@@ -368,12 +368,12 @@ def test_all_settings_are_kept(root: dict[str, Any], hosts: dict[str, dict[str, 
         old = tomli_w.dumps({**root, "host": hosts}).encode()
     except UnicodeEncodeError:
         return  # a lone surrogate can't be in a file
-    new = hosts_toml(_HUB, _MIRRORS, Existing("p", old))
+    new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", old))
     parsed = tomllib.loads(new.decode())
     assert next(iter(parsed["host"])) == _URL
     assert {key: parsed[key] for key in root} == root
     assert {url: parsed["host"][url] for url in hosts if url != _URL} == {u: t for u, t in hosts.items() if u != _URL}
-    assert hosts_toml(_HUB, _MIRRORS, Existing("p", new)) == new
+    assert hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", new)) == new
 
 
 @pytest.mark.parametrize(
@@ -397,7 +397,7 @@ def test_ipv6_address(containerd: int) -> None:
     urls = ("http://127.0.0.1:1", "http://[fd00::1]:5000")
     mirrors = Mirrors(urls, containerd=containerd, header={"X A": "b", "Authorization": "Basic eA=="})
     content = b'ca = "x.crt"\n[header]\nX = "1"\n[host."https://cache.test"]\nca = "c.crt"\n'
-    text = hosts_toml(_HUB, mirrors, Existing("x", content)).decode()
+    text = hosts_toml(_HUB, mirrors, OriginalSettings("x", content)).decode()
     parsed = tomllib.loads(text)
     assert list(parsed["host"]) == [*urls, "https://cache.test"]
     assert all(parsed["host"][url] == mirrors.table(url) for url in urls)

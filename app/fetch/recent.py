@@ -12,16 +12,16 @@ from app.oci.key import Digest
 
 #: Longer than the kubelet's longest pause between two attempts of a pull, which is 5 minutes.
 _REMEMBERED_S = 600.0
-_MOST = 4096
+_MAX_DOWNLOADS = 4096
 
 
-class History:
+class RecentDownloads:
     """Remembers the downloads of the last ten minutes. Bounded; the clock is the caller's monotonic one."""
 
-    def __init__(self, clock: Callable[[], float], most: int = _MOST) -> None:
+    def __init__(self, clock: Callable[[], float], maximum: int = _MAX_DOWNLOADS) -> None:
         self._clock = clock
-        self._sent: LimitedDict[Digest, tuple[float, frozenset[str]]] = LimitedDict(most)
-        self._right: LimitedDict[tuple[Digest, str], float] = LimitedDict(most)
+        self._sent: LimitedDict[Digest, tuple[float, frozenset[str]]] = LimitedDict(maximum)
+        self._right: LimitedDict[tuple[Digest, str], float] = LimitedDict(maximum)
 
     def sent_unverified(self, digest: Digest, peers: Collection[str]) -> None:
         """Record that a client got all of this content from these peers, and that nobody has verified it."""

@@ -1,4 +1,4 @@
-"""Applies the deadline of `app/pulls/deadline.py`: measures the waits of each pull, and cancels a late one."""
+"""Applies the deadline of `app/pulls/lag.py`: measures the waits of each pull, and cancels a late one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,11 +11,11 @@ import structlog
 
 from app.background import BackgroundTask
 from app.oci.key import Digest
-from app.pulls.deadline import Lag
-from app.pulls.exchange import SpeedExchange
+from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.speeds import MIN_SCOUT_SHARE
 from app.pulls.table import Pulls
+from app.rates.aggregator import MIN_CANARY_SHARE
+from app.rates.exchange import RateExchange
 from app.source import DOWNLOAD_SLOTS, Query
 from app.upstream.registries import Registries
 from gossip.membership import Member
@@ -26,12 +26,12 @@ log = structlog.get_logger()
 _TICK_S, _IDLE_S = 0.2, 3600.0
 
 
-class Late(BaseException):
+class DeadlineExceeded(BaseException):
     """Cancels the greenlet of a request, like `gevent.Timeout`."""
 
 
 @dataclass(eq=False, slots=True)
-class _Held:
+class _HeldRequest:
     """A request that waits for peers, or gets a body from them."""
 
     part: Part
@@ -46,7 +46,7 @@ class Attempt:
 
     pull: Pull
     lag: Lag
-    held: list[_Held] = field(default_factory=list)
+    held: list[_HeldRequest] = field(default_factory=list)
     #: Since the last tick: when the first request was held, and when the last one was released.
     held_at: float = inf
     released_at: float = 0.0
@@ -68,7 +68,7 @@ class Attempts:
     """The attempts that are running. Use it from one hub only."""
 
     pulls: Pulls
-    exchange: SpeedExchange
+    exchange: RateExchange
     registries: Registries
     clock: Callable[[], float]
     max_slowdown: float  # infinite: there is no deadline
@@ -98,7 +98,7 @@ class Attempts:
         """Return the attempt that a request belongs to. Only downloads by digest have one."""
         digest = query.key.reference
         pull = self.pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
-        if pull is None or pull.ending is not None:
+        if pull is None or pull.outcome is not None:
             return None
         attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
         attempt.may_end = attempt.may_end and query.client.is_containerd
@@ -115,8 +115,8 @@ class Attempts:
     def hold(
         self, attempt: Attempt, part: Part, position: Callable[[], int], unread: Callable[[], int]
     ) -> Iterator[None]:
-        """Count the time in the `with` block as waiting for peers. Raises `Late` in it."""
-        held, pull = _Held(part, gevent.getcurrent(), position, unread), attempt.pull
+        """Count the time in the `with` block as waiting for peers. Raises `DeadlineExceeded` in it."""
+        held, pull = _HeldRequest(part, gevent.getcurrent(), position, unread), attempt.pull
         part.origin, attempt.held_at = Origin.PEERS, min(attempt.held_at, self.clock())
         attempt.held.append(held)
         pull.held += 1
@@ -170,7 +170,7 @@ class Attempts:
             attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
         if self.exchange.speed(pull.registry).alone and not attempt.held and _is_downloading(pull):
-            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.speed(pull.registry).pace)
+            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.speed(pull.registry).expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
         """Decide whether the pull is late. If so, end its requests."""
@@ -178,7 +178,7 @@ class Attempts:
         if not pull.is_late:
             return
         if not pull.was_late:
-            pull.was_late, mb_per_s = True, round(self._pace(pull) / 1e6, 1)
+            pull.was_late, mb_per_s = True, round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull handed back to the registry: it has waited too long for peers", image=pull.name, **figures)
         for held in attempt.held:
@@ -187,23 +187,23 @@ class Attempts:
     def _must_leave(self, pull: Pull, attempt: Attempt) -> bool:
         if not attempt.may_end or pull.needs_peers or not (pull.missing or attempt.held):
             return False
-        late_above = attempt.lag.late_above(self._pace, self.max_slowdown, attempt.nodes, len(self._attempts))
-        if self._pace(pull) <= late_above:
+        late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))
+        if self._expected_rate(pull) <= late_above:
             return False
         if pull.is_late:
             return True
-        # The pace may be much too high, but `late_above` falls until even a slow registry is worth it.
-        follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_SCOUT_SHARE * late_above)
+        # The expected rate may be much too high, but `late_above` falls until even a slow registry is worth it.
+        follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
         return self.registries.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
 
-    def _pace(self, pull: Pull) -> float:
-        return self.exchange.pace(pull.registry)
+    def _expected_rate(self, pull: Pull) -> float:
+        return self.exchange.expected_rate(pull.registry)
 
 
-def _end(attempt: Attempt, held: _Held) -> None:
+def _end(attempt: Attempt, held: _HeldRequest) -> None:
     """End a request. This runs in the hub, so the request is waiting for something."""
     if held in attempt.held:
-        held.greenlet.throw(Late())
+        held.greenlet.throw(DeadlineExceeded())
 
 
 def _is_downloading(pull: Pull) -> bool:

@@ -1,8 +1,9 @@
 """Lets the figures and the latest pulls of a mirror outlive it, without a disk.
 
-Each run of a mirror writes a *logbook*. One rule keeps it alive: it is sent to the running mirror of its node, and to
-the node's two neighbours. A mirror does that for its own logbook, and for those of ended runs that it has. So a logbook
-is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count twice.
+Each run of a mirror writes a *pull history*. One rule keeps it alive: it is sent to the running mirror of its node, and
+to the node's two neighbours. A mirror does that for its own pull history, and for those of ended runs that it has. So a
+pull history is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count
+twice.
 """
 
 from bisect import bisect
@@ -16,25 +17,25 @@ import msgspec
 from gevent.pool import Group
 
 from app.admin.bounds import fit_pulls, read_document
-from app.admin.collector import Cluster, Post
+from app.admin.collector import Cluster, PostToPeer
 from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name, registry_port
 from gossip.membership import Member, MemberState
 
-PREFIX = "/_rykte/v1/logbooks"
-#: Maximum size of a logbook. It has room for about 25 pulls of 12 layers.
-MOST_BYTES = 128 * 1024
+PREFIX = "/_rykte/v1/pull_histories"
+#: Maximum size of a pull history. It has room for about 25 pulls of 12 layers.
+MAX_BYTES = 128 * 1024
 HOUR_S = 3600
 
 #: The figures cover the current hour and those before it, up to this number.
 _HOURS = 24
-#: A logbook is kept by this many other nodes. If one of them does not respond, up to `_TRIED` are tried.
+#: A pull history is kept by this many other nodes. If one of them does not respond, up to `_TRIED` are tried.
 _NEIGHBOURS, _TRIED = 2, 5
-#: If a mirror has more logbooks, it drops the one with the fewest bytes.
-_MOST_KEPT = 64
-#: Number of earlier runs of this node whose pulls are read. Each logbook repeats the pulls of those before it.
+#: If a mirror has more pull histories, it drops the one with the fewest bytes.
+_MAX_KEPT = 64
+#: Number of earlier runs of this node whose pulls are read. Each pull history repeats the pulls of those before it.
 _READ = 3
 #: Time limits for sending: in the background, and when the mirror stops.
 _SEND_S, _LAST_SEND_S = 2.0, 0.7
@@ -48,13 +49,13 @@ class Hour(Document, frozen=True):
 
 
 class Details(Document, frozen=True):
-    """The part of a logbook that only later runs on the same node read. The latest pull is the first."""
+    """The part of a pull history that only later runs on the same node read. The latest pull is the first."""
 
     history: list[Sample]
     finished: list[PullInfo]
 
 
-class Logbook(Document, frozen=True):
+class PullHistory(Document, frozen=True):
     """What one run of a mirror has seen. `member` is its name in the gossip. `details` are `Details` as JSON.
 
     `was_pulling`: a pull was running. If the run has ended since, the rest of that pull was not counted.
@@ -72,7 +73,7 @@ class Logbook(Document, frozen=True):
 
 
 class Totals(Document, frozen=True):
-    """The sums of a `Logbook`, since `counted_since`. `is_listed`: the gossip still remembers its member."""
+    """The sums of a `PullHistory`, since `counted_since`. `is_listed`: the gossip still remembers its member."""
 
     member: str
     node: str
@@ -91,7 +92,7 @@ def counted_since(now: float) -> int:
 
 @dataclass(eq=False)
 class _Kept:
-    book: Logbook
+    book: PullHistory
     sent_to: set[str] = field(default_factory=set)
 
     def details(self) -> Details:
@@ -101,11 +102,11 @@ class _Kept:
 
 
 @dataclass(eq=False)
-class Logbooks:
-    """The logbooks that this mirror has, and both sides of their exchange. Use it from one hub."""
+class PullHistories:
+    """The pull histories that this mirror has, and both sides of their exchange. Use it from one hub."""
 
     cluster: Cluster
-    post: Post
+    post: PostToPeer
     wall_clock: Callable[[], float]
     _own: _Kept | None = field(default=None, init=False)
     _others: dict[str, _Kept] = field(default_factory=dict, init=False)
@@ -114,30 +115,31 @@ class Logbooks:
     def write(
         self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
     ) -> None:
-        """Update this run's logbook. The largest pulls lose their parts if it is too large."""
+        """Update this run's pull history. The largest pulls lose their parts if it is too large."""
         own, last = self.cluster.local(), self._own.book if self._own else None
-        # The rest of a logbook has less than 8 kB.
-        room = MOST_BYTES - 8192 - len(to_json(details.history))
+        # The rest of a pull history has less than 8 kB.
+        room = MAX_BYTES - 8192 - len(to_json(details.history))
         encoded = to_json(Details(details.history, fit_pulls(details.finished, room)))
         content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
-        # An idle run renews its logbook too. Otherwise that would be too old to count as soon as the run has ended.
+        # An idle run renews its pull history too. Otherwise that would be too old to count as soon as the run has
+        # ended.
         is_old = last is None or last.saved_at < self.wall_clock() - HOUR_S
         if is_old or (last and content != (last.was_pulling, last.hours, last.details, last.found_pull_at)):
             saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)  # the clock may be set back
-            self._own = _Kept(Logbook(own.name, node_name(own), started_at, saved_at, *content))
+            self._own = _Kept(PullHistory(own.name, node_name(own), started_at, saved_at, *content))
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
-        """Keep a logbook that a peer has sent, unless a later version is here. Raises `BadMessage`."""
+        """Keep a pull history that a peer has sent, unless a later version is here. Raises `BadMessage`."""
         try:
-            book = read_document(body, Logbook)
+            book = read_document(body, PullHistory)
         except (ValueError, RecursionError) as error:
             raise BadMessage(f"{error!s:.200}") from error
         if book.saved_at > self.wall_clock() + HOUR_S:  # it would not get old, and the mirrors would pass it on forever
-            raise BadMessage("the logbook is from the future: check the clocks")
+            raise BadMessage("the pull history is from the future: check the clocks")
         known = self._others.get(book.member)
         if known is None or known.book.saved_at < book.saved_at:
             self._others[book.member] = _Kept(book)
-        if len(self._others) > _MOST_KEPT:
+        if len(self._others) > _MAX_KEPT:
             del self._others[min((each.book for each in self._others.values()), key=self._worth).member]
         return b""
 
@@ -155,7 +157,7 @@ class Logbooks:
         return list(self._decoded.values())
 
     def send(self, *, is_stopping: bool = False) -> None:
-        """Send each logbook to the mirrors that should have it, and don't yet. One that is stopping does not count."""
+        """Send each history to the mirrors that should have it, and don't yet. One that is stopping does not count."""
         own = self.cluster.local().name
         alive = (each for each in self.cluster.members() if each.state is MemberState.ALIVE and registry_port(each))
         ring = sorted((each for each in alive if each.name != own or not is_stopping), key=_place)
@@ -172,7 +174,7 @@ class Logbooks:
             senders.kill()
 
     def _send(self, kept: _Kept, members: Iterable[Member], copies: int) -> None:
-        """Send a logbook to one member after another, until this many have it."""
+        """Send a pull history to one member after another, until this many have it."""
         for member in members:
             if member.name not in (self.cluster.local().name, kept.book.member, *kept.sent_to):
                 try:
@@ -184,7 +186,7 @@ class Logbooks:
                 return
 
     def _ended(self) -> list[_Kept]:
-        """Return the logbooks of ended runs, and drop those that are too old to count."""
+        """Return the pull histories of ended runs, and drop those that are too old to count."""
         if not self._others:
             return []
         running = {each.name for each in self.cluster.members() if each.state.takes_part}
@@ -192,15 +194,15 @@ class Logbooks:
         self._others = {name: it for name, it in self._others.items() if name in running or it.book.saved_at >= since}
         return [kept for name, kept in self._others.items() if name not in running]
 
-    def _totals(self, book: Logbook, *, is_listed: bool) -> Totals:
+    def _totals(self, book: PullHistory, *, is_listed: bool) -> Totals:
         run = book.member, book.node, book.started_at, book.saved_at, book.was_pulling
         return Totals(*run, self._traffic(book), book.found_pull_at, is_listed)
 
-    def _traffic(self, book: Logbook) -> Traffic:
+    def _traffic(self, book: PullHistory) -> Traffic:
         since = counted_since(self.wall_clock())
         return Traffic.sum(each.traffic for each in book.hours if each.at >= since)
 
-    def _worth(self, book: Logbook) -> tuple[int, float]:
+    def _worth(self, book: PullHistory) -> tuple[int, float]:
         traffic = self._traffic(book)
         return traffic.from_peers + traffic.from_registries, book.saved_at
 

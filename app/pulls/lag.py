@@ -1,11 +1,11 @@
 """The deadline of a pull: the mirror keeps its requests only while the registry could still finish in time. Pure.
 
     behind  = seconds that the pull has waited for peers - work done in that time
-    allowed = (--max-slowdown - 1) * work * `stretch` + `SLACK_S`
+    allowed = (--max-slowdown - 1) * work * `fleet_factor` + `SLACK_S`
 
-The *work* is the time that the node would download from the registry until the pull is complete: bytes / pace. It
-includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. The *pace* is the speed that
-this node would get from the registry if all pulling nodes went there. Speeds are in bytes per second.
+The *work* is the time that the node would download from the registry until the pull is complete: bytes / expected rate.
+It includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. The *expected rate* is the
+speed that this node would get from the registry if all pulling nodes went there. Speeds are in bytes per second.
 
 While `behind > allowed`, the pull is *late*. If it is then handed back, it takes `--max-slowdown` times as long as
 without the mirror, plus `SLACK_S`. The cause does not matter, so no other part of the mirror has to ask whether a peer
@@ -21,23 +21,23 @@ from app.limited_dict import LimitedDict
 from app.pulls.record import Pull
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
-#: The promise allows 10 s. The rest is for the check of the registry, the scouts, and containerd's way there.
+#: The promise allows 10 s. The rest is for the check of the registry, the canaries, and containerd's way there.
 SLACK_S = 6.0
 #: More pulling nodes than this are a *fleet*.
 _FEW_NODES = 8
-#: A node is *slow* if it gets less than this share of its pace, and so has lost more than `_SLOW_S` plus
+#: A node is *slow* if it gets less than this share of its expected rate, and so has lost more than `_SLOW_S` plus
 #: `_PAUSED_SHARE` of the work: a long download meets longer pauses, such as those of a busy disk (case `huge-layer`).
 _SLOW_SHARE, _SLOW_S, _PAUSED_SHARE = 0.25, 2.0, 0.05
 #: A pull may be overtaken by one that begins before it has requested its layers, but at most this much later.
 _AT_ONCE_S = 1.0
 #: A pull remembers this many rivals. Forgetting one only makes the deadline earlier.
-_MOST_RIVALS = 32
+_MAX_RIVALS = 32
 #: All pulls together look at this many parts of their rivals, which takes 15 ms. That is enough for 20 pulls of 50
 #: layers. Leaving parts out only makes the deadline earlier.
 MAX_RIVAL_PARTS = 20_000
 
 
-def stretch(nodes: int) -> float:
+def fleet_factor(nodes: int) -> float:
     """Return the factor for the allowed time while this many nodes pull: 1 for up to 8, 2 for 16, 3 for 32, and so on.
 
     Each doubling of a fleet adds a level to its tree, and makes it less likely that the registry can feed all nodes.
@@ -61,9 +61,9 @@ class Lag:
     shares_slots: bool = False  # see `Client.shares_slots`
     spent_s: float = 0.0
     received: int = 0
-    _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(_MOST_RIVALS))
-    #: How far a download from the registry is behind `_SLOW_SHARE` of the pace. It is a time, not a number of bytes, so
-    #: that a moment with much too high a pace counts only as a moment.
+    _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(_MAX_RIVALS))
+    #: How far a download from the registry is behind `_SLOW_SHARE` of the expected rate. It is a time, not a number of
+    #: bytes, so that a moment with much too high a rate counts only as a moment.
     _lost_s: float = 0.0
 
     def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
@@ -84,9 +84,9 @@ class Lag:
         return self.received / (self.spent_s or inf)
 
     def late_above(
-        self, pace_of: Callable[[Pull], float], max_slowdown: float, nodes: int = 1, pulls: int = 1
+        self, rate_of: Callable[[Pull], float], max_slowdown: float, nodes: int = 1, pulls: int = 1
     ) -> float:
-        """Return the pace above which the pull is late. It is infinite at first, and falls while the pull waits.
+        """Return the expected rate above which the pull is late. It is infinite at first, and falls during a wait.
 
         `nodes` pull from the same registry. `pulls` are running on this node.
 
@@ -96,27 +96,27 @@ class Lag:
         """
         if self.spent_s <= SLACK_S:
             return inf
-        pull, pace = self.pull, pace_of(self.pull)
-        work_s = own_s = (pull.received + pull.missing) / pace
-        done_s = self.received / pace
-        most_parts = MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
+        pull, expected_rate = self.pull, rate_of(self.pull)
+        work_s = own_s = (pull.received + pull.missing) / expected_rate
+        done_s = self.received / expected_rate
+        max_parts = MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         for other, rival in self._rivals.items():
             is_ahead = self.shares_slots and other.began_at < min(pull.layers_at, pull.began_at + _AT_ONCE_S)
-            most_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
-            parts_to_come = () if other.ending else islice(other.parts.items(), most_parts)
+            max_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
+            parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
-            work_s += min((rival.received + missing) / pace_of(other), most_s)
-            done_s += min(rival.received / pace_of(other), most_s)
-        return pace * (done_s + (max_slowdown - 1) * work_s * stretch(nodes)) / (self.spent_s - SLACK_S)
+            work_s += min((rival.received + missing) / rate_of(other), max_s)
+            done_s += min(rival.received / rate_of(other), max_s)
+        return expected_rate * (done_s + (max_slowdown - 1) * work_s * fleet_factor(nodes)) / (self.spent_s - SLACK_S)
 
-    def downloaded(self, seconds: float, received: Mapping[Pull, int], pace: float) -> bool:
+    def downloaded(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.
 
         All its pulls from registries count together, since one may wait for the download slots of another. Each pull
         from peers may take its share of the link, but its bytes say nothing about the way to the registry.
         """
-        least, share = _SLOW_SHARE * pace, 1 / (1 + sum(bool(each.held) for each in received))
+        minimum, share = _SLOW_SHARE * expected_rate, 1 / (1 + sum(bool(each.held) for each in received))
         direct = sum(more for each, more in received.items() if not each.held)
-        self._lost_s = max(0.0, self._lost_s + seconds * share - direct / least)
-        work_s = (self.pull.received + self.pull.missing) / pace
-        return self._lost_s > _SLOW_S + _PAUSED_SHARE * work_s + DOWNLOAD_SLOTS * PIECE_BYTES / least
+        self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
+        work_s = (self.pull.received + self.pull.missing) / expected_rate
+        return self._lost_s > _SLOW_S + _PAUSED_SHARE * work_s + DOWNLOAD_SLOTS * PIECE_BYTES / minimum

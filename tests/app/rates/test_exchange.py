@@ -1,4 +1,4 @@
-"""Nodes learn the speed of a registry from the timekeeper, also after it has changed."""
+"""Nodes learn the speed of a registry from the aggregator, also after it has changed."""
 
 from collections.abc import Iterator
 
@@ -8,8 +8,8 @@ import pytest
 from app.peers.errors import PeerError
 from app.peers.health import PeerHealth
 from app.peers.messages import BadMessage
-from app.pulls.exchange import SpeedExchange
-from app.pulls.record import Run
+from app.pulls.record import RateSample
+from app.rates.exchange import RateExchange
 from gossip.membership import Member, MemberState
 from tests.fake_clock import FakeClock
 
@@ -21,7 +21,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.clock = FakeClock()
-        self.nodes: dict[str, SpeedExchange] = {}
+        self.nodes: dict[str, RateExchange] = {}
         self.listed: dict[str, Member] = {}
         self.posts = 0
         self.health = PeerHealth(self.clock)
@@ -29,7 +29,7 @@ class Cluster:
     def start(self, name: str) -> None:
         self.clock.now += 1
         member = self.listed[name] = Member(name, "10.0.0.1", 1, MemberState.ALIVE, {"since": f"{self.clock.now:.0f}"})
-        self.nodes[name] = SpeedExchange(_View(self, member), self, self.clock)
+        self.nodes[name] = RateExchange(_View(self, member), self, self.clock)
 
     def post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         self.posts += 1
@@ -37,7 +37,7 @@ class Cluster:
             raise PeerError("refused", member.name, "is dead")
         return self.nodes[member.name].answer("report", body, "")
 
-    def pull(self, name: str, run: Run | None = None) -> int:
+    def pull(self, name: str, run: RateSample | None = None) -> int:
         """Let a node report twice. Return the speed that it knows then."""
         for _ in range(2):
             self.clock.now += 1
@@ -57,7 +57,7 @@ def cluster() -> Iterator[Cluster]:
     cluster = Cluster()
     for name in "abc":
         cluster.start(name)
-    assert cluster.pull("c", Run(0, 0.0, 1.0, SPEED, is_over=True)) == SPEED
+    assert cluster.pull("c", RateSample(0, 0.0, 1.0, SPEED, is_over=True)) == SPEED
     yield cluster
     for node in cluster.nodes.values():
         node.stop()
@@ -72,8 +72,8 @@ def test_rolling_update(cluster: Cluster, order: str) -> None:
     assert [cluster.pull(name) for name in "abc"] == [SPEED] * 3
 
 
-def test_the_timekeeper_crashes(cluster: Cluster) -> None:
-    """The next timekeeper learns the speed from a node that pulls."""
+def test_the_aggregator_crashes(cluster: Cluster) -> None:
+    """The next aggregator learns the speed from a node that pulls."""
     del cluster.nodes["a"]
     assert [cluster.pull(name) for name in "cb"] == [SPEED] * 2
 
@@ -86,7 +86,7 @@ def test_the_number_of_nodes_expires(cluster: Cluster) -> None:
 
 
 def test_one_node_leaves_first(cluster: Cluster) -> None:
-    """A late node goes to the registry only as a scout."""
+    """A late node goes to the registry only as a canary."""
     assert not any(node.may_leave("r", SPEED) for node in cluster.nodes.values())
     cluster.clock.now += 1
     for node in cluster.nodes.values():
@@ -95,15 +95,15 @@ def test_one_node_leaves_first(cluster: Cluster) -> None:
     assert sum(node.may_leave("r", SPEED) for node in cluster.nodes.values()) == 1
 
 
-def test_leave_without_a_timekeeper(cluster: Cluster) -> None:
-    """A late node that reaches no timekeeper does not wait for leave."""
+def test_leave_without_a_aggregator(cluster: Cluster) -> None:
+    """A late node that reaches no aggregator does not wait for leave."""
     cluster.start("d")
     del cluster.nodes["a"], cluster.nodes["b"], cluster.nodes["c"]
     cluster.pull("d")
     assert cluster.nodes["d"].may_leave("r", SPEED)
 
 
-def test_a_silent_timekeeper_is_not_asked(cluster: Cluster) -> None:
+def test_a_silent_aggregator_is_not_asked(cluster: Cluster) -> None:
     """A member that has not responded to any other request gets no report either."""
     cluster.clock.now += 1
     cluster.health.unanswered("a", cluster.clock.now)
@@ -118,7 +118,7 @@ def test_no_report_without_news(cluster: Cluster) -> None:
     before, node = cluster.posts, cluster.nodes["c"]
     node.tell("r", None, 0, is_pulling=True)
     cluster.clock.now += 60
-    node.tell("r", Run(0, 0.0, 1.0, SPEED, is_over=True), 0, is_pulling=False)
+    node.tell("r", RateSample(0, 0.0, 1.0, SPEED, is_over=True), 0, is_pulling=False)
     gevent.idle()
     assert cluster.posts == before
 
@@ -131,7 +131,7 @@ def test_invalid_report(cluster: Cluster, body: bytes) -> None:
 
 
 def test_invented_registries(cluster: Cluster) -> None:
-    """Registries without a download push no measured one out: not on a node, its timekeeper, or the next timekeeper."""
+    """Registries without a download push no measured one out: not on a node, its aggregator, or the next aggregator."""
     for number in range(600):
         cluster.nodes["c"].tell(f"invented-{number}", None, 0, is_pulling=True)
         gevent.idle()

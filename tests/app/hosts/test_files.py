@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from app.mirrors.atomic import Files, FileSnapshot
-from app.mirrors.files import HostsFiles
-from app.mirrors.plan import MirrorError, Mirrors, Registry
+from app.hosts.atomic import Files, FileSnapshot
+from app.hosts.files import HostsFiles
+from app.hosts.plan import MirrorError, Mirrors, Registry
 
 _URL = "http://127.0.0.1:5000"
 _MIRRORS = Mirrors((_URL,))

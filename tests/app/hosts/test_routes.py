@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from app.mirrors.files import HostsFiles, read_routes
-from app.mirrors.plan import Mirrors, Registry
-from app.mirrors.routes import ROUTES_HEADER, ROUTES_REGISTRY, decode_routes, parse_route
+from app.hosts.files import HostsFiles, read_routes
+from app.hosts.plan import Mirrors, Registry
+from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, decode_routes, parse_route
 from app.oci.key import CHECK_REGISTRY, parse_image_name
 from app.upstream.check import RegistryCheck
 

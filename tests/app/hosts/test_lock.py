@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from app.cli import cli
-from app.mirrors.lock import locked
+from app.hosts.lock import locked
 
 
 def test_only_the_owner_can_take_it(tmp_path: Path) -> None:

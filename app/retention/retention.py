@@ -1,18 +1,18 @@
 """Keeps the layers that containerd would delete after it has unpacked them (`discard_unpacked_layers`).
 
 containerd's garbage collector keeps a blob while a label of a manifest links to it. A containerd that discards links
-only the config. The keeper adds links to the layers, which then live as long as the image, if the disk has room.
+only the config. Layer retention adds links to the layers, which then live as long as the image, if the disk has room.
 
 The links must exist before the pull ends. containerd has stored a manifest before it requests its config or layers, and
-the pull can't end while it waits for a response. So the keeper links the layers before the mirror responds. It also
-looks at every manifest that the store gets, since the mirror does not see all pulls.
+the pull can't end while it waits for a response. So layer retention links the layers before the mirror responds. It
+also looks at every manifest that the store gets, since the mirror does not see all pulls.
 
 Links can vanish while the manifest's file stays. After a failed pull, the collector deletes the records first, and the
 files later. An attempt that begins in between makes new records from the files, and may request only layers. So the
-keeper checks the links in each attempt.
+mirror checks the links in each attempt.
 
-Kept layers must never cost a pull or a pod. So the keeper measures the disk before it lets a pull begin, and again and
-again while it keeps anything. If the reserve is in danger, it *drops* layers: it removes their links, and runs the
+Kept layers must never cost a pull or a pod. So layer retention measures the disk before it lets a pull begin, and again
+and again while it keeps anything. If the reserve is in danger, it *drops* layers: it removes their links, and runs the
 collector. `room.py` has the rules.
 
 See docs/decisions/0014-keeping-layers.md.
@@ -35,9 +35,9 @@ from app.content.walk import MAX_IMAGE_WEIGHT
 from app.oci.admission import Admission
 from app.oci.key import Digest
 from app.oci.media_types import MANIFEST_TYPES
-from app.pulls import room
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
+from app.retention import room
 from app.source import Kind, Query
 
 log = structlog.get_logger()
@@ -45,13 +45,13 @@ log = structlog.get_logger()
 #: Maximum time that a pull waits for its links and for room. That takes some milliseconds.
 HOLD_S = 1.0
 #: Maximum number of links of one manifest. Setting 1,000 takes 50 ms, and real images have at most 127 layers.
-MOST_LAYERS = 1_000
+MAX_LAYERS = 1_000
 #: Maximum number of layers in all manifests: 2,000 images with 25 each. Beyond it, the longest manifest is given up.
 MAX_LINKS = 50_000
 #: containerd links a manifest some milliseconds after it has stored it. Stop waiting for that after this time.
 _UNLINKED_S = 60.0
 #: Limits of the pause between two looks. An unfinished manifest is looked at again after a pause as long as its age.
-_LEAST_PAUSE_S, _MOST_PAUSE_S = 0.01, 30.0
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.01, 30.0
 #: Pause after containerd has failed to drop layers. The kubelet looks at the disk every 10 s.
 _RETRY_S = 1.0
 #: After it has named an image, containerd needs up to this long to end the pull's lease and to delete dropped layers.
@@ -60,7 +60,7 @@ _LEASE_TTL_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class _Discarded:
-    """The layers of a manifest that containerd has not linked, and those of them that the keeper keeps or dropped."""
+    """The layers of a manifest that containerd has not linked, and those of them that are kept or dropped."""
 
     config: Digest
     layers: Collection[Digest]
@@ -68,10 +68,10 @@ class _Discarded:
     dropped: frozenset[Digest]
 
 
-class Keeper:
+class LayerRetention:
     """Links the layers of all images that this node may serve, and removes its links from all other images.
 
-    Without `is_on`, it removes all its links. If containerd links the layers itself, the keeper writes nothing.
+    Without `is_on`, it removes all its links. If containerd links the layers itself, layer retention writes nothing.
     `spareness` is `room.spareness` for the present holders of a layer.
     """
 
@@ -102,7 +102,7 @@ class Keeper:
         self._dropping = BoundedSemaphore()  # or two pulls would both make room for the same shortage
         self._has_unlinked = False  # whether links were removed since the last garbage collection
         self._problem = ""
-        self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MOST_PAUSE_S)
+        self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MAX_PAUSE_S)
         self._jobs = Group()
 
     def start(self) -> None:
@@ -172,8 +172,8 @@ class Keeper:
                 del self._arrived[digest]
         safe_s = self._make_room()
         self._adopt()
-        age_s = self._clock() - max(self._arrived.values(), default=-_MOST_PAUSE_S)
-        return min(max(min(age_s, safe_s), _LEAST_PAUSE_S), _MOST_PAUSE_S)
+        age_s = self._clock() - max(self._arrived.values(), default=-_MAX_PAUSE_S)
+        return min(max(min(age_s, safe_s), _MIN_PAUSE_S), _MAX_PAUSE_S)
 
     # -- links --
 
@@ -228,7 +228,7 @@ class Keeper:
 
     def _decide(self, digest: Digest, links: Links, config: Digest, layers: Sequence[Descriptor]) -> None:
         unlinked = [layer for layer in layers if layer.digest not in links.by_containerd]
-        sizes = {layer.digest: layer.size for layer in unlinked[:MOST_LAYERS]}
+        sizes = {layer.digest: layer.size for layer in unlinked[:MAX_LAYERS]}
         wanted = frozenset(sizes if self._is_on else ())
         labelled = links.by_mirror | links.dropped
         if wanted != labelled:
@@ -262,7 +262,8 @@ class Keeper:
     def _adopt(self) -> None:
         """Restore the records of layers that the collector has deleted before they were linked.
 
-        If another namespace has all files of an image, a pull downloads nothing, and the keeper learns of it too late.
+        If another namespace has all files of an image, a pull downloads nothing, and layer retention learns of it too
+        late.
         """
         try:
             for layer, size in list(self._found.items()):
@@ -314,7 +315,7 @@ class Keeper:
         held, released = set[Digest](), set[Digest]()
         for pull in (*self._pulls.running, *self._pulls.finished):
             is_unnamed = pull.manifest in self._discarded and not self._store.inventory.targets(pull.manifest)
-            if pull.ready_at is None and (pull.ending is None or is_unnamed):
+            if pull.ready_at is None and (pull.outcome is None or is_unnamed):
                 held.update(pull.parts)
             elif pull.ready_at is not None and self._clock() < pull.ready_at + _LEASE_TTL_S:
                 released.update(pull.parts)

@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key
-from app.pulls.deadline import MAX_RIVAL_PARTS, SLACK_S, Lag
-from app.pulls.record import Ending, Part, Pull
+from app.pulls.lag import MAX_RIVAL_PARTS, SLACK_S, Lag
+from app.pulls.record import Part, Pull, PullOutcome
 
 MB = 1_000_000
-_PACE = 10 * MB
+_EXPECTED_RATE = 10 * MB
 
 
 def pull_of(size: int, name: str = "app", at_s: float = 0.0) -> Pull:
@@ -31,16 +31,16 @@ def wait(lag: Lag, seconds: float, received: dict[Pull, int]) -> None:
 
 def used(lag: Lag, max_slowdown: float = 2) -> float:
     """Return more than 1 if the pull is late."""
-    return _PACE / lag.late_above(lambda _pull: _PACE, max_slowdown)
+    return _EXPECTED_RATE / lag.late_above(lambda _pull: _EXPECTED_RATE, max_slowdown)
 
 
 @given(speed=st.floats(0, 20 * MB), total=st.integers(MB, 200 * MB), factor=st.floats(1, 4))
 def test_the_promise(speed: float, total: int, factor: float) -> None:
     """Whatever the peers' speed, a pull that goes to the registry when it is late ends within the promised time."""
     lag, step_s = Lag(pull := pull_of(total)), 0.2
-    while pull.missing and lag.late_above(lambda _pull: _PACE, factor) >= _PACE:
+    while pull.missing and lag.late_above(lambda _pull: _EXPECTED_RATE, factor) >= _EXPECTED_RATE:
         wait(lag, step_s, {pull: min(pull.missing, int(speed * step_s))})
-    assert lag.spent_s + pull.missing / _PACE <= factor * total / _PACE + SLACK_S + step_s + 1e-6
+    assert lag.spent_s + pull.missing / _EXPECTED_RATE <= factor * total / _EXPECTED_RATE + SLACK_S + step_s + 1e-6
 
 
 @pytest.mark.parametrize(("nodes", "allowed_s"), [(1, 16), (8, 16), (16, 26), (64, 46)])
@@ -48,10 +48,10 @@ def test_a_fleet_has_more_time(nodes: int, allowed_s: float) -> None:
     """Each doubling above eight nodes adds the registry's time once more."""
     lag = Lag(pull_of(100 * MB))
     wait(lag, allowed_s, {})
-    assert lag.late_above(lambda _pull: _PACE, 2, nodes) == pytest.approx(_PACE)
+    assert lag.late_above(lambda _pull: _EXPECTED_RATE, 2, nodes) == pytest.approx(_EXPECTED_RATE)
 
 
-def test_peers_at_half_the_pace_are_fast_enough() -> None:
+def test_peers_at_half_the_expected_rate_are_fast_enough() -> None:
     """With the default, a pull is not late if it takes twice the registry's time."""
     lag = Lag(pull_of(100 * MB))
     wait(lag, 20, {lag.pull: 100 * MB})
@@ -66,7 +66,9 @@ def test_peers_at_half_the_pace_are_fast_enough() -> None:
         pytest.param(pull_of(900 * MB, "large", 1), True, 20, id="also if it is behind in the queue"),
         pytest.param(replace(pull_of(900 * MB, "large", -1), held=1), True, 100, id="ahead in the queue, it gets all"),
         pytest.param(pull_of(900 * MB, "large", -1), True, 10, id="one without a sign of life gets nothing"),
-        pytest.param(replace(pull_of(30 * MB, "small"), ending=Ending.FAILED), False, 10, id="nor one that has ended"),
+        pytest.param(
+            replace(pull_of(30 * MB, "small"), outcome=PullOutcome.FAILED), False, 10, id="nor one that has ended"
+        ),
         pytest.param(pull_of(100 * MB), False, 10, id="a common layer counts once"),
     ],
 )
@@ -94,30 +96,30 @@ def test_a_late_rival() -> None:
 
 @pytest.mark.parametrize(("speed", "slow_after_s"), [(MB, 6), (2_500_000, None)])
 def test_a_slow_download(speed: int, slow_after_s: int | None) -> None:
-    """A node is slow if it stays below a quarter of the pace. Earlier speed does not make up for that."""
+    """A node is slow if it stays below a quarter of the expected rate. Earlier speed does not make up for that."""
     lag = Lag(pull := pull_of(50 * MB))
-    lag.downloaded(10, {pull: 100 * MB}, _PACE)
-    assert next((s for s in range(1, 99) if lag.downloaded(1, {pull: speed}, _PACE)), None) == slow_after_s
+    lag.downloaded(10, {pull: 100 * MB}, _EXPECTED_RATE)
+    assert next((s for s in range(1, 99) if lag.downloaded(1, {pull: speed}, _EXPECTED_RATE)), None) == slow_after_s
 
 
 @pytest.mark.parametrize(("size", "is_slow"), [(100 * MB, True), (10_000 * MB, False)])
 def test_a_pause(size: int, is_slow: bool) -> None:
     """A pause of some seconds matters little in a long download, and another root would download much again."""
     lag = Lag(pull := pull_of(size))
-    assert lag.downloaded(8, {pull: 0}, _PACE) is is_slow
+    assert lag.downloaded(8, {pull: 0}, _EXPECTED_RATE) is is_slow
 
 
 @pytest.mark.parametrize("is_from_peers", [False, True])
 def test_a_download_that_waits_for_another(is_from_peers: bool) -> None:
     """A node is not slow while another pull gets the registry's bytes. Bytes from peers are no such excuse."""
     lag, other = Lag(pull_of(100 * MB)), replace(pull_of(900 * MB, "other"), held=int(is_from_peers))
-    assert lag.downloaded(20, {lag.pull: 0, other: 200 * MB}, _PACE) is is_from_peers
+    assert lag.downloaded(20, {lag.pull: 0, other: 200 * MB}, _EXPECTED_RATE) is is_from_peers
 
 
-def test_a_wrong_pace_for_a_moment() -> None:
-    """A node is not slow because the first estimate of the pace was much too high."""
+def test_a_wrong_expected_rate_for_a_moment() -> None:
+    """A node is not slow because the first estimate of the expected rate was much too high."""
     lag = Lag(pull_of(100 * MB))
-    assert not any(lag.downloaded(0.4, {lag.pull: 0}, pace) for pace in (1000 * MB, 6 * MB, 6 * MB))
+    assert not any(lag.downloaded(0.4, {lag.pull: 0}, expected_rate) for expected_rate in (1000 * MB, 6 * MB, 6 * MB))
 
 
 def test_many_pulls_of_many_layers() -> None:
@@ -134,5 +136,5 @@ def test_many_pulls_of_many_layers() -> None:
     for rival in rivals:
         rival.parts = {Digest.of(b"%d" % number): CountedPart() for number in range(999)}
     lag.waited(60, dict.fromkeys(rivals, 0))
-    lag.late_above(lambda _pull: _PACE, 2, pulls=100)
+    lag.late_above(lambda _pull: _EXPECTED_RATE, 2, pulls=100)
     assert len(looks) == MAX_RIVAL_PARTS / 100

@@ -197,7 +197,7 @@ class Mirrors:
 
 
 @dataclass(frozen=True, slots=True)
-class Existing:
+class OriginalSettings:
     """The settings that a registry has without our file.
 
     They come from one directory. `content` is its hosts.toml, and `path` names that file in errors. `beside` has the
@@ -236,7 +236,7 @@ def parse_mirror(text: str) -> tuple[str, dict[str, Any]]:
     return f"{scheme}://{host}{path}", {**below_api, **options}
 
 
-def hosts_toml(registry: Registry, mirrors: Mirrors, existing: Existing) -> bytes:
+def hosts_toml(registry: Registry, mirrors: Mirrors, existing: OriginalSettings) -> bytes:
     """Return the file for one registry. The same arguments give the same bytes. Raises `MirrorError`."""
     if is_local(registry.host):  # the mirrors don't resolve its tags (`Admission`), so containerd must ask the registry
         mirrors = replace(mirrors, upstream=True)
@@ -250,7 +250,7 @@ def hosts_toml(registry: Registry, mirrors: Mirrors, existing: Existing) -> byte
     return (head + _tables({**server, **document}, mirrors, existing)).encode()
 
 
-def _tables(document: dict[str, Any], mirrors: Mirrors, existing: Existing) -> str:
+def _tables(document: dict[str, Any], mirrors: Mirrors, existing: OriginalSettings) -> str:
     """Return the document with the mirrors as its first hosts, in a form that the node's containerd reads."""
     hosts = document.pop("host", {})
     ours = {url: {**hosts.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
@@ -335,7 +335,7 @@ def _dotted(prefix: str, table: Mapping[str, Any]) -> str:
     return lines
 
 
-def _document(registry: Registry, mirrors: Mirrors, existing: Existing) -> dict[str, Any]:
+def _document(registry: Registry, mirrors: Mirrors, existing: OriginalSettings) -> dict[str, Any]:
     """Return the existing settings as a table. Relative paths are adapted to the directory of the new file."""
     try:
         document = tomllib.loads((existing.content or b"").decode())
