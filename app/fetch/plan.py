@@ -33,8 +33,9 @@ from typing import Protocol, TypeAlias
 from app.fetch import settings
 from app.fetch.order import Rank
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
-from app.herd.settings import HOLD_S, LEASE_S, MAX_PAUSE_S, SILENT_S
+from app.herd.settings import MAX_HOLD_S, NODE_STALL_TIMEOUT_S, PROGRESS_TTL_S
 from app.peers.health import PROOF_BYTES, PeerHealth, PeerState
+from app.peers.messages import MAX_PAUSE_S
 from app.peers.tags import zone
 from app.pulls.record import FallbackReason
 from app.source import SMALL_BYTES
@@ -150,7 +151,7 @@ class Candidate:
         """For how long its body may pause before it is slow."""
         if self.parent is None:
             return settings.SLOW_S
-        return min(max(LEASE_S, settings.PAUSES * self.parent.max_gap_ms / 1000), SILENT_S)
+        return min(max(PROGRESS_TTL_S, settings.PAUSES * self.parent.max_gap_ms / 1000), NODE_STALL_TIMEOUT_S)
 
 
 # -- events --
@@ -308,7 +309,7 @@ class _Wait:
 
     @property
     def pause_s(self) -> float:
-        return min(settings.FIRST_PAUSE_S * 2.0 ** min(self.refusals, 16), HOLD_S)
+        return min(settings.FIRST_PAUSE_S * 2.0 ** min(self.refusals, 16), MAX_HOLD_S)
 
 
 class Plan:
@@ -562,7 +563,7 @@ class Plan:
         at = self._at
         if at.needs_slot and at.empty.count < at.empty.maximum:
             return settings.SHORT_HOLD_S
-        return min(HOLD_S, max(settings.SHORT_HOLD_S, wait.slot_until - at.now))
+        return min(MAX_HOLD_S, max(settings.SHORT_HOLD_S, wait.slot_until - at.now))
 
     def _advised(self, wait: _Wait, advice: Advice | None) -> Action:
         at, holder = self._at, self._named_holder()

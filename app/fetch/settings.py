@@ -1,6 +1,7 @@
 """The limits of a request for content of the peers. Durations are in seconds. `plan.py` has the rules that use them."""
 
-from app.herd.settings import CALL_S, HOLD_S, LEASE_S, MAX_PAUSE_S
+from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_HOLD_S, PROGRESS_TTL_S
+from app.peers.messages import MAX_PAUSE_S
 from app.source import DOWNLOAD_SLOTS
 
 _KIB, _MIB = 1024, 1024 * 1024
@@ -12,7 +13,7 @@ _KIB, _MIB = 1024, 1024 * 1024
 #: Only the time in which this node waits for the holder counts, since the client may be slow too.
 SLOW_S, PROGRESS_BYTES = 1.0, 128 * _KIB
 #: A parent is slow if it pauses for this many times the registry's longest pause so far. The result is at least
-#: `LEASE_S`, and at most `SILENT_S` of the herd's settings.
+#: `PROGRESS_TTL_S`, and at most `NODE_STALL_TIMEOUT_S` of the herd's settings.
 PAUSES = 3.0
 #: A source drops out if it breaks off this often in a row, each time after less than `MIN_BYTES`.
 MAX_BREAKS, MIN_BYTES = 2, _MIB
@@ -29,7 +30,7 @@ LAST_SOURCE_S = 20.0
 CHECK_S = 3.0
 #: A parent that does not respond for this long is *out of reach*. The coordinator names it only while it reports, so
 #: the cause is probably the way from this node.
-OUT_OF_REACH_S = 2 * LEASE_S
+OUT_OF_REACH_S = 2 * PROGRESS_TTL_S
 #: Time limit for a wait for a parent if there is a reason for doubt: a source has dropped out, a parent refuses, or the
 #: content is no known layer.
 DOUBT_S = 20.0
@@ -76,8 +77,8 @@ QUEUE_INTERVAL_S = 0.02
 #: response after this time. That frees its slot.
 SHORT_HOLD_S = 0.1
 #: The pause before a parent that has refused a request is asked again. It is short, because a parent refuses new
-#: content until containerd has recorded its repository. It doubles, up to `HOLD_S`, if the parent refuses an insisting
-#: node.
+#: content until containerd has recorded its repository. It doubles, up to `MAX_HOLD_S`, if the parent refuses an
+#: insisting node.
 FIRST_PAUSE_S = 0.02
 
 # -- probes --
@@ -110,6 +111,8 @@ STRIPES_PER_HOLDER = 2
 #: While a holder needs this many times as long for a stripe as the fastest one, it gets no further stripes.
 MUCH_SLOWER = 4
 
-assert max(HEAD_S + MAX_PAUSE_S, DOUBT_S + HOLD_S) + CALL_S < 30, "containerd 2.4 needs a head in 30 s"
+assert max(HEAD_S + MAX_PAUSE_S, DOUBT_S + MAX_HOLD_S) + COORDINATOR_TIMEOUT_S < 30, (
+    "containerd 2.4 needs a head in 30 s"
+)
 assert GIVE_UP_S + MAX_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
-assert SHORT_HOLD_S < HOLD_S < LEASE_S, "a waiting node must be heard within its lease"
+assert SHORT_HOLD_S < MAX_HOLD_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"

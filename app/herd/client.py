@@ -6,10 +6,16 @@ from typing import Any
 
 import structlog
 
-from app.herd.members import Sharers
-from app.herd.messages import Advice, Noted, ParentRequest, ReplaceRoot, Report, RootIs, ToCoordinator
+from app.herd.members import SharingMembers
+from app.herd.messages import Advice, CurrentRoot, ParentRequest, ReplaceRoot, Report, ReportReply, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import CALL_S, CONNECT_S, IDLE_S, MAX_TRIED, MEMORY_S
+from app.herd.settings import (
+    COORDINATOR_TIMEOUT_S,
+    ISOLATION_TTL_S,
+    MAX_COORDINATORS_TRIED,
+    MAX_IDLE_BEFORE_HOLD_S,
+    QUICK_CONNECT_TIMEOUT_S,
+)
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 
@@ -19,7 +25,9 @@ log = structlog.get_logger()
 class CoordinatorClient:
     """Each method blocks, and returns None if no coordinator responds. Use it from one hub only."""
 
-    def __init__(self, sharers: Sharers, peers: Peers, own: CoordinatorServer, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, sharers: SharingMembers, peers: Peers, own: CoordinatorServer, clock: Callable[[], float]
+    ) -> None:
         self._sharers = sharers
         self._peers = peers
         self._own = own
@@ -30,12 +38,12 @@ class CoordinatorClient:
         reply: Advice | None = self._send(request, Advice, request.hold_ms / 1000)
         return reply
 
-    def report(self, report: Report) -> Noted | None:
-        reply: Noted | None = self._send(report, Noted)
+    def report(self, report: Report) -> ReportReply | None:
+        reply: ReportReply | None = self._send(report, ReportReply)
         return reply
 
-    def replace_root(self, request: ReplaceRoot) -> RootIs | None:
-        reply: RootIs | None = self._send(request, RootIs)
+    def replace_root(self, request: ReplaceRoot) -> CurrentRoot | None:
+        reply: CurrentRoot | None = self._send(request, CurrentRoot)
         return reply
 
     def _send(self, message: ToCoordinator, expected: Any, hold_s: float = 0.0) -> Any:
@@ -45,19 +53,19 @@ class CoordinatorClient:
         everyone = sharers.coordinators(message.digest)
         able = list(filter(self._peers.health.responds, everyone))
         is_quick = isinstance(message, ParentRequest) and len(able) == len(everyone)
-        for member in able[:MAX_TRIED]:
+        for member in able[:MAX_COORDINATORS_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if hold_s:
-                self._peers.forget(member, IDLE_S)
+                self._peers.forget(member, MAX_IDLE_BEFORE_HOLD_S)
             try:
-                connect_s = CONNECT_S if is_quick else inf
-                return post(self._peers, member, message, expected, hold_s + CALL_S, connect_s)
+                connect_s = QUICK_CONNECT_TIMEOUT_S if is_quick else inf
+                return post(self._peers, member, message, expected, hold_s + COORDINATOR_TIMEOUT_S, connect_s)
             except Declined as error:
                 log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None
             except PeerError as error:
                 log.info("coordinator does not respond, asking the next", peer=member.name, reason=str(error))
                 is_quick = False
-        self._alone_until = self._clock() + MEMORY_S
+        self._alone_until = self._clock() + ISOLATION_TTL_S
         return None

@@ -13,7 +13,7 @@ Each image has only one root, because containerd 2.1 and later request layers in
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
 A node's children for all digests share its link, and only the node itself knows whether that is full. So a busy parent
-may refuse a child, which then asks again; see `Parent.may_refuse`.
+may refuse a child, which then asks again; see `FromParent.may_refuse`.
 
 One node brings large content into its zone: the *zone gate*. While it is alive, the others take parents only there.
 
@@ -37,38 +37,37 @@ from math import inf
 
 from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report
 from app.herd.settings import (
-    BEHIND_BYTES,
-    BEHIND_S,
     CHAIN_TIMEOUT_S,
-    CHILDREN,
-    CONFIRMED_S,
-    LEASE_S,
+    FORK_DELAY_S,
+    HERD_TTL_S,
     MAX_CHILDREN,
-    MAX_PAUSE_S,
+    MAX_OVERDUE_CHILDREN,
     MAX_SHORT_CHAIN,
-    MEMORY_S,
+    MAX_SMALL_CHILDREN,
+    MIN_BEHIND_BYTES,
+    MIN_BEHIND_S,
     MIN_HOP_BYTES,
-    OVERDUE_S,
-    PATIENCE_S,
-    PERIOD_S,
-    SLOW_SHARE,
-    SLOW_START,
-    SMALL_CHILDREN,
+    MIN_OVERDUE_S,
+    MIN_SPEED_RATIO,
+    OVERDUE_FACTOR,
+    PROGRESS_TTL_S,
+    ROOT_CHECK_INTERVAL_S,
+    SPEED_INTERVAL_S,
 )
 from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
-from app.peers.messages import Backpressure
+from app.peers.messages import MAX_PAUSE_S, Backpressure
 from app.source import PIECE_BYTES, SMALL_BYTES
 
 MAX_DIGESTS = 1024
-MAX_ROWS = 20_000
+MAX_TREE_NODES = 20_000
 #: Roots are remembered longer than herds: nodes send no messages about a manifest while they download its layers.
 _MAX_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
-_COMPARED = 16
+_MAX_COMPARED = 16
 
 
-class _Standing(Enum):
+class _SpeedVerdict(Enum):
     """Whether a node delays its children. It starts anew with each source."""
 
     KEEPS_UP = auto()
@@ -77,7 +76,7 @@ class _Standing(Enum):
 
 
 @dataclass(slots=True)
-class _Row:
+class _Node:
     """What a node has of a digest."""
 
     heard_at: float
@@ -107,49 +106,53 @@ class _Row:
     received: float = inf
     #: The speed of the last child that was found too slow.
     slow_child_speed: float = inf
-    standing: _Standing = _Standing.KEEPS_UP
+    standing: _SpeedVerdict = _SpeedVerdict.KEEPS_UP
 
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
         since, offset, received_before = self.measured or (now, self.offset, received)
-        is_over = now - since >= PERIOD_S or (self.complete and self.speed is None and now > since)
+        is_over = now - since >= SPEED_INTERVAL_S or (self.complete and self.speed is None and now > since)
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
             self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)
         if is_over or self.measured is None:
             self.measured = (now, self.offset, received) if self.offset else None
 
-    def lags(self, parent: "_Row", other: "_Row", share: float = 1.0) -> bool:
+    def lags(self, parent: "_Node", other: "_Node", share: float = 1.0) -> bool:
         """Whether the node is far behind its parent, and gets much less than this share of another node's speed.
 
         That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
         download does not show that a node is slow.
         """
-        if not (self.speed and other.speed) or parent.offset - self.offset < max(BEHIND_BYTES, BEHIND_S * self.speed):
+        if not (self.speed and other.speed) or parent.offset - self.offset < max(
+            MIN_BEHIND_BYTES, MIN_BEHIND_S * self.speed
+        ):
             return False
-        minimum = SLOW_SHARE * share
+        minimum = MIN_SPEED_RATIO * share
         return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
 
-    def gives_way(self, parent: "_Row", sibling: "_Row") -> bool:
+    def gives_way(self, parent: "_Node", sibling: "_Node") -> bool:
         """Whether the node must leave its place in a chain to this sibling.
 
         A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
         """
-        is_near = self.offset - sibling.offset < LEASE_S * (parent.speed or 0.0)
-        return self.standing is _Standing.SLOW or (self.zone != parent.zone and is_near and self.lags(parent, parent))
+        is_near = self.offset - sibling.offset < PROGRESS_TTL_S * (parent.speed or 0.0)
+        return self.standing is _SpeedVerdict.SLOW or (
+            self.zone != parent.zone and is_near and self.lags(parent, parent)
+        )
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
-        return now - self.heard_at < (MAX_PAUSE_S if self.complete else LEASE_S)
+        return now - self.heard_at < (MAX_PAUSE_S if self.complete else PROGRESS_TTL_S)
 
 
 @dataclass(slots=True)
 class _Zone:
     """The nodes of a herd that are in one zone, or that have none."""
 
-    #: The nodes that have bytes, and fewer than `CHILDREN` children.
+    #: The nodes that have bytes, and fewer than `MAX_CHILDREN` children.
     parents: dict[str, None] = field(default_factory=dict)
-    #: The nodes that have bytes, and fewer than `MAX_CHILDREN` children. Overdue nodes get one of these.
+    #: The nodes that have bytes, and fewer than `MAX_OVERDUE_CHILDREN` children. Overdue nodes get one of these.
     reserve: dict[str, None] = field(default_factory=dict)
     #: The node that brings the content into the zone, or has all of it.
     gate: str = ""
@@ -158,10 +161,10 @@ class _Zone:
 
 
 @dataclass(slots=True)
-class _Herd:
+class _Tree:
     """The nodes that need one digest."""
 
-    rows: dict[str, _Row] = field(default_factory=dict)
+    rows: dict[str, _Node] = field(default_factory=dict)
     zones: defaultdict[str, _Zone] = field(default_factory=lambda: defaultdict(_Zone))
     #: The nodes that were sent to the registry.
     downloaders: set[str] = field(default_factory=set)
@@ -193,23 +196,23 @@ class _Herd:
         """Whether a node that has waited for this long must go on waiting for the end of a chain."""
         return self.is_chain and min(waited_s, now - self.started_at) < CHAIN_TIMEOUT_S
 
-    def is_end(self, row: _Row, zone: str, now: float) -> bool:
+    def is_end(self, row: _Node, zone: str, now: float) -> bool:
         """Whether a node of this zone can continue the chain here, since all children are dead or will give way."""
         children = (self.rows[name] for name in row.children)
         return all(
-            not it.is_fresh(now) or it.standing is _Standing.SLOW or it.zone != zone == row.zone for it in children
+            not it.is_fresh(now) or it.standing is _SpeedVerdict.SLOW or it.zone != zone == row.zone for it in children
         )
 
-    def feeds(self, row: _Row, zone: str) -> bool:
+    def feeds(self, row: _Node, zone: str) -> bool:
         """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
-        children = (self.rows[name] for name in row.children if self.rows[name].standing is not _Standing.SLOW)
+        children = (self.rows[name] for name in row.children if self.rows[name].standing is not _SpeedVerdict.SLOW)
         return any((each.zone == row.zone) == (zone == row.zone) for each in children)
 
-    def children_lag(self, row: _Row, other: _Row, share: float = 1.0) -> bool:
-        """Whether the node has several children, and all of them lag; see `_Row.lags`."""
+    def children_lag(self, row: _Node, other: _Node, share: float = 1.0) -> bool:
+        """Whether the node has several children, and all of them lag; see `_Node.lags`."""
         return len(row.children) > 1 and all(self.rows[name].lags(row, other, share) for name in row.children)
 
-    def is_kept_free(self, row: _Row, zone: str) -> bool:
+    def is_kept_free(self, row: _Node, zone: str) -> bool:
         """Whether the node should take no further child from this zone while the tree grows elsewhere.
 
         A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
@@ -217,17 +220,17 @@ class _Herd:
         """
         return (zone != row.zone or row.upstream_since is not None) and self.feeds(row, zone)
 
-    def is_passed_over(self, row: _Row, zone: str, now: float, waited_s: float) -> bool:
+    def is_passed_over(self, row: _Node, zone: str, now: float, waited_s: float) -> bool:
         """Whether a node of this zone should wait for a better parent of large content than this one."""
         if self.keeps_chain(now, waited_s):
-            return row.standing is _Standing.SLOW or not self.is_end(row, zone, now)
-        if row.standing is _Standing.SLOW and waited_s < CHAIN_TIMEOUT_S:
+            return row.standing is _SpeedVerdict.SLOW or not self.is_end(row, zone, now)
+        if row.standing is _SpeedVerdict.SLOW and waited_s < CHAIN_TIMEOUT_S:
             return True
-        is_growing = min(waited_s, now - self.started_at) < PATIENCE_S
+        is_growing = min(waited_s, now - self.started_at) < FORK_DELAY_S
         is_short = len(self.rows) <= MAX_SHORT_CHAIN
         return is_growing and (self.feeds(row, zone) if is_short else self.is_kept_free(row, zone))
 
-    def judge(self, row: _Row, parent: _Row, siblings: list[_Row]) -> None:
+    def judge(self, row: _Node, parent: _Node, siblings: list[_Node]) -> None:
         """Decide after a node's report whether it delays its children.
 
         It does if it falls behind its parent, and gets much less than a sibling, or than the parent. It also does if
@@ -237,16 +240,16 @@ class _Herd:
         If a slow child's successor is about as slow, the cause is their parent.
         """
         is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
-        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / CHILDREN)
-        sends_slowly, speed = self.children_lag(row, row, 1 / CHILDREN), row.speed or 0.0
+        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / MAX_CHILDREN)
+        sends_slowly, speed = self.children_lag(row, row, 1 / MAX_CHILDREN), row.speed or 0.0
         if not (is_behind or sends_slowly):
-            row.standing = _Standing.KEEPS_UP
-        elif row.standing is _Standing.KEEPS_UP:
-            row.standing = _Standing.SEEMS_SLOW
-        elif sends_slowly or speed < SLOW_SHARE * parent.slow_child_speed:
-            row.standing, parent.slow_child_speed = _Standing.SLOW, speed
+            row.standing = _SpeedVerdict.KEEPS_UP
+        elif row.standing is _SpeedVerdict.KEEPS_UP:
+            row.standing = _SpeedVerdict.SEEMS_SLOW
+        elif sends_slowly or speed < MIN_SPEED_RATIO * parent.slow_child_speed:
+            row.standing, parent.slow_child_speed = _SpeedVerdict.SLOW, speed
         elif parent.parent and not siblings:
-            parent.standing = _Standing.SLOW
+            parent.standing = _SpeedVerdict.SLOW
 
     def is_behind_gate(self, node: str, now: float) -> bool:
         """Whether another node brings the content into this node's zone."""
@@ -257,28 +260,28 @@ class _Herd:
         gate = self.rows.get(self.zones[zone].gate)
         return gate is not None and gate.is_fresh(now)
 
-    def has_more(self, row: _Row, now: float) -> bool:
+    def has_more(self, row: _Node, now: float) -> bool:
         """Whether a live node has more bytes than this one, or its zone's gate gets them from another zone."""
         front = self.rows.get(self.front)
-        if front is not None and front.offset > row.offset and now - front.heard_at < LEASE_S:
+        if front is not None and front.offset > row.offset and now - front.heard_at < PROGRESS_TTL_S:
             return True
         source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
         return source is not None and source.zone != row.zone and source.offset > row.offset
 
-    def is_overdue(self, row: _Row, now: float) -> bool:
+    def is_overdue(self, row: _Node, now: float) -> bool:
         """Whether the node has long waited for a parent, and so have all others of its zone."""
         since = max(self.zones[row.zone].grew_at, now if row.waits_since is None else row.waits_since)
-        slow_s = min(SLOW_START * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
-        return now - since >= max(OVERDUE_S, slow_s)
+        slow_s = min(OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
+        return now - since >= max(MIN_OVERDUE_S, slow_s)
 
 
 @dataclass(frozen=True, slots=True)
-class Upstream:
+class FromRegistry:
     """The node must download the content from the registry."""
 
 
 @dataclass(frozen=True, slots=True)
-class Parent:
+class FromParent:
     """The node must get the content from the parent `node`. `depth` is the node's number of ancestors.
 
     `may_refuse`: the parent need not accept the node if it is busy, because the node can wait for another one.
@@ -290,7 +293,7 @@ class Parent:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class KeepWaiting:
     """The node must ask again later: no node with more of the content has capacity.
 
     If `confirm` names a root, the caller of `decide` first asks this root whether it will download the content.
@@ -299,7 +302,7 @@ class Wait:
     confirm: str = ""
 
 
-Decision = Upstream | Parent | Wait
+Decision = FromRegistry | FromParent | KeepWaiting
 
 
 class Coordinator:
@@ -309,7 +312,7 @@ class Coordinator:
         """`clock` is monotonic, in seconds. `zone` returns the zone of a node."""
         self._clock = clock
         self._zone = zone
-        self._herds: OrderedDict[Digest, _Herd] = OrderedDict()  # the most recently used one is last
+        self._herds: OrderedDict[Digest, _Tree] = OrderedDict()  # the most recently used one is last
         self._roots: LimitedDict[Digest, str] = LimitedDict(_MAX_ROOTS)
         self._rows = 0
         self._pauses = Backpressure()
@@ -317,7 +320,8 @@ class Coordinator:
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
 
-        If it must wait, call this again after `report` has returned True, or after `CONFIRMED_S` at the latest.
+        If it must wait, call this again after `report` has returned True, or after `ROOT_CHECK_INTERVAL_S` at the
+        latest.
         """
         now = self._clock()
         herd = self._use(ask.herd, now)
@@ -338,22 +342,22 @@ class Coordinator:
             return self._adopt(herd, ask.node, parent, now)
         return self._without_parent(herd, ask, now)
 
-    def _without_parent(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream | Wait:
+    def _without_parent(self, herd: _Tree, ask: ParentRequest, now: float) -> FromRegistry | KeepWaiting:
         """Decide by the rules 2 to 5."""
-        if len(herd.refused_at) == 2 and now - herd.refused_at[0] < MEMORY_S:
+        if len(herd.refused_at) == 2 and now - herd.refused_at[0] < HERD_TTL_S:
             return self._grant(herd, ask, now)
         others = [herd.rows[name] for name in herd.downloaders - {ask.node}]
         # Downloaders that have all lost their connections to the registry must not wait for each other.
         if any(row.is_fresh(now) and (row.waits_since is None or ask.node not in herd.downloaders) for row in others):
-            return Wait()
+            return KeepWaiting()
         if herd.has_more(herd.rows[ask.node], now):
-            return Wait()
+            return KeepWaiting()
         expected = self._resumed(ask, now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
-        return Wait("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
+        return KeepWaiting("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
-    def _adopt(self, herd: _Herd, node: str, parent: str, now: float) -> Parent:
+    def _adopt(self, herd: _Tree, node: str, parent: str, now: float) -> FromParent:
         """Record a new child.
 
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
@@ -370,20 +374,20 @@ class Coordinator:
             zone.gate = node if row.zone != child.zone else parent
         child.parent, child.grew_at = parent, now
         child.depth, child.speed, child.measured = row.depth + 1, None, None
-        child.standing = _Standing.KEEPS_UP
-        if row.standing is _Standing.SLOW:  # there is no other parent
-            row.standing = _Standing.KEEPS_UP
+        child.standing = _SpeedVerdict.KEEPS_UP
+        if row.standing is _SpeedVerdict.SLOW:  # there is no other parent
+            row.standing = _SpeedVerdict.KEEPS_UP
         row.children.append(node)
         self._offer(herd, parent)
-        return Parent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
+        return FromParent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
 
-    def _is_useless(self, herd: _Herd, root: str, ask: ParentRequest, now: float) -> bool:
+    def _is_useless(self, herd: _Tree, root: str, ask: ParentRequest, now: float) -> bool:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
 
         If the asking node has any bytes, it has caught up, because `decide` has found no live node with more. Roots
         wait for each other if their images share a layer, perhaps in a circle of several.
         """
-        for _ in range(_COMPARED):
+        for _ in range(_MAX_COMPARED):
             row = herd.rows.get(root)
             if row is None or not row.is_fresh(now):
                 return False
@@ -396,21 +400,21 @@ class Coordinator:
 
     def _resumed(self, ask: ParentRequest, now: float) -> str:
         """Return another node that downloads this digest, but does not know the registry since its mirror restarted."""
-        herd = self._herds.get(ask.digest, _Herd())
+        herd = self._herds.get(ask.digest, _Tree())
         return next((name for name in herd.downloaders - {ask.node} if herd.rows[name].is_fresh(now)), "")
 
     def confirmed(self, digest: Digest, root: str) -> None:
         """Record that `root` has agreed to download the digest."""
         now = self._clock()
         herd = self._use(digest, now)
-        herd.confirmed, herd.confirmed_until = root, now + CONFIRMED_S
+        herd.confirmed, herd.confirmed_until = root, now + ROOT_CHECK_INTERVAL_S
 
     def departed(self, digest: Digest, node: str) -> None:
         """Forget that a node has all the content, since it is no member any more.
 
         A running download keeps its lease: containerd goes on, and the mirror may be restarting.
         """
-        herd = self._herds.get(digest, _Herd())
+        herd = self._herds.get(digest, _Tree())
         if node in herd.rows and herd.rows[node].complete:
             self._forget(herd, node)
 
@@ -444,7 +448,7 @@ class Coordinator:
             herd.downloaders.add(report.node)
         if report.complete:
             self._leave_parent(herd, report.node)
-            row.upstream_since, row.standing = None, _Standing.KEEPS_UP
+            row.upstream_since, row.standing = None, _SpeedVerdict.KEEPS_UP
             herd.downloaders.discard(report.node)
         self._offer(herd, report.node)
         return report.complete or (report.node in parents and not (had_capacity and row.children))
@@ -455,18 +459,18 @@ class Coordinator:
         The children of a slow node leave it. In a chain they take its place, and then it leaves too, and waits for the
         chain's end. So a wrong verdict leaves no fork behind.
         """
-        herd = self._herds.get(report.herd, _Herd())
+        herd = self._herds.get(report.herd, _Tree())
         row = herd.rows.get(report.node)
         parent = None if row is None else herd.rows.get(row.parent)
         if row is None or parent is None:
             return ""
-        if parent.standing is _Standing.SLOW:
+        if parent.standing is _SpeedVerdict.SLOW:
             return row.parent
         others = (herd.rows[name] for name in parent.children if name != report.node)
         siblings = [each for each in others if each.is_fresh(self._clock())]
         if herd.is_chain and any(row.gives_way(parent, each) for each in siblings):
             return row.parent
-        if row.children and row.standing is not _Standing.SLOW:
+        if row.children and row.standing is not _SpeedVerdict.SLOW:
             herd.judge(row, parent, siblings)
         return ""
 
@@ -474,7 +478,7 @@ class Coordinator:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""
         if report.offset or report.ended or not report.upstream:
             return ()
-        now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _COMPARED)
+        now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _MAX_COMPARED)
         names = [name for name, row in rows if row.waits_since is not None and not row.parent and row.is_fresh(now)]
         return tuple(name for name in names if name != report.node)[:MAX_NAMES]
 
@@ -484,13 +488,13 @@ class Coordinator:
 
     def known(self, digest: Digest) -> AskAgain:
         """Return what is known of this content."""
-        return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _Herd()).total)
+        return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _Tree()).total)
 
     def max_gap_s(self, digest: Digest) -> float:
         """Return the longest pause so far in any download of this content from the registry."""
-        return self._herds.get(digest, _Herd()).max_gap_s
+        return self._herds.get(digest, _Tree()).max_gap_s
 
-    def _find_parent(self, herd: _Herd, ask: ParentRequest, now: float, *, waited_s: float) -> str:
+    def _find_parent(self, herd: _Tree, ask: ParentRequest, now: float, *, waited_s: float) -> str:
         """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes.
 
         But if a chain must fork, it does so near its end, where that delays the fewest nodes.
@@ -500,13 +504,15 @@ class Coordinator:
 
         def is_able(name: str) -> bool:
             row = herd.rows[name]
-            has_refused = now - row.refused_at < PATIENCE_S and not is_overdue
+            has_refused = now - row.refused_at < FORK_DELAY_S and not is_overdue
             is_free = herd.is_small or not (has_refused or herd.is_passed_over(row, own.zone, now, waited_s))
             return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
 
         def best(*zones: _Zone) -> str:
             tables = (each.reserve if is_overdue or keeps_chain else each.parents for each in zones)
-            able = (name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _COMPARED))
+            able = (
+                name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _MAX_COMPARED)
+            )
             choose = min if herd.is_chain and not keeps_chain else max
             return choose(able, key=lambda name: herd.rows[name].offset, default="")
 
@@ -515,23 +521,23 @@ class Coordinator:
             return parent
         return best(*(each for each in herd.zones.values() if each is not zone))
 
-    def _grant(self, herd: _Herd, ask: ParentRequest, now: float) -> Upstream:
+    def _grant(self, herd: _Tree, ask: ParentRequest, now: float) -> FromRegistry:
         row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
-        row.standing = _Standing.KEEPS_UP
+        row.standing = _SpeedVerdict.KEEPS_UP
         herd.downloaders.add(ask.node)
         herd.zones[row.zone].gate = ask.node
         self._roots[ask.herd] = ask.node
-        return Upstream()
+        return FromRegistry()
 
     # -- rows --
 
-    def _use(self, digest: Digest, now: float) -> _Herd:
+    def _use(self, digest: Digest, now: float) -> _Tree:
         """Return the herd of a digest. Deletes herds that were not used for a long time."""
-        while self._herds and next(iter(self._herds.values())).used_at < now - MEMORY_S:
+        while self._herds and next(iter(self._herds.values())).used_at < now - HERD_TTL_S:
             self._rows -= len(self._herds.popitem(last=False)[1].rows)
-        herd = self._herds.setdefault(digest, _Herd())
+        herd = self._herds.setdefault(digest, _Tree())
         herd.used_at = now
         self._herds.move_to_end(digest)
         if len(self._herds) > MAX_DIGESTS:
@@ -543,18 +549,18 @@ class Coordinator:
         old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at > 0 and not each.is_small))
         self._rows -= len(old.rows)
 
-    def _make_room(self, herd: _Herd) -> None:
+    def _make_room(self, herd: _Tree) -> None:
         """Make room for another row of this herd."""
-        while self._rows >= MAX_ROWS and len(self._herds) > 1:
+        while self._rows >= MAX_TREE_NODES and len(self._herds) > 1:
             self._drop_least_needed()
-        if self._rows >= MAX_ROWS:
+        if self._rows >= MAX_TREE_NODES:
             self._forget(herd, next(iter(herd.rows)))
 
-    def _update(self, herd: _Herd, node: str, now: float, offset: int, *, complete: bool = False) -> _Row:
+    def _update(self, herd: _Tree, node: str, now: float, offset: int, *, complete: bool = False) -> _Node:
         row = herd.rows.get(node)
         if row is None:
             self._make_room(herd)
-            row = herd.rows[node] = _Row(now, self._zone(node), grew_at=now)
+            row = herd.rows[node] = _Node(now, self._zone(node), grew_at=now)
             self._rows += 1
         if complete:
             herd.zones[row.zone].gate = node
@@ -573,13 +579,13 @@ class Coordinator:
             herd.front = node
         return row
 
-    def _offer(self, herd: _Herd, node: str) -> None:
+    def _offer(self, herd: _Tree, node: str) -> None:
         """Record whether a node can have another child, under the normal and under the higher limit."""
         row = herd.rows[node]
         zone = herd.zones[row.zone]
-        for table, maximum in (zone.parents, CHILDREN), (zone.reserve, MAX_CHILDREN):
+        for table, maximum in (zone.parents, MAX_CHILDREN), (zone.reserve, MAX_OVERDUE_CHILDREN):
             if herd.is_small:
-                able = row.complete and len(row.children) < SMALL_CHILDREN
+                able = row.complete and len(row.children) < MAX_SMALL_CHILDREN
             else:
                 able = row.offset > 0 and len(row.children) < maximum
             if able:
@@ -587,7 +593,7 @@ class Coordinator:
             else:
                 table.pop(node, None)
 
-    def _leave_parent(self, herd: _Herd, node: str) -> None:
+    def _leave_parent(self, herd: _Tree, node: str) -> None:
         row = herd.rows[node]
         parent = herd.rows.get(row.parent)
         if parent is not None:
@@ -595,7 +601,7 @@ class Coordinator:
             self._offer(herd, row.parent)
         row.parent = ""
 
-    def _forget(self, herd: _Herd, node: str) -> _Row | None:
+    def _forget(self, herd: _Tree, node: str) -> _Node | None:
         row = herd.rows.get(node)
         if row is None:
             return None
@@ -612,7 +618,7 @@ class Coordinator:
         return row
 
 
-def _fresh(herd: _Herd, names: dict[str, None], now: float) -> Iterator[str]:
+def _fresh(herd: _Tree, names: dict[str, None], now: float) -> Iterator[str]:
     """Yield the nodes that have reported lately. Remove the others, so that the next request does not look at them."""
     for name in list(names):
         if herd.rows[name].is_fresh(now):

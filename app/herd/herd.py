@@ -7,14 +7,14 @@ from app.background import BackgroundTask
 from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
 from app.herd.client import CoordinatorClient
-from app.herd.members import Sharers
+from app.herd.members import SharingMembers
 from app.herd.messages import PREFIX
 from app.herd.parent import GrowingSource
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.herd.server import CoordinatorServer
-from app.herd.settings import ANNOUNCE_S
-from app.herd.share import Share, Sharing
+from app.herd.settings import ANNOUNCE_INTERVAL_S
+from app.herd.share import Share, ShareServices
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.messages import MAX_BYTES
@@ -44,17 +44,17 @@ class Herd:
         self._is_on = is_on
         self._roots = roots = Roots(pulls, clock)
         self._membership, self._store, self._growth = membership, store, GrowthWatcher()
-        self._sharers = sharers = Sharers(membership, clock)
+        self._sharers = sharers = SharingMembers(membership, clock)
         self._may_serve = may_serve
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
         client = CoordinatorClient(sharers, peers, server, clock)
         self._reporter: Reporter = Reporter(store, pulls, roots, self._growth, sharers, client, clock)
-        self._sharing = Sharing(sharers, client, roots, self._reporter, clock, metrics)
+        self._sharing = ShareServices(sharers, client, roots, self._reporter, clock, metrics)
         #: Where other mirrors get content from, besides the store.
         self.sources = (GrowingSource(store, self._growth, self._reporter, may_serve),) if is_on else ()
         #: Responds to other mirrors; see `MessageLayer`.
         self.services = {PREFIX: (server.answer, MAX_BYTES)} if is_on else {}
-        self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_S)
+        self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_INTERVAL_S)
 
     def start(self) -> None:
         """Call this when the store has listed its content."""
@@ -114,4 +114,4 @@ class Herd:
         tags, can_share = self._membership.local().tags, self._store.files_problem is None
         if can_share is not bool(tags.get("herd")):
             self._membership.set_tags({**tags, "herd": str(int(time.time())) if can_share else ""})
-        return ANNOUNCE_S
+        return ANNOUNCE_INTERVAL_S

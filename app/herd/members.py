@@ -3,13 +3,13 @@
 import hashlib
 from collections.abc import Callable, Sequence
 
-from app.herd.settings import COORDINATORS
+from app.herd.settings import MAX_COORDINATORS
 from app.oci.key import Digest
 from app.peers.tags import node_name, sharing_since, zone
 from gossip.membership import Member, Membership
 
 
-class Sharers:
+class SharingMembers:
     """Tables of the live members. They are updated only when the list changes, since that takes long."""
 
     def __init__(self, membership: Membership, clock: Callable[[], float]) -> None:
@@ -56,5 +56,5 @@ class Sharers:
         sharing = [(since, name) for name, each in self._live.items() if (since := sharing_since(each)) is not None]
         # After a crash, a node's old and new member are both live for a while. Only the new one counts.
         newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
-        self._able = [self._live[name] for _, name in sorted(newest.values())[:COORDINATORS]]
+        self._able = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
         self._sharing = {node: name for node, (_, name) in newest.items()}

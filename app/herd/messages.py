@@ -3,9 +3,9 @@
 | Request | Receiver | Replies |
 | --- | --- | --- |
 | `ParentRequest` | the coordinator | `UseRegistry`, `UseParent`, `AskAgain`, `RootLost` |
-| `Report` | the coordinator | `Noted` |
-| `ReplaceRoot` | the coordinator | `RootIs` |
-| `Wants` | a root | `Wanted` |
+| `Report` | the coordinator | `ReportReply` |
+| `ReplaceRoot` | the coordinator | `CurrentRoot` |
+| `RootCheck` | a root | `RootCheckReply` |
 """
 
 from functools import lru_cache
@@ -105,7 +105,7 @@ class ReplaceRoot(_AboutDownload, frozen=True):
     lost: Name
 
 
-class Wants(_AboutDownload, frozen=True):
+class RootCheck(_AboutDownload, frozen=True):
     """Asks whether the receiver is going to download `digest`."""
 
 
@@ -120,7 +120,7 @@ class UseRegistry(PeerMessage, frozen=True):
 
 
 class UseParent(PeerMessage, frozen=True):
-    """Get the content from `node`. `depth` and `may_refuse`: see `coordinator.Parent`. `root`: see `AskAgain`.
+    """Get the content from `node`. `depth` and `may_refuse`: see `coordinator.FromParent`. `root`: see `AskAgain`.
 
     `max_gap_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
     """
@@ -146,13 +146,13 @@ class RootLost(PeerMessage, frozen=True):
     root: Name
 
 
-class RootIs(PeerMessage, frozen=True):
+class CurrentRoot(PeerMessage, frozen=True):
     """The root of the image, after a `ReplaceRoot`."""
 
     root: Name
 
 
-class Noted(PeerMessage, frozen=True):
+class ReportReply(PeerMessage, frozen=True):
     """`leave`: the sender must leave this parent, and ask again. `waiting`: some nodes that await its first byte."""
 
     leave: Name = ""
@@ -160,7 +160,7 @@ class Noted(PeerMessage, frozen=True):
     pause_ms: Count = 0  # see `Coordinator.pause_s`
 
 
-class Wanted(PeerMessage, frozen=True):
+class RootCheckReply(PeerMessage, frozen=True):
     """Whether the root is going to download the content. `size` is not None if it has all of it."""
 
     is_pulled: bool

@@ -12,7 +12,7 @@ from app.content.growth import GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Descriptor, StoreError
 from app.herd.reporter import Reporter
-from app.herd.settings import REPORT_S, STALLED_S
+from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S
 from app.oci.key import Digest
 from app.source import SMALL_BYTES, Content, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.sockets import SLICE_BYTES, wait_writable
@@ -111,7 +111,7 @@ class GrowingBody:
 
     def _wait(self) -> int:
         """Wait until the file has more bytes. Return the position up to which it can be sent. Raises `Interrupted`."""
-        give_up = time.monotonic() + STALLED_S
+        give_up = time.monotonic() + DOWNLOAD_STALL_TIMEOUT_S
         while (status := os.fstat(self._number)).st_size == self._offset or self._file.is_private:
             if not status.st_nlink:
                 self._use_blob()
@@ -120,7 +120,7 @@ class GrowingBody:
                 raise Interrupted("the download was given up")
             self._growth.waiting += 1
             try:
-                self._file.wait(REPORT_S)  # inotify reports most changes sooner
+                self._file.wait(ROOT_REPORT_INTERVAL_S)  # inotify reports most changes sooner
             finally:
                 self._growth.waiting -= 1
         if status.st_size < self._offset:

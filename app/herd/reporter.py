@@ -14,21 +14,21 @@ from app.content.growth import GrowingFile, GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
 from app.herd.client import CoordinatorClient
-from app.herd.members import Sharers
-from app.herd.messages import Noted, Report, Wanted, Wants
+from app.herd.members import SharingMembers
+from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
 from app.herd.roots import Roots
 from app.herd.settings import (
-    LEASE_S,
-    LOOK_S,
-    MAX_PAUSE_S,
-    REPORT_CHILD_S,
-    REPORT_S,
-    SETTLE_S,
-    SILENT_S,
-    SILENT_SMALL_S,
-    STALLED_S,
+    CHILD_REPORT_INTERVAL_S,
+    DOWNLOAD_STALL_TIMEOUT_S,
+    NODE_STALL_TIMEOUT_S,
+    PROGRESS_TTL_S,
+    ROOT_REPORT_INTERVAL_S,
+    SETTLE_INTERVAL_S,
+    SETTLE_TIMEOUT_S,
+    SMALL_STALL_TIMEOUT_S,
 )
 from app.oci.key import Digest
+from app.peers.messages import MAX_PAUSE_S
 from app.pulls.table import Pulls
 from app.source import SMALL_BYTES
 
@@ -40,7 +40,7 @@ _MAX_REPORTED = 512
 
 
 @dataclass(slots=True)
-class Reported:
+class ReportedDownload:
     """A download that its coordinator hears of."""
 
     #: After a restart it is empty, until a coordinator's request names it.
@@ -69,12 +69,12 @@ class Reporter:
     _pulls: Pulls
     _roots: Roots
     _growth: GrowthWatcher
-    _sharers: Sharers
+    _sharers: SharingMembers
     _client: CoordinatorClient
     _clock: Callable[[], float]
 
     def __post_init__(self) -> None:
-        self.downloads: dict[Digest, Reported] = {}
+        self.downloads: dict[Digest, ReportedDownload] = {}
         #: The node name and the digest of each growing file that this node sends, kept up to date by `GrowingSource`.
         self.children: list[tuple[str, Digest]] = []
         self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
@@ -83,23 +83,23 @@ class Reporter:
         #: Runs a function in the background until `stop`.
         self.spawn = self._greenlets.spawn
 
-    def wants(self, request: Wants) -> Wanted:
+    def wants(self, request: RootCheck) -> RootCheckReply:
         """Return whether containerd will download this digest, or has done so."""
         digest, registry = request.digest, request.registry
         if (download := self.downloads.get(digest)) is not None:
             download.registry = download.registry or registry
         if self._store.problem is not None or self._store.is_unshared(digest):
-            return Wanted(False)
+            return RootCheckReply(False)
         pull = self._roots.pull_of(digest, registry)
         for each in () if pull is None else self._roots.share(pull, digest):
             self.follow(each, registry)
         if (size := self._size(digest)) is not None:
-            return Wanted(True, size)
+            return RootCheckReply(True, size)
         if pull is None:  # the mirror has restarted since containerd requested the manifest
             has_unknown = any(self._roots.pull_of(each, it.registry) is None for each, it in self.downloads.items())
-            return Wanted(has_unknown or self._clock() < self._resuming_until)
+            return RootCheckReply(has_unknown or self._clock() < self._resuming_until)
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
-        return Wanted(self._roots.is_pulled(pull, digest) and not is_unreported)
+        return RootCheckReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
     def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
@@ -109,7 +109,7 @@ class Reporter:
             ):
                 return
             self._greenlets.spawn(self._follow, digest)
-        download = self.downloads.setdefault(digest, Reported(registry))
+        download = self.downloads.setdefault(digest, ReportedDownload(registry))
         if download.parent and not parent:  # a parent's silence says nothing about this node's way to the registry
             self._grew_at = self._clock()
         download.registry, download.parent, download.leave = registry, parent, ""
@@ -120,13 +120,13 @@ class Reporter:
     def withdraw(self, digest: Digest, registry: str) -> None:
         """Tell the coordinator that this node neither awaits nor has the content, unless its download is running."""
         if digest not in self.downloads:
-            self._report(digest, Reported(registry), 0, 0, ended=True)
+            self._report(digest, ReportedDownload(registry), 0, 0, ended=True)
 
     def resume(self, may_serve: Callable[[Digest], bool]) -> None:
         """Follow the downloads that started before this process, because other nodes may wait for them."""
         for digest in filter(may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
-                self._resuming_until = self._clock() + LEASE_S
+                self._resuming_until = self._clock() + PROGRESS_TTL_S
                 self._greenlets.spawn(self._follow_if_growing, ingest)
 
     def stop(self) -> None:
@@ -136,7 +136,7 @@ class Reporter:
     def _follow_if_growing(self, ingest: Ingest) -> None:
         """Follow a download if its file grows. containerd keeps the file of a cancelled download for some time."""
         with closing(self._growth.watch(ingest.path)) as file:
-            file.wait(STALLED_S)
+            file.wait(DOWNLOAD_STALL_TIMEOUT_S)
         now = self._store.ingest(ingest.digest)
         if now is not None and now.offset > ingest.offset and ingest.digest not in self.downloads:
             self.follow(ingest.digest, "")
@@ -164,7 +164,7 @@ class Reporter:
         except Exception:
             log.exception("download not reported", digest=str(digest), greenlet="herd")
 
-    def _wait(self, digest: Digest, download: Reported) -> int | None:
+    def _wait(self, digest: Digest, download: ReportedDownload) -> int | None:
         """Report the download while it grows. Returns the size of the complete content; None if it was given up.
 
         containerd creates the file before it sends a request. Complete content may not be listed yet.
@@ -172,7 +172,7 @@ class Reporter:
         if (size := self._size(digest)) is not None:
             return size  # it may have been complete for long, so it does not show that this node still gets bytes
         seen_at, looks = self._clock(), 0  # only `looks` shows that this process did not stand still
-        while self._store.problem is None and self._clock() - seen_at < LEASE_S:
+        while self._store.problem is None and self._clock() - seen_at < PROGRESS_TTL_S:
             if (size := self._size(digest)) is not None:
                 self._grew_at = self._clock()
                 return size
@@ -180,9 +180,11 @@ class Reporter:
                 if self._watch(ingest, download):
                     return None
                 seen_at, looks = self._clock(), 0
-            elif (looks := looks + 1) * LOOK_S > SETTLE_S and self._store.reader.state(digest) is None:
+            elif (looks := looks + 1) * SETTLE_INTERVAL_S > SETTLE_TIMEOUT_S and self._store.reader.state(
+                digest
+            ) is None:
                 return None
-            gevent.sleep(LOOK_S)
+            gevent.sleep(SETTLE_INTERVAL_S)
         return None
 
     def _wait_for_repository(self, digest: Digest) -> None:
@@ -190,12 +192,12 @@ class Reporter:
 
         containerd records the repository some milliseconds after it has stored the manifest, but never for an import.
         """
-        give_up = self._clock() + SETTLE_S
+        give_up = self._clock() + SETTLE_TIMEOUT_S
         repositories = self._store.inventory.repositories
         while self._store.has_manifest(digest) and not repositories(digest) and self._clock() < give_up:
-            gevent.sleep(LOOK_S)
+            gevent.sleep(SETTLE_INTERVAL_S)
 
-    def _watch(self, ingest: Ingest, download: Reported) -> bool:
+    def _watch(self, ingest: Ingest, download: ReportedDownload) -> bool:
         """Tell the coordinator how the file grows. Returns whether other nodes must stop waiting for the download."""
         if self._roots.is_handed_over(self._roots.pull_of(ingest.digest, download.registry)):
             return True
@@ -210,7 +212,7 @@ class Reporter:
                 return not os.fstat(data.fileno()).st_nlink and self._size(ingest.digest) is None
         return True
 
-    def _report_growth(self, ingest: Ingest, download: Reported, file: GrowingFile) -> None:
+    def _report_growth(self, ingest: Ingest, download: ReportedDownload, file: GrowingFile) -> None:
         """Report until the download is stuck or abandoned. Raises `OSError` when its file is gone."""
         is_small = (ingest.total or 0) <= SMALL_BYTES  # others copy small content only when it is complete
         told, told_at = 0, self._clock() if is_small else float("-inf")  # so its first report can wait
@@ -218,7 +220,7 @@ class Reporter:
         while self._store.problem is None and not file.abandoned:
             offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
             download.grown_to(offset)
-            pause_s = max(REPORT_CHILD_S, wanted_s) if download.parent else REPORT_S
+            pause_s = max(CHILD_REPORT_INTERVAL_S, wanted_s) if download.parent else ROOT_REPORT_INTERVAL_S
             # The next node of a chain waits to hear of the first bytes, and of the first ones after a pause.
             is_awaited = not is_small and (not told or now - grew_at >= pause_s)
             has_news = is_awaited and offset > told
@@ -231,19 +233,21 @@ class Reporter:
                 wanted_s = self._report(ingest.digest, download, offset, ingest.total or 0)
                 told, told_at = offset, self._clock()
             file.ignores_growth = download.pending_at is None and (has_news or not is_awaited)
-            file.wait(REPORT_S)
+            file.wait(ROOT_REPORT_INTERVAL_S)
 
-    def _is_stuck(self, download: Reported, grew_at: float, *, is_small: bool) -> bool:
+    def _is_stuck(self, download: ReportedDownload, grew_at: float, *, is_small: bool) -> bool:
         """Return whether the whole node has long got no byte, or this download has begun and then stalled."""
         now = self._clock()
         # Unreported copies from peers count too, since they can occupy all download slots.
-        is_silent = now - max(self._grew_at, self._pulls.received_at) > (SILENT_SMALL_S if is_small else SILENT_S)
-        return is_silent or (now - grew_at > STALLED_S and download.pending_at is None)
+        is_silent = now - max(self._grew_at, self._pulls.received_at) > (
+            SMALL_STALL_TIMEOUT_S if is_small else NODE_STALL_TIMEOUT_S
+        )
+        return is_silent or (now - grew_at > DOWNLOAD_STALL_TIMEOUT_S and download.pending_at is None)
 
     def _report(
         self,
         digest: Digest,
-        download: Reported,
+        download: ReportedDownload,
         offset: int,
         total: int,
         *,
@@ -253,11 +257,11 @@ class Reporter:
         """Send a report. Return after how many seconds the coordinator wants the next one."""
         figures = offset, max(offset, total) if total else 0, not download.parent, self._pulls.received
         report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
-        reply = self._client.report(report) or Noted()
+        reply = self._client.report(report) or ReportReply()
         download.awaited_by, download.leave = reply.waiting, reply.leave
         return min(reply.pause_ms / 1000, MAX_PAUSE_S)
 
-    def _hand_over_if_slow(self, digest: Digest, download: Reported) -> None:
+    def _hand_over_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""
         child = next((node for node, copied in self.children if copied == digest), None)
         pull = None if child is None else self._roots.pull_of(digest, download.registry)
@@ -276,4 +280,4 @@ class Reporter:
         if (ingest := self._store.ingest(digest)) is not None:
             file = self._growth.watch(ingest.path)
             self._growth.keep_private(ingest.path)
-            self._greenlets.spawn(gevent.sleep, LEASE_S).rawlink(lambda _greenlet: file.close())
+            self._greenlets.spawn(gevent.sleep, PROGRESS_TTL_S).rawlink(lambda _greenlet: file.close())

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from math import inf
 
-from app.herd.settings import STALLED_S
+from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.pulls.record import Pull
@@ -124,5 +124,5 @@ class Roots:
         return known
 
     def _is_active(self, pull: Pull) -> bool:
-        is_recent = self._clock() - pull.active_at < STALLED_S
+        is_recent = self._clock() - pull.active_at < DOWNLOAD_STALL_TIMEOUT_S
         return pull.outcome is None and is_recent and pull.active_at > self._of(pull).given_up_at

@@ -9,24 +9,31 @@ import gevent
 from gevent.event import Event
 from msgspec.structs import replace
 
-from app.herd.coordinator import Coordinator, Parent, Upstream, Wait
-from app.herd.members import Sharers
+from app.herd.coordinator import Coordinator, FromParent, FromRegistry, KeepWaiting
+from app.herd.members import SharingMembers
 from app.herd.messages import (
     PREFIX,
     Advice,
-    Noted,
+    CurrentRoot,
     ParentRequest,
     ReplaceRoot,
     Report,
-    RootIs,
+    ReportReply,
+    RootCheck,
+    RootCheckReply,
     RootLost,
     ToCoordinator,
     UseParent,
     UseRegistry,
-    Wanted,
-    Wants,
 )
-from app.herd.settings import CONFIRM_S, HOLD_S, LEASE_S, MAX_HELD, PATIENCE_S, SETTLE_S
+from app.herd.settings import (
+    FORK_DELAY_S,
+    MAX_HELD_REQUESTS,
+    MAX_HOLD_S,
+    PROGRESS_TTL_S,
+    ROOT_CHECK_TIMEOUT_S,
+    SETTLE_TIMEOUT_S,
+)
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.client import Peers
@@ -52,7 +59,11 @@ class CoordinatorServer:
     """Responds to the herd's messages. `wants` responds for this node as a root. Use it from one hub only."""
 
     def __init__(
-        self, sharers: Sharers, peers: Peers, wants: Callable[[Wants], Wanted], clock: Callable[[], float]
+        self,
+        sharers: SharingMembers,
+        peers: Peers,
+        wants: Callable[[RootCheck], RootCheckReply],
+        clock: Callable[[], float],
     ) -> None:
         self._sharers = sharers
         self._peers = peers
@@ -62,15 +73,15 @@ class CoordinatorServer:
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._held = 0
-        self._silent_since: LimitedDict[str, float] = LimitedDict(MAX_HELD)  # roots that may restart or pause
+        self._silent_since: LimitedDict[str, float] = LimitedDict(MAX_HELD_REQUESTS)  # roots that may restart or pause
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
 
         Raises `BadMessage`, also if the message names a node that has a different address.
         """
-        message: ToCoordinator | Wants = parse_message(body, ToCoordinator | Wants)
-        if isinstance(message, Wants):
+        message: ToCoordinator | RootCheck = parse_message(body, ToCoordinator | RootCheck)
+        if isinstance(message, RootCheck):
             return self._wants(message).to_json()
         member = self._meet(message.node)
         if member is None or member.host != address:
@@ -85,16 +96,16 @@ class CoordinatorServer:
         if isinstance(message, ParentRequest):
             return self._decide(message)
         if isinstance(message, ReplaceRoot):
-            return RootIs(coordinator.replace_root(message.herd, message.lost, message.node))
+            return CurrentRoot(coordinator.replace_root(message.herd, message.lost, message.node))
         if coordinator.report(message):
             self._wake_next(message.herd)
-        return Noted(coordinator.parent_to_leave(message), coordinator.waiting(message), self._pause_ms())
+        return ReportReply(coordinator.parent_to_leave(message), coordinator.waiting(message), self._pause_ms())
 
     def _meet(self, name: str) -> Member | None:
         """Return the live member with this name. It may have just joined."""
-        deadline = self._clock() + SETTLE_S
+        deadline = self._clock() + SETTLE_TIMEOUT_S
         while (member := self._sharers.member(name)) is None and self._clock() < deadline:
-            gevent.sleep(SETTLE_S / 20)
+            gevent.sleep(SETTLE_TIMEOUT_S / 20)
         return member
 
     def _pause_ms(self) -> int:
@@ -102,18 +113,18 @@ class CoordinatorServer:
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        deadline = self._clock() + (min(HOLD_S, ask.hold_ms / 1000) if self._held < MAX_HELD else 0.0)
+        deadline = self._clock() + (min(MAX_HOLD_S, ask.hold_ms / 1000) if self._held < MAX_HELD_REQUESTS else 0.0)
         for name in ask.avoid:
             if self._sharers.member(name) is None:
                 self._coordinator.departed(ask.herd, name)
         self._held += 1
         try:
-            while isinstance(decision := self._coordinator.decide(ask), Wait):
+            while isinstance(decision := self._coordinator.decide(ask), KeepWaiting):
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
-                    self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, PATIENCE_S))
+                    self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, FORK_DELAY_S))
                 else:
                     return replace(self._coordinator.known(ask.herd), pause_ms=self._pause_ms())
         finally:
@@ -121,8 +132,8 @@ class CoordinatorServer:
         self._wake_next(ask.herd)  # there may be capacity for another node
         return self._advice(ask, decision)
 
-    def _advice(self, ask: ParentRequest, decision: Upstream | Parent) -> Advice:
-        if isinstance(decision, Upstream):
+    def _advice(self, ask: ParentRequest, decision: FromRegistry | FromParent) -> Advice:
+        if isinstance(decision, FromRegistry):
             return UseRegistry()
         root, max_gap_ms = self._coordinator.known(ask.herd).root, int(1000 * self._coordinator.max_gap_s(ask.herd))
         return UseParent(decision.node, root, decision.depth, decision.may_refuse, max_gap_ms)
@@ -149,9 +160,9 @@ class CoordinatorServer:
         """Ask the root once whether it will download the digest, for all nodes that wait.
 
         The root's containerd goes on while its mirror restarts or pauses. So a mirror that does not respond gets
-        `LEASE_S` to come back. After a restart, it responds under a new member name.
+        `PROGRESS_TTL_S` to come back. After a restart, it responds under a new member name.
         """
-        sharers, wants = self._sharers, Wants(ask.digest, registry=ask.registry)
+        sharers, wants = self._sharers, RootCheck(ask.digest, registry=ask.registry)
         old = sharers.member(root)  # a new process may not know it; its name is the node's name with a suffix
         member = sharers.member(sharers.member_name(root.rpartition("-")[0] if old is None else node_name(old))) or old
         if member is None or member.name == ask.node:  # a restarted node must not wait for itself
@@ -159,11 +170,13 @@ class CoordinatorServer:
         self._confirming.add(ask.herd)
         try:
             is_own = member.name == sharers.own
-            reply = self._wants(wants) if is_own else post(self._peers, member, wants, Wanted, CONFIRM_S)
+            reply = (
+                self._wants(wants) if is_own else post(self._peers, member, wants, RootCheckReply, ROOT_CHECK_TIMEOUT_S)
+            )
             self._silent_since.pop(root, None)
         except PeerError as error:
-            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < LEASE_S
-            reply = Wanted(is_new and error.reason in ("refused", "closed", "timeout"))
+            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < PROGRESS_TTL_S
+            reply = RootCheckReply(is_new and error.reason in ("refused", "closed", "timeout"))
         finally:
             self._confirming.discard(ask.herd)
         if reply.size is not None:  # don't wait for the root's own report

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from app.herd.client import CoordinatorClient
-from app.herd.members import Sharers
+from app.herd.members import SharingMembers
 from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent, UseRegistry
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
@@ -20,10 +20,10 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Sharing:
+class ShareServices:
     """What all shares of a node use."""
 
-    sharers: Sharers
+    sharers: SharingMembers
     client: CoordinatorClient
     roots: Roots
     reporter: Reporter
@@ -36,7 +36,7 @@ class Sharing:
 class Share:
     """A request of containerd for content that this node can share. `pull` is None if its image is unknown."""
 
-    def __init__(self, herd: Sharing, query: Query, digest: Digest, pull: Pull | None) -> None:
+    def __init__(self, herd: ShareServices, query: Query, digest: Digest, pull: Pull | None) -> None:
         self.pull = pull
         self._herd, self._roots, self._reporter, self._own = herd, herd.roots, herd.reporter, herd.sharers.own
         self._digest, self._registry, self._client = digest, query.key.registry, query.client

@@ -34,17 +34,17 @@ from app.herd.coordinator import Coordinator
 from app.herd.messages import (
     Advice,
     AskAgain,
-    Noted,
+    CurrentRoot,
     ParentRequest,
     ReplaceRoot,
     Report,
-    RootIs,
+    ReportReply,
+    RootCheck,
+    RootCheckReply,
     RootLost,
     ToCoordinator,
     UseParent,
     UseRegistry,
-    Wanted,
-    Wants,
 )
 from app.oci.key import Digest
 from app.peers.http_message import MessageError, read_head
@@ -303,19 +303,29 @@ PEER_MESSAGES = (
     ParentRequest(_LAYER, "n1", 1, "n2", ("n3",), "n4", 10, 2000, registry="docker.io"),
     Report(_LAYER, "n1", 5, 10, upstream=True, received=2, complete=False, ended=False),
     ReplaceRoot(_LAYER, "n1", "n2"),
-    Wants(_LAYER),
+    RootCheck(_LAYER),
     UseRegistry(),
     UseParent("n1"),
     AskAgain("n1", 10),
     RootLost("n1"),
-    RootIs("n1"),
-    Noted(waiting=("n1",)),
-    Wanted(is_pulled=True, size=10),
+    CurrentRoot("n1"),
+    ReportReply(waiting=("n1",)),
+    RootCheckReply(is_pulled=True, size=10),
     RateReport("n1", "docker.io", 1, 10_000_000, 1000, known=RegistryRate(5, 9)),
     RegistryRate(5, 9, 2, 500),
     ReportRequest("a" * 64, 5),
 )
-_PEER_MESSAGE = ToCoordinator | Wants | Advice | RootIs | Noted | Wanted | RateReport | RegistryRate | ReportRequest
+_PEER_MESSAGE = (
+    ToCoordinator
+    | RootCheck
+    | Advice
+    | CurrentRoot
+    | ReportReply
+    | RootCheckReply
+    | RateReport
+    | RegistryRate
+    | ReportRequest
+)
 
 
 def peer_message(data: bytes) -> None:

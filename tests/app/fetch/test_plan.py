@@ -38,7 +38,7 @@ from app.fetch.plan import (
     WaitEnd,
 )
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
-from app.herd.settings import HOLD_S
+from app.herd.settings import MAX_HOLD_S
 from app.peers.health import PeerHealth
 from app.pulls.record import FallbackReason
 from gossip.membership import Member, MemberState
@@ -354,7 +354,7 @@ def test_doubt(need: ContentRequest, excluded: tuple[str, ...]) -> None:
     """A wait ends early if the content is no known layer, or if a source has dropped out."""
     world = World(last_byte_at=500)
     assert world.request(need, excluded) == GIVEN_UP
-    assert world.now == pytest.approx(settings.DOUBT_S, abs=HOLD_S)
+    assert world.now == pytest.approx(settings.DOUBT_S, abs=MAX_HOLD_S)
 
 
 @pytest.mark.parametrize(("needed_s", "pause_ms", "has_head"), [(60, 0, False), (60, 9000, False), (4, 0, True)])
@@ -374,7 +374,7 @@ def test_early_head_counts_once(needed_at: float) -> None:
     world = World(is_slot_needed=lambda now: now > needed_at)
     assert world.request() == SendEmpty(SIZE)
     assert world.head_at is not None
-    assert world.now <= needed_at + HOLD_S + 0.1
+    assert world.now <= needed_at + MAX_HOLD_S + 0.1
     assert [world.request(), world.request()] == [SendEmpty(SIZE), GIVEN_UP]
 
 

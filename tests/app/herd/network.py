@@ -4,13 +4,13 @@ import time
 from collections.abc import Callable
 
 from app.herd.client import CoordinatorClient
-from app.herd.members import Sharers
+from app.herd.members import SharingMembers
 from app.herd.messages import (
     PREFIX,
     ParentRequest,
     Report,
+    RootCheckReply,
     ToCoordinator,
-    Wanted,
 )
 from app.herd.server import CoordinatorServer
 from app.oci.key import Digest
@@ -36,8 +36,8 @@ class Node:
     """A node with its coordinator. `wanted` is its response as a root."""
 
     def __init__(self, membership: Membership, peers: "Client", clock: Callable[[], float]) -> None:
-        self.wanted = Wanted(False)
-        self.sharers = Sharers(membership, clock)
+        self.wanted = RootCheckReply(False)
+        self.sharers = SharingMembers(membership, clock)
         self.server = CoordinatorServer(self.sharers, peers, lambda _wants: self.wanted, clock)
         self._client = CoordinatorClient(self.sharers, peers, self.server, clock)
 

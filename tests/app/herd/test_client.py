@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from app.herd.messages import AskAgain, ParentRequest, UseRegistry
-from app.herd.settings import CONNECT_S, MAX_TRIED
+from app.herd.settings import MAX_COORDINATORS_TRIED, QUICK_CONNECT_TIMEOUT_S
 from app.oci.key import Digest
 from tests.app.herd.network import DIGEST, MIB, NAMES, Network, ask, report
 from tests.fake_clock import FakeClock
@@ -44,7 +44,7 @@ def test_time_limit_for_connecting() -> None:
         network.connect_s.clear()
         network.nodes[name].send(ask(name))
         limits.append(network.connect_s[:])
-    assert max(limits, key=len) == [CONNECT_S, inf, inf]
+    assert max(limits, key=len) == [QUICK_CONNECT_TIMEOUT_S, inf, inf]
 
 
 def test_dead_coordinators() -> None:
@@ -87,7 +87,7 @@ def test_no_coordinator_responds() -> None:
     network.down = set("abcdefgh")
     last = network.nodes["a"].sharers.coordinators(DIGEST)[-1].name
     assert [network.nodes[last].send(ask(last)) for _ in range(5)] == [None] * 5
-    assert len(network.sent) == MAX_TRIED
+    assert len(network.sent) == MAX_COORDINATORS_TRIED
 
 
 def test_coordinators_share_the_work() -> None:

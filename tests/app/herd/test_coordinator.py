@@ -9,18 +9,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from app.herd.coordinator import MAX_DIGESTS, MAX_ROWS, Coordinator, Decision, Parent, Upstream, Wait
+from app.herd.coordinator import (
+    MAX_DIGESTS,
+    MAX_TREE_NODES,
+    Coordinator,
+    Decision,
+    FromParent,
+    FromRegistry,
+    KeepWaiting,
+)
 from app.herd.messages import ParentRequest, Report
 from app.herd.settings import (
     CHAIN_TIMEOUT_S,
-    CHILDREN,
-    CONFIRMED_S,
-    LEASE_S,
+    FORK_DELAY_S,
     MAX_CHILDREN,
+    MAX_OVERDUE_CHILDREN,
     MAX_SHORT_CHAIN,
     MIN_HOP_BYTES,
-    OVERDUE_S,
-    PATIENCE_S,
+    MIN_OVERDUE_S,
+    PROGRESS_TTL_S,
+    ROOT_CHECK_INTERVAL_S,
 )
 from app.oci.key import Digest
 from tests.fake_clock import FakeClock
@@ -52,7 +60,7 @@ class Bench:
     def may_refuse(self, node: str, avoid: tuple[str, ...] = ()) -> tuple[str, bool]:
         """Return the node's parent, and whether it may refuse the node."""
         decision = self.ask(node, avoid=avoid)
-        assert isinstance(decision, Parent)
+        assert isinstance(decision, FromParent)
         return decision.node, decision.may_refuse
 
     def end(self, node: str) -> None:
@@ -66,39 +74,39 @@ def bench() -> Bench:
 
 def test_one_node_downloads(bench: Bench) -> None:
     """The first node downloads the content from the registry. As soon as this node has some bytes, others copy them."""
-    assert bench.ask("a") == Upstream()
-    assert bench.ask("b") == Wait()
+    assert bench.ask("a") == FromRegistry()
+    assert bench.ask("b") == KeepWaiting()
     assert bench.report("a", MIB)
-    assert bench.ask("b") == Parent("a")
+    assert bench.ask("b") == FromParent("a")
 
 
 def test_parents_have_more_bytes(bench: Bench) -> None:
     """A node's parent always has more bytes than the node, so parents can't form a cycle."""
     bench.ask("a")
     bench.report("a", 2 * MIB)
-    assert bench.ask("b", 2 * MIB) == Wait()
-    assert bench.ask("c", 3 * MIB) == Wait()
-    assert bench.ask("d", MIB) == Parent("a")
+    assert bench.ask("b", 2 * MIB) == KeepWaiting()
+    assert bench.ask("c", 3 * MIB) == KeepWaiting()
+    assert bench.ask("d", MIB) == FromParent("a")
 
 
 def test_small_content(bench: Bench) -> None:
     """Small content is copied only from nodes that have it completely. These may have many children."""
     bench.ask("a")
     bench.report("a", 500, size=0)
-    assert bench.ask("b") == Wait()
+    assert bench.ask("b") == KeepWaiting()
     bench.report("a", 1000, size=1000, complete=True)
-    assert [bench.ask(f"n{number}") for number in range(20)] == [Parent("a")] * 20
+    assert [bench.ask(f"n{number}") for number in range(20)] == [FromParent("a")] * 20
 
 
-@pytest.mark.parametrize(("size", "timeout_s", "fork"), [(10 * MIB, PATIENCE_S, "a"), (LARGE, CHAIN_TIMEOUT_S, "b")])
+@pytest.mark.parametrize(("size", "timeout_s", "fork"), [(10 * MIB, FORK_DELAY_S, "a"), (LARGE, CHAIN_TIMEOUT_S, "b")])
 def test_a_chain(bench: Bench, size: int, timeout_s: float, fork: str) -> None:
     """Few nodes form a chain. It forks if its end gets no bytes, but for large content late, and near the end."""
     bench.ask("a")
     bench.report("a", 9 * MIB, size=size)
-    assert [bench.ask("b"), bench.ask("c")] == [Parent("a"), Wait()]
+    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a"), KeepWaiting()]
     bench.report("b", MIB, size=size)
-    assert [bench.ask("c"), bench.ask("d")] == [Parent("b"), Wait()]
-    for expected in Wait(), Parent(fork):
+    assert [bench.ask("c"), bench.ask("d")] == [FromParent("b"), KeepWaiting()]
+    for expected in KeepWaiting(), FromParent(fork):
         bench.clock.now += 0.6 * timeout_s
         for node, offset in ("a", 9 * MIB), ("b", MIB), ("c", 0):
             bench.report(node, offset, size=size)
@@ -110,30 +118,32 @@ def _crowd(bench: Bench) -> None:
     for node in ("root", *(f"x{number}" for number in range(MAX_SHORT_CHAIN))):
         bench.ask(node)
     bench.report("root", 9 * MIB, upstream=True)
-    assert bench.ask("a") == Parent("root")
-    assert bench.ask("x0") == Wait()  # a second child would halve the speed of all nodes
+    assert bench.ask("a") == FromParent("root")
+    assert bench.ask("x0") == KeepWaiting()  # a second child would halve the speed of all nodes
     bench.report("a", 9 * MIB)
 
 
 def test_limited_number_of_children(bench: Bench) -> None:
     """If many nodes wait, and a node has enough children, further nodes become children of these children."""
     _crowd(bench)
-    assert [bench.ask(f"n{number}") for number in range(CHILDREN + 1)] == [Parent("a")] * CHILDREN + [Wait()]
+    assert [bench.ask(f"n{number}") for number in range(MAX_CHILDREN + 1)] == [FromParent("a")] * MAX_CHILDREN + [
+        KeepWaiting()
+    ]
     bench.report("n0", MIB)
-    assert [bench.ask(f"n{CHILDREN}"), bench.ask("x0")] == [Parent("n0")] * 2
+    assert [bench.ask(f"n{MAX_CHILDREN}"), bench.ask("x0")] == [FromParent("n0")] * 2
 
 
 @pytest.mark.parametrize("is_growing", [True, False])
 def test_a_long_wait(bench: Bench, is_growing: bool) -> None:
     """A parent gets more children only if the tree has stopped growing, and then one at a time."""
     _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * CHILDREN
+    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a")] * MAX_CHILDREN
     others = ("root", "b")
-    assert {bench.ask(node, avoid=others) for node in "def"} == {Wait()}
-    bench.clock.now += OVERDUE_S / 2
+    assert {bench.ask(node, avoid=others) for node in "def"} == {KeepWaiting()}
+    bench.clock.now += MIN_OVERDUE_S / 2
     bench.report("b", MIB * is_growing)
-    bench.clock.now += OVERDUE_S / 2 + 0.01
-    assert [bench.ask(node, avoid=others) for node in "def"].count(Parent("a")) == (not is_growing)
+    bench.clock.now += MIN_OVERDUE_S / 2 + 0.01
+    assert [bench.ask(node, avoid=others) for node in "def"].count(FromParent("a")) == (not is_growing)
 
 
 def test_a_busy_parent(bench: Bench) -> None:
@@ -141,8 +151,8 @@ def test_a_busy_parent(bench: Bench) -> None:
     _crowd(bench)
     assert [bench.may_refuse("b"), bench.may_refuse("c")] == [("a", False), ("a", True)]
     for _ in range(3):
-        assert bench.ask("c", avoid=("root",)) == Wait()
-        bench.clock.now += OVERDUE_S / 3 - 0.01
+        assert bench.ask("c", avoid=("root",)) == KeepWaiting()
+        bench.clock.now += MIN_OVERDUE_S / 3 - 0.01
         assert bench.may_refuse("c", avoid=("root",)) == ("a", True)
     bench.clock.now += 0.1
     assert bench.may_refuse("c", avoid=("root",)) == ("a", False)
@@ -160,9 +170,9 @@ def test_a_busy_holder(bench: Bench) -> None:
 def test_all_holders_are_busy(bench: Bench) -> None:
     """If all nodes with the content refuse a node, it waits for them, even if the first one has long been silent."""
     bench.report("a", SIZE, complete=True)
-    bench.clock.now += LEASE_S
+    bench.clock.now += PROGRESS_TTL_S
     bench.report("b", SIZE, complete=True)
-    assert [bench.ask("c") for _ in range(3)] == [Parent("a"), Parent("b"), Wait()]
+    assert [bench.ask("c") for _ in range(3)] == [FromParent("a"), FromParent("b"), KeepWaiting()]
 
 
 def test_file_shows_fewer_bytes(bench: Bench) -> None:
@@ -173,10 +183,10 @@ def test_file_shows_fewer_bytes(bench: Bench) -> None:
         bench.ask("b", MIB + 5, avoid=("a", "other"))
         bench.report("b", MIB)
         bench.report("a", 9 * MIB)
-        bench.clock.now += OVERDUE_S / 4
+        bench.clock.now += MIN_OVERDUE_S / 4
     bench.report("a", SIZE, complete=True)
     decision = bench.ask("b", MIB + 5)
-    assert isinstance(decision, Parent)
+    assert isinstance(decision, FromParent)
     assert not decision.may_refuse
 
 
@@ -185,13 +195,13 @@ def test_child_asks_for_a_new_parent(bench: Bench) -> None:
     bench.ask("a")
     bench.report("a", 20 * MIB)
     for number in range(10):
-        assert bench.ask("b", number * MIB) == Parent("a")
-    assert bench.ask("b", 10 * MIB, avoid=("a",)) != Parent("a")
+        assert bench.ask("b", number * MIB) == FromParent("a")
+    assert bench.ask("b", 10 * MIB, avoid=("a",)) != FromParent("a")
 
 
 def _gate(bench: Bench) -> None:
     """Let `y/1` bring the content of the holder `x/1` into its zone."""
-    assert bench.ask("y/1", holder="x/1") == Parent("x/1")
+    assert bench.ask("y/1", holder="x/1") == FromParent("x/1")
     bench.clock.now += 0.1
 
 
@@ -199,9 +209,9 @@ def test_one_gate_for_each_zone(bench: Bench) -> None:
     """One node of each zone copies from another zone. The others wait for it, although other parents are free."""
     _gate(bench)
     bench.report("x/2", SIZE, complete=True)
-    assert [bench.ask("y/2"), bench.ask("z/1"), bench.ask("z/2")] == [Wait(), Parent("x/2"), Wait()]
+    assert [bench.ask("y/2"), bench.ask("z/1"), bench.ask("z/2")] == [KeepWaiting(), FromParent("x/2"), KeepWaiting()]
     bench.report("y/1", MIB)
-    assert bench.ask("y/2") == Parent("y/1")
+    assert bench.ask("y/2") == FromParent("y/1")
 
 
 @pytest.mark.parametrize("failure", ["ends", "is silent", "stops sending"])
@@ -209,89 +219,89 @@ def test_the_next_gate(bench: Bench, failure: str) -> None:
     """If a gate fails, one other node takes its place."""
     _gate(bench)
     bench.report("y/1", 3 * MIB)
-    assert bench.ask("y/2") == Parent("y/1")
+    assert bench.ask("y/2") == FromParent("y/1")
     bench.report("y/2", 3 * MIB)
     bench.report("x/2", SIZE, complete=True)
     if failure == "ends":
         bench.end("y/1")
-    bench.clock.now += LEASE_S * (failure == "is silent")
-    assert bench.ask("y/2", 3 * MIB) in (Parent("x/1"), Parent("x/2"))
-    assert bench.ask("y/3", 3 * MIB) == Wait()
+    bench.clock.now += PROGRESS_TTL_S * (failure == "is silent")
+    assert bench.ask("y/2", 3 * MIB) in (FromParent("x/1"), FromParent("x/2"))
+    assert bench.ask("y/3", 3 * MIB) == KeepWaiting()
 
 
 def test_a_gate_that_one_node_cannot_reach(bench: Bench) -> None:
     """A node does not wait for ever for a parent in its zone."""
     _gate(bench)
     bench.report("y/1", MIB)
-    assert bench.ask("y/2", avoid=("y/1",)) == Wait()
+    assert bench.ask("y/2", avoid=("y/1",)) == KeepWaiting()
     bench.clock.now += CHAIN_TIMEOUT_S + 0.01
     bench.report("y/1", 2 * MIB)
-    assert bench.ask("y/2", avoid=("y/1",)) == Parent("x/1")
+    assert bench.ask("y/2", avoid=("y/1",)) == FromParent("x/1")
 
 
 def test_layer_is_already_being_downloaded(bench: Bench) -> None:
     """The root of an image does not download a layer that another node is already downloading."""
-    assert bench.ask("b", root="b") == Upstream()
-    assert bench.ask("c", root="c") == Wait()
+    assert bench.ask("b", root="b") == FromRegistry()
+    assert bench.ask("c", root="c") == KeepWaiting()
     bench.report("b", MIB)
-    assert bench.ask("c", root="c") == Parent("b")
+    assert bench.ask("c", root="c") == FromParent("b")
 
 
 def test_parent_refuses_a_request(bench: Bench) -> None:
     """If a parent refuses a request, the child waits and asks it again. It does not start another download."""
     bench.ask("a")
     bench.report("a", 1000, size=1000, complete=True)
-    assert bench.ask("b") == Parent("a")
-    assert bench.ask("b", avoid=("a",)) == Wait()
-    assert bench.ask("b") == Parent("a")
+    assert bench.ask("b") == FromParent("a")
+    assert bench.ask("b", avoid=("a",)) == KeepWaiting()
+    assert bench.ask("b") == FromParent("a")
 
 
 def test_root_fails(bench: Bench) -> None:
     """If the root fails, the node with the most bytes continues the download."""
     bench.ask("lost", root="lost")
     bench.report("lost", 9 * MIB, upstream=True)
-    assert [bench.ask(node, root="lost") for node in ("a", "b")] == [Parent("lost"), Wait()]
-    bench.clock.now += LEASE_S
+    assert [bench.ask(node, root="lost") for node in ("a", "b")] == [FromParent("lost"), KeepWaiting()]
+    bench.clock.now += PROGRESS_TTL_S
     bench.report("a", 5 * MIB)
     bench.report("b", 8 * MIB)
-    assert bench.ask("a", 5 * MIB, root="a", avoid=("lost",)) == Parent("b")
-    assert bench.ask("b", 8 * MIB, root="a", avoid=("lost",)) == Upstream()
+    assert bench.ask("a", 5 * MIB, root="a", avoid=("lost",)) == FromParent("b")
+    assert bench.ask("b", 8 * MIB, root="a", avoid=("lost",)) == FromRegistry()
 
 
 def test_the_downloader_forgets_the_registry(bench: Bench) -> None:
     """If the mirror of the downloading node restarts, the others wait for that node as long as it sends reports."""
     bench.coordinator.report(Report(DIGEST, "a", MIB, SIZE, upstream=True, received=0, complete=False, ended=False))
     ask = ParentRequest(DIGEST, "b", 0, "", (), "", 0, 0, registry="registry.example")
-    assert bench.coordinator.decide(ask) == Wait(confirm="a")
-    bench.clock.now += LEASE_S
-    assert bench.coordinator.decide(ask) == Upstream()
+    assert bench.coordinator.decide(ask) == KeepWaiting(confirm="a")
+    bench.clock.now += PROGRESS_TTL_S
+    assert bench.coordinator.decide(ask) == FromRegistry()
 
 
 def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
     """If the root has confirmed that it will download a layer, the other nodes wait for it."""
-    assert bench.ask("b", root="a") == Wait(confirm="a")
+    assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
     bench.coordinator.confirmed(DIGEST, "a")
-    assert bench.ask("b", root="a") == Wait()
-    bench.clock.now += CONFIRMED_S
-    assert bench.ask("b", root="a") == Wait(confirm="a")
+    assert bench.ask("b", root="a") == KeepWaiting()
+    bench.clock.now += ROOT_CHECK_INTERVAL_S
+    assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
     bench.coordinator.confirmed(DIGEST, "a")
     bench.end("a")  # the confirmation does not outlive the download
-    assert bench.ask("b", root="a") == Wait(confirm="a")
+    assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
 
 
 def test_two_roots_wait_for_each_other(bench: Bench) -> None:
     """If two images share a layer, their roots could wait for each other. So the second root that asks downloads it."""
-    assert bench.ask("a", root="b") == Wait(confirm="b")
-    assert bench.ask("b", root="a") == Upstream()
-    assert bench.ask("a", root="b") == Wait()
+    assert bench.ask("a", root="b") == KeepWaiting(confirm="b")
+    assert bench.ask("b", root="a") == FromRegistry()
+    assert bench.ask("a", root="b") == KeepWaiting()
 
 
 def test_a_root_waits_for_another(bench: Bench) -> None:
     """Nodes go on waiting for a root that waits itself, unless the roots wait in a circle."""
-    assert bench.ask("a", root="b") == Wait(confirm="b")
-    assert bench.ask("b", root="c") == Wait(confirm="c")
-    assert bench.ask("x", root="a") == Wait(confirm="a")
-    assert bench.ask("c", root="a") == Upstream()
+    assert bench.ask("a", root="b") == KeepWaiting(confirm="b")
+    assert bench.ask("b", root="c") == KeepWaiting(confirm="c")
+    assert bench.ask("x", root="a") == KeepWaiting(confirm="a")
+    assert bench.ask("c", root="a") == FromRegistry()
 
 
 def test_a_new_root(bench: Bench) -> None:
@@ -311,18 +321,18 @@ def test_downloading_node_sends_no_reports(bench: Bench, offset: int) -> None:
         bench.clock.now += 2
         bench.report("a", 0)
     bench.report("a", offset)
-    assert bench.ask("b", offset) == Wait()
-    bench.clock.now += LEASE_S
-    assert bench.ask("b", offset) == Upstream()
+    assert bench.ask("b", offset) == KeepWaiting()
+    bench.clock.now += PROGRESS_TTL_S
+    assert bench.ask("b", offset) == FromRegistry()
 
 
 def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
     """A node that continues a download may long wait for a download slot. This is neither a stall nor a pause."""
-    assert bench.ask("a", 5 * MIB) == Upstream()
+    assert bench.ask("a", 5 * MIB) == FromRegistry()
     for _ in range(100):
         bench.clock.now += 1
         bench.report("a", 5 * MIB, upstream=True)
-    assert bench.ask("b", 5 * MIB) == Wait()
+    assert bench.ask("b", 5 * MIB) == KeepWaiting()
     bench.report("a", 6 * MIB, upstream=True)
     assert bench.coordinator.max_gap_s(DIGEST) == 0
 
@@ -337,27 +347,27 @@ def test_slow_registry(bench: Bench) -> None:
             bench.report("a", step * MIB)
     bench.clock.now += 20
     bench.report("a", 4 * MIB)
-    assert bench.ask("b", 4 * MIB) == Wait()
+    assert bench.ask("b", 4 * MIB) == KeepWaiting()
     assert bench.coordinator.max_gap_s(DIGEST) == 2.5
 
 
 def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
     """If the registry refuses two nodes, all nodes ask it themselves, since the credentials may be wrong."""
     for node in ("a", "b"):
-        assert bench.ask(node) == Upstream()
-        assert bench.ask("c") == Wait()
+        assert bench.ask(node) == FromRegistry()
+        assert bench.ask("c") == KeepWaiting()
         bench.end(node)
-    assert bench.ask("c") == Upstream()
-    assert bench.ask("d") == Upstream()
+    assert bench.ask("c") == FromRegistry()
+    assert bench.ask("d") == FromRegistry()
 
 
 def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
     """If two pulls end while a layer still waits behind others that arrive, the remaining nodes go on sharing it."""
     for node in ("a", "b"):
-        assert bench.ask(node) == Upstream()
+        assert bench.ask(node) == FromRegistry()
         bench.report(node, 0, upstream=True)
         bench.coordinator.report(Report(DIGEST, node, 0, 0, upstream=True, received=MIB, complete=False, ended=True))
-    assert [bench.ask(node) for node in "cd"] == [Upstream(), Wait()]
+    assert [bench.ask(node) for node in "cd"] == [FromRegistry(), KeepWaiting()]
 
 
 def test_waiting_nodes(bench: Bench) -> None:
@@ -367,16 +377,16 @@ def test_waiting_nodes(bench: Bench) -> None:
     pending = Report(DIGEST, "a", 0, SIZE, upstream=True, received=0, complete=False, ended=False)
     assert bench.coordinator.waiting(pending) == ("b", "c")
     assert bench.coordinator.waiting(replace(pending, offset=MIB)) == ()
-    bench.clock.now += LEASE_S
+    bench.clock.now += PROGRESS_TTL_S
     bench.ask("c", avoid=("a",), root="a")
     assert bench.coordinator.waiting(pending) == ("c",)
 
 
 def test_a_complete_node_without_a_free_slot(bench: Bench) -> None:
     """A node that has the complete content can be a parent, even if it never reported the download."""
-    assert [bench.ask(node, holder="seed") for node in ("a", "b")] == [Parent("seed"), Wait()]
+    assert [bench.ask(node, holder="seed") for node in ("a", "b")] == [FromParent("seed"), KeepWaiting()]
     bench.report("a", MIB)
-    assert bench.ask("b", holder="seed") == Parent("a")
+    assert bench.ask("b", holder="seed") == FromParent("a")
 
 
 @pytest.mark.parametrize("crowd", ["waiting", "silent"])
@@ -391,7 +401,7 @@ def test_large_herds(crowd: str) -> None:
             bench.ask(f"n{number}", avoid=("a",))
             if crowd == "silent":
                 bench.report(f"n{number}", SIZE, complete=True)
-        bench.clock.now += 15 if crowd == "silent" else OVERDUE_S
+        bench.clock.now += 15 if crowd == "silent" else MIN_OVERDUE_S
         bench.report("a", MIB)
         for node in ("n1", "n2", "n3", "n4", "n0"):  # the first requests remove the silent nodes from both tables
             bench.ask(node)
@@ -410,9 +420,11 @@ def test_bounded(bench: Bench) -> None:
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "a", 1, 1, upstream=False, received=0, complete=False, ended=False))
     assert len(bench.coordinator._herds) == MAX_DIGESTS
-    for number in range(MAX_ROWS + 10):
+    for number in range(MAX_TREE_NODES + 10):
         bench.report(f"n{number}", 1)
-    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MAX_ROWS
+    assert (
+        bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MAX_TREE_NODES
+    )
 
 
 def test_invented_layers_make_room_first(bench: Bench) -> None:
@@ -420,16 +432,16 @@ def test_invented_layers_make_room_first(bench: Bench) -> None:
     bench.report("a", MIB, upstream=True)
     for number in range(2 * MAX_DIGESTS):
         bench.coordinator.decide(ParentRequest(Digest.of(b"%d" % number), "c", 0, "", (), "", SIZE, 0))
-    assert bench.ask("b") == Parent("a")
+    assert bench.ask("b") == FromParent("a")
 
 
 def test_ends_of_unknown_downloads_take_no_room(bench: Bench) -> None:
     """Any client of an open mirror can cause such reports."""
-    assert bench.ask("a") == Upstream()
+    assert bench.ask("a") == FromRegistry()
     for number in range(MAX_DIGESTS):
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "c", 0, 0, upstream=False, received=0, complete=False, ended=True))
-    assert bench.ask("b") == Wait()
+    assert bench.ask("b") == KeepWaiting()
 
 
 _EVENTS = st.lists(
@@ -452,7 +464,7 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
     for what, node, number, other in events:
         if what == "ask":
             decision = bench.ask(f"n{node}", number * MIB, root=f"n{other}" if other else "", avoid=(f"n{other}",))
-            if isinstance(decision, Parent):
+            if isinstance(decision, FromParent):
                 assert bench.coordinator._herds[DIGEST].rows[decision.node].offset > number * MIB
                 assert decision.node not in (f"n{node}", f"n{other}")
         elif what == "report":
@@ -464,7 +476,7 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
         for herd in bench.coordinator._herds.values():
             parents = [row.parent for row in herd.rows.values() if row.parent in herd.rows]
             for name, row in herd.rows.items():
-                assert len(row.children) == parents.count(name) <= MAX_CHILDREN
+                assert len(row.children) == parents.count(name) <= MAX_OVERDUE_CHILDREN
             assert all(zone.parents.keys() <= herd.rows.keys() for zone in herd.zones.values())
             assert herd.downloaders <= herd.rows.keys()
 
@@ -475,7 +487,7 @@ def test_a_node_joins_a_long_download(bench: Bench) -> None:
     bench.report("a", SIZE, upstream=True, complete=True)
     bench.clock.now += 600
     assert bench.coordinator.replace_root(DIGEST, "", "b") == "a"
-    assert bench.ask("c") == Upstream()
+    assert bench.ask("c") == FromRegistry()
     assert bench.coordinator.known(DIGEST).root == "c"
 
 
@@ -518,19 +530,19 @@ def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) ->
 def test_a_slow_node_moves_to_the_end(bench: Bench) -> None:
     """Its child takes its place. Then it leaves its parent, and waits until the chain's end has overtaken it."""
     assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1, "d": 1}) == {"b"}
-    assert bench.ask("c", 10 * MIB) == Parent("a")
+    assert bench.ask("c", 10 * MIB) == FromParent("a")
     report = Report(DIGEST, "b", 10 * MIB, LARGE, False, 0, complete=False, ended=False)
     assert bench.coordinator.parent_to_leave(report) == "a"
-    assert bench.ask("b", 10 * MIB) == Wait()
+    assert bench.ask("b", 10 * MIB) == KeepWaiting()
     assert bench.report("d", 11 * MIB)
-    assert bench.ask("b", 10 * MIB) == Parent("d")
+    assert bench.ask("b", 10 * MIB) == FromParent("d")
 
 
 @pytest.mark.parametrize(("lead", "leave"), [(0, "x/1"), (500, "")])
 def test_a_gate_gives_way(bench: Bench, lead: int, leave: str) -> None:
     """A parent can't feed both its zone and another one. The zone gate leaves it, unless it is far ahead."""
     bench.report("x/1", (lead + 1) * MIB, size=LARGE)
-    assert [bench.ask("y/1"), bench.ask("x/2")] == [Parent("x/1")] * 2
+    assert [bench.ask("y/1"), bench.ask("x/2")] == [FromParent("x/1")] * 2
     for second in 1, 2:
         bench.clock.now += 1
         for node, offset in ("x/1", lead + 20 * second), ("x/2", 10 * second), ("y/1", lead + 10 * second):
@@ -558,9 +570,9 @@ def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
 def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[str]) -> None:
     """The node `a` has the children `b` and `c`, and `c` has `d` and `e`. A node that delays others is blamed."""
     _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [Parent("a")] * 2
+    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a")] * 2
     bench.report("c", MIB)
-    assert [bench.ask("d"), bench.ask("e")] == [Parent("c")] * 2
+    assert [bench.ask("d"), bench.ask("e")] == [FromParent("c")] * 2
     for number in range(LARGE // MIN_HOP_BYTES):  # too many for a chain
         bench.report(f"y{number}", 0)
     blamed = set()
@@ -580,7 +592,7 @@ def test_depth(bench: Bench) -> None:
     for depth, (parent, child) in enumerate(("ab", "bc", "cd"), 1):
         bench.report(parent, MIB)
         decision = bench.ask(child)
-        assert isinstance(decision, Parent)
+        assert isinstance(decision, FromParent)
         assert (decision.node, decision.depth) == (parent, depth)
 
 

@@ -1,6 +1,6 @@
 """The members that share downloads, and the coordinators among them."""
 
-from app.herd.members import Sharers
+from app.herd.members import SharingMembers
 from app.oci.key import Digest
 from gossip.membership import Member, MemberState
 from tests.app.herd.network import Listener, Network
@@ -13,7 +13,7 @@ def test_members_of_large_clusters_are_not_looked_up_for_each_request() -> None:
     membership, clock = FakeCluster().started("a", {}, Listener()), FakeClock()
     crowd = [Member(f"n{number}", "10.0.0.1", 7946, MemberState.ALIVE, {"herd": "0"}) for number in range(5001)]
     membership.members = lambda: tuple(crowd)  # type: ignore[method-assign]
-    it = Sharers(membership, clock)
+    it = SharingMembers(membership, clock)
     assert it.member_name("n5000")
     crowd.pop()
     assert it.member_name("n5000")

@@ -8,17 +8,17 @@ from app.herd.messages import (
     MAX_NAMES,
     Advice,
     AskAgain,
-    Noted,
+    CurrentRoot,
     ParentRequest,
     ReplaceRoot,
     Report,
-    RootIs,
+    ReportReply,
+    RootCheck,
+    RootCheckReply,
     RootLost,
     ToCoordinator,
     UseParent,
     UseRegistry,
-    Wanted,
-    Wants,
 )
 from app.oci.key import Digest
 from app.peers.messages import BadMessage, PeerMessage, parse_message
@@ -29,21 +29,26 @@ MESSAGES = [
     ASK,
     Report(DIGEST, "n1", 5, 10, upstream=True, received=2, complete=False, ended=True),
     ReplaceRoot(DIGEST, "n1", "n2"),
-    Wants(DIGEST),
+    RootCheck(DIGEST),
     UseRegistry(),
     UseParent("n1", "n2", 2, may_refuse=True, max_gap_ms=300),
     AskAgain("n1", 10, 300),
     RootLost("n1"),
-    RootIs("n1"),
-    Noted(leave="n3", waiting=("n2",)),
-    Wanted(is_pulled=True, size=0),
+    CurrentRoot("n1"),
+    ReportReply(leave="n3", waiting=("n2",)),
+    RootCheckReply(is_pulled=True, size=0),
 ]
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_round_trip(message: PeerMessage) -> None:
     """A message that is encoded and decoded is unchanged."""
-    assert parse_message(message.to_json(), ToCoordinator | Wants | Advice | RootIs | Noted | Wanted) == message
+    assert (
+        parse_message(
+            message.to_json(), ToCoordinator | RootCheck | Advice | CurrentRoot | ReportReply | RootCheckReply
+        )
+        == message
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,5 +78,5 @@ def test_a_wrong_value(field: str, value: object) -> None:
 
 def test_each_registry_has_its_own_herd() -> None:
     """The herds of a digest differ by registry. Without a registry, the herd is the digest."""
-    assert len({Wants(DIGEST, registry=name).herd for name in ("a.example", "b.example", "a.example", "")}) == 3
-    assert Wants(DIGEST).herd == DIGEST
+    assert len({RootCheck(DIGEST, registry=name).herd for name in ("a.example", "b.example", "a.example", "")}) == 3
+    assert RootCheck(DIGEST).herd == DIGEST

@@ -11,9 +11,9 @@ from gevent.queue import Queue
 
 from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
-from app.herd.messages import Noted, Report, Wanted, Wants
+from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
 from app.herd.reporter import Reporter
-from app.herd.settings import LOOK_S, REPORT_S, SILENT_S, SILENT_SMALL_S
+from app.herd.settings import NODE_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S, SETTLE_INTERVAL_S, SMALL_STALL_TIMEOUT_S
 from app.oci.key import Digest
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
@@ -31,13 +31,13 @@ class Bench(Pulling):
         super().__init__()
         self.growth = GrowthWatcher()
         self.reports: Queue[Report] = Queue()
-        self.reply: Noted | None = None
+        self.reply: ReportReply | None = None
         self.on_report: Callable[[Report], None] = lambda _report: None
         sharers = Network("n1", "n2").nodes["n1"].sharers
         self.reporter = Reporter(self.store, self.pulls, self.roots, self.growth, sharers, self, self.clock)
         self.file = GrowingFile(self.store, directory, CONTENT)
 
-    def report(self, report: Report) -> Noted | None:
+    def report(self, report: Report) -> ReportReply | None:
         self.on_report(report)
         self.reports.put(report)
         return self.reply
@@ -48,8 +48,8 @@ class Bench(Pulling):
     def follow(self, digest: Digest, parent: str = "") -> None:
         self.reporter.follow(digest, REGISTRY, parent)
 
-    def wants(self, digest: Digest) -> Wanted:
-        return self.reporter.wants(Wants(digest, registry=REGISTRY))
+    def wants(self, digest: Digest) -> RootCheckReply:
+        return self.reporter.wants(RootCheck(digest, registry=REGISTRY))
 
     @property
     def pending(self) -> set[Digest]:
@@ -67,7 +67,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 def let_reporter_run() -> None:
     """Wait until the reporter has handled all changes of files. After a stall, a sleep alone would end before that."""
-    gevent.sleep(2 * LOOK_S)
+    gevent.sleep(2 * SETTLE_INTERVAL_S)
     gevent.idle()
 
 
@@ -96,7 +96,7 @@ def test_continued(bench: Bench) -> None:
     bench.follow(bench.file.digest)
     assert bench.next_report().offset == 1_000_000
     assert bench.pending
-    bench.clock.now += REPORT_S
+    bench.clock.now += ROOT_REPORT_INTERVAL_S
     bench.file.grow(500_000)
     assert bench.next_report().offset == 1_500_000
     assert not bench.pending
@@ -188,7 +188,7 @@ def test_wants(bench: Bench) -> None:
     assert not bench.wants(wanted).is_pulled
     assert bench.wants(other.layers[0].digest).is_pulled
     bench.store.put_blob(b"next layer")
-    assert bench.wants(wanted) == Wanted(True, 10)
+    assert bench.wants(wanted) == RootCheckReply(True, 10)
     bench.store.problem = "containerd does not answer"
     assert not bench.wants(wanted).is_pulled
 
@@ -226,7 +226,7 @@ def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool, ha
 
 def test_told_to_leave_a_parent(bench: Bench) -> None:
     """The order to leave a parent holds until the node has a parent again, even the same one."""
-    digest, bench.reply = bench.file.digest, Noted(leave="n2")
+    digest, bench.reply = bench.file.digest, ReportReply(leave="n2")
     bench.follow(digest, "n2")
     bench.next_report()
     assert bench.reporter.downloads[digest].leave == "n2"
@@ -272,10 +272,10 @@ def test_nothing_arrives(bench: Bench, tmp_path: Path) -> None:
 
     bench.follow(silent.digest)
     bench.follow(bench.file.digest)
-    wait(SILENT_S - 1)
+    wait(NODE_STALL_TIMEOUT_S - 1)
     bench.file.grow(1_000_000)
     wait(0)
-    wait(SILENT_S - 1)
+    wait(NODE_STALL_TIMEOUT_S - 1)
     assert silent.digest in bench.reporter.downloads
     assert bench.wants(image.layers[1].digest).is_pulled
     wait(2)
@@ -293,7 +293,7 @@ def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
         assert waiting.digest in bench.reporter.downloads
         bench.file.grow(grown)
         bench.pulls.look()
-        bench.clock.now += 0.8 * SILENT_SMALL_S
+        bench.clock.now += 0.8 * SMALL_STALL_TIMEOUT_S
         waiting.path.touch()  # wakes the greenlet that follows the download
         let_reporter_run()
     while not bench.next_report().ended:
@@ -307,7 +307,7 @@ def test_silent_downloads_end_together(bench: Bench, tmp_path: Path) -> None:
     for file in files:
         bench.follow(file.digest)
     let_reporter_run()
-    for file, seconds in zip(files, (SILENT_S + 1, 1), strict=True):
+    for file, seconds in zip(files, (NODE_STALL_TIMEOUT_S + 1, 1), strict=True):
         bench.clock.now += seconds
         file.path.touch()
         while not bench.next_report().ended:
@@ -319,7 +319,7 @@ def test_silent_downloads_end_together(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("parent", "reports"), [("n2", 1), ("", 4)])
 def test_many_nodes_copy(bench: Bench, parent: str, reports: int) -> None:
     """If the coordinator asks for it, nodes that copy a layer report less often, but not the one that downloads it."""
-    bench.reply = Noted(pause_ms=5000)
+    bench.reply = ReportReply(pause_ms=5000)
     bench.file.grow(1_000_000)
     bench.follow(bench.file.digest, parent)
     assert bench.next_report().offset == 1_000_000

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from app.content.values import Ingest
-from app.herd.settings import STALLED_S
+from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.source import Kind, Query
@@ -64,7 +64,7 @@ def test_nothing_remains_after_a_pull(node: Pulling, end: str) -> None:
     pull = node.begin(IMAGE)
     node.roots.set_root(pull, "n1")
     node.store.downloads[FIRST] = Ingest(FIRST, "", 0, None)
-    node.clock.now += STALLED_S - 10
+    node.clock.now += DOWNLOAD_STALL_TIMEOUT_S - 10
     node.pulls.look()
     assert node.roots.owes("n1", besides=None)
     assert node.roots.is_pulled(pull, FIRST)

@@ -6,8 +6,17 @@ import gevent
 import pytest
 from msgspec.structs import replace
 
-from app.herd.messages import Advice, AskAgain, ReplaceRoot, RootIs, RootLost, UseParent, UseRegistry, Wanted
-from app.herd.settings import LEASE_S, MAX_HELD, PATIENCE_S, SETTLE_S
+from app.herd.messages import (
+    Advice,
+    AskAgain,
+    CurrentRoot,
+    ReplaceRoot,
+    RootCheckReply,
+    RootLost,
+    UseParent,
+    UseRegistry,
+)
+from app.herd.settings import FORK_DELAY_S, MAX_HELD_REQUESTS, PROGRESS_TTL_S, SETTLE_TIMEOUT_S
 from app.peers.errors import Reason
 from app.peers.messages import BadMessage, PeerMessage, parse_message
 from tests.app.herd.network import DIGEST, MIB, NAMES, Listener, Network, ask, report
@@ -33,7 +42,7 @@ def test_different_registries_are_not_shared(network: Network) -> None:
         network.nodes[name].send(ReplaceRoot(DIGEST, name, "", registry=f"{registry}.example"))
         for name, registry in (("a", "attacker"), ("b", "registry"), ("c", "registry"))
     ]
-    assert roots == [RootIs("a"), RootIs("b"), RootIs("b")]
+    assert roots == [CurrentRoot("a"), CurrentRoot("b"), CurrentRoot("b")]
 
 
 def test_waiting_request_ends_with_the_first_bytes() -> None:
@@ -46,15 +55,16 @@ def test_waiting_request_ends_with_the_first_bytes() -> None:
     network.nodes["a"].send(report("a", MIB))
     gevent.idle()
     assert any(greenlet.ready() for greenlet in waiting)
-    clock.now += 2 * PATIENCE_S  # only then does a parent get a second child
+    clock.now += 2 * FORK_DELAY_S  # only then does a parent get a second child
     replies = [greenlet.get(timeout=10) for greenlet in waiting]
     assert [(type(reply), reply.node) for reply in replies] == [(UseParent, "a")] * 2
 
 
 @pytest.mark.parametrize(
-    ("wanted", "expected"), [(Wanted(True), AskAgain), (Wanted(True, 10 * MIB), UseParent), (Wanted(False), RootLost)]
+    ("wanted", "expected"),
+    [(RootCheckReply(True), AskAgain), (RootCheckReply(True, 10 * MIB), UseParent), (RootCheckReply(False), RootLost)],
 )
-def test_root_has_to_confirm(network: Network, wanted: Wanted, expected: type) -> None:
+def test_root_has_to_confirm(network: Network, wanted: RootCheckReply, expected: type) -> None:
     """Before other nodes wait for the root, the coordinator asks it whether it will download the content."""
     network.nodes["a"].wanted = wanted
     assert type(network.nodes["b"].send(ask("b", root="a", hold_ms=10))) is expected
@@ -67,7 +77,7 @@ def test_root_is_frozen(hold_ms: int) -> None:
     coordinator, root, node = (member.name for member in network.nodes["a"].sharers.coordinators(DIGEST))
     network.down = {root}
     assert type(network.nodes[node].send(ask(node, root=root, hold_ms=hold_ms))) is AskAgain
-    assert network.sent == [(coordinator, "ParentRequest"), (root, "Wants")]
+    assert network.sent == [(coordinator, "ParentRequest"), (root, "RootCheck")]
     assert hold_ms / 1000 + network.timeout_s[1] + 0.1 < network.timeout_s[0]
 
 
@@ -77,9 +87,9 @@ def test_held_requests_are_limited() -> None:
     it = network.nodes["a"].server
     it.answer("ParentRequest", ask("a").to_json(), network.members["a"].local().host)
     request = ("ParentRequest", ask("b", hold_ms=2000).to_json(), network.members["b"].local().host)
-    waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_HELD + 10)]
-    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_HELD:]
-    assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_HELD:]} == {AskAgain}
+    waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_HELD_REQUESTS + 10)]
+    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_HELD_REQUESTS:]
+    assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_HELD_REQUESTS:]} == {AskAgain}
     gevent.killall(waiting)
 
 
@@ -87,7 +97,7 @@ def test_root_is_gone(network: Network) -> None:
     """If the root is gone, all nodes get the same new one."""
     assert type(network.nodes["b"].send(ask("b", root="gone"))) is RootLost
     roots = [network.nodes[name].send(ReplaceRoot(DIGEST, name, "gone")) for name in "bcd"]
-    assert roots == [RootIs("b")] * 3
+    assert roots == [CurrentRoot("b")] * 3
 
 
 @pytest.mark.parametrize(("failure", "restarts"), [("timeout", False), ("refused", False), ("refused", True)])
@@ -96,7 +106,7 @@ def test_mirror_of_the_root_restarts(failure: Reason, restarts: bool) -> None:
     clock = FakeClock()
     network = Network("a", "b", "new", clock=clock)
     it, address = network.nodes["a"].server, network.members["a"].local().host
-    network.down, network.failure, network.nodes["new"].wanted = {"b"}, failure, Wanted(True)
+    network.down, network.failure, network.nodes["new"].wanted = {"b"}, failure, RootCheckReply(True)
 
     def decide() -> type:
         return type(parse_message(it.answer("ParentRequest", ask("a", root="b").to_json(), address), Advice))
@@ -104,7 +114,7 @@ def test_mirror_of_the_root_restarts(failure: Reason, restarts: bool) -> None:
     assert decide() is AskAgain
     if restarts:
         network.members["new"].set_tags({"http": "7950", "node": "b", "herd": "1"})
-    clock.now += LEASE_S
+    clock.now += PROGRESS_TTL_S
     assert decide() is (AskAgain if restarts else RootLost)
 
 
@@ -113,7 +123,7 @@ def test_old_member_of_a_restarted_node() -> None:
     network = Network("a", "b-1", "b-2")
     for start in "12":
         network.members[f"b-{start}"].set_tags({"http": "7950", "node": "b", "herd": start})
-    it, network.nodes["b-2"].wanted = network.nodes["a"], Wanted(True)
+    it, network.nodes["b-2"].wanted = network.nodes["a"], RootCheckReply(True)
     assert {member.name for member in it.sharers.coordinators(DIGEST)} == {"a", "b-2"}
     assert type(it.send(ask("a", root="b-0"))) is AskAgain
 
@@ -122,16 +132,16 @@ def test_restarted_root_does_not_wait_for_itself() -> None:
     """A node that was the root under an earlier name is told that this root is lost."""
     network = Network("a", "b-2")
     network.members["b-2"].set_tags({"http": "7950", "node": "b", "herd": "2"})
-    network.nodes["b-2"].wanted = Wanted(True)
+    network.nodes["b-2"].wanted = RootCheckReply(True)
     assert type(network.nodes["b-2"].send(ask("b-2", root="b-1"))) is RootLost
 
 
 @pytest.mark.parametrize(
-    "message", [ask("b"), ask("nobody"), report("b", 1), ReplaceRoot(DIGEST, "b", ""), RootIs("c")]
+    "message", [ask("b"), ask("nobody"), report("b", 1), ReplaceRoot(DIGEST, "b", ""), CurrentRoot("c")]
 )
 def test_a_node_speaks_for_itself(message: PeerMessage) -> None:
     """A message in the name of another or an unknown node is refused, and so is one that is no request."""
-    network = Network(*NAMES, clock=count(step=SETTLE_S).__next__)
+    network = Network(*NAMES, clock=count(step=SETTLE_TIMEOUT_S).__next__)
     with pytest.raises(BadMessage):
         network.nodes["a"].server.answer(type(message).__name__, message.to_json(), network.members["c"].local().host)
 

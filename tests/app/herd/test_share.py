@@ -6,9 +6,9 @@ import gevent
 import pytest
 
 from app.content.growth import GrowthWatcher
-from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, Report, RootIs, UseParent, UseRegistry
-from app.herd.reporter import Reported, Reporter
-from app.herd.share import Share, Sharing
+from app.herd.messages import Advice, AskAgain, CurrentRoot, ParentRequest, ReplaceRoot, Report, UseParent, UseRegistry
+from app.herd.reporter import ReportedDownload, Reporter
+from app.herd.share import Share, ShareServices
 from app.oci.key import Digest, Key
 from app.source import Client, Kind, Query
 from tests.app.herd.pulling import Pulling
@@ -38,10 +38,10 @@ class Coordinator:
     def report(self, report: Report) -> None:
         self.reports.append(report)
 
-    def replace_root(self, request: ReplaceRoot) -> RootIs:
+    def replace_root(self, request: ReplaceRoot) -> CurrentRoot:
         if self.root in ("", request.lost):
             self.root = request.node
-        return RootIs(self.root)
+        return CurrentRoot(self.root)
 
 
 class Bench(Pulling):
@@ -49,7 +49,7 @@ class Bench(Pulling):
         super().__init__()
         self.coordinator = it = Coordinator()
         self.reporter = Reporter(self.store, self.pulls, self.roots, GrowthWatcher(), it, it, self.clock)
-        self.sharing = Sharing(it, it, self.roots, self.reporter, self.clock, self.metrics)
+        self.sharing = ShareServices(it, it, self.roots, self.reporter, self.clock, self.metrics)
 
     def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, *, in_chunks: bool = False) -> Share:
         query = Query(kind, Key(REGISTRY, REPOSITORY, digest), start=0, client=Client(in_chunks=in_chunks))
@@ -74,13 +74,13 @@ def bench() -> Iterator[Bench]:
 @pytest.mark.parametrize(
     ("other", "in_chunks", "is_needed"),
     [
-        (Reported(REGISTRY, pending_at=0), False, True),
-        (Reported(REGISTRY), False, False),
-        (Reported(REGISTRY), True, True),
-        (Reported(REGISTRY, "n2"), True, False),
+        (ReportedDownload(REGISTRY, pending_at=0), False, True),
+        (ReportedDownload(REGISTRY), False, False),
+        (ReportedDownload(REGISTRY), True, True),
+        (ReportedDownload(REGISTRY, "n2"), True, False),
     ],
 )
-def test_other_download_needs_the_slot(bench: Bench, other: Reported, in_chunks: bool, is_needed: bool) -> None:
+def test_other_download_needs_the_slot(bench: Bench, other: ReportedDownload, in_chunks: bool, is_needed: bool) -> None:
     """A download from the registry needs a slot if it has not begun, or comes in chunks."""
     bench.begin(IMAGE)
     bench.reporter.downloads[OTHER] = other
@@ -113,7 +113,7 @@ def test_take_over(bench: Bench, digest: Digest, advice: Advice, root: str) -> N
     """A node that has waited in vain shares its download. It replaces a root that has not even got the config."""
     pull, bench.coordinator.advice = bench.begin(IMAGE), advice
     bench.ask(digest).take_over()
-    assert bench.reporter.downloads == {digest: Reported(REGISTRY, pending_at=0)}
+    assert bench.reporter.downloads == {digest: ReportedDownload(REGISTRY, pending_at=0)}
     gevent.idle()
     assert bench.coordinator.root == bench.roots.root(pull) == root
 
