@@ -59,6 +59,7 @@ from app.peers.http_message import ResponseHead
 from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
 from app.peers.tags import node_name, zone
 from app.pulls.attempts import Attempt
+from app.pulls.deadline import DeadlineState
 from app.pulls.record import LostPeer, Part
 from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query, Span
 from app.telemetry.metrics import Metrics
@@ -531,7 +532,9 @@ class Fetch:
 
     @property
     def registry_has_failed(self) -> bool:
-        return (self._pull is not None and self._pull.needs_peers) or self.services.registries.has_failed(self._key)
+        return (
+            self._pull is not None and self._pull.deadline.state is DeadlineState.WAIVED
+        ) or self.services.registries.has_failed(self._key)
 
     @property
     def _key(self) -> Key:

@@ -78,8 +78,8 @@ class Relay:
 
     def find(self) -> Content | None:
         part = self.fetch.part
-        why, part.leaves = part.leaves, None
-        if self.attempt is not None and self.source.attempts.is_late(self.attempt):
+        why, part.pending_fallback = part.pending_fallback, None
+        if self.attempt is not None and self.source.attempts.recheck_expiry(self.attempt):
             why = FallbackReason.DEADLINE
         if why is not None and not self.fetch.registry_has_failed:
             self._leave(why, tells_herd=True)
@@ -162,13 +162,13 @@ class Relay:
                     raise Interrupted("the client must ask again: it needs its download slot, or must use the registry")
                 self._body.send_to(client)
         except DeadlineExceeded:
-            fetch.part.leaves = FallbackReason.DEADLINE
+            fetch.part.pending_fallback = FallbackReason.DEADLINE
             raise Interrupted(_LATE) from None
         except Interrupted:
             # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
             if must_leave and self.query.client.is_containerd and not fetch.has_left:
-                fetch.part.leaves = self._fallback_reason
+                fetch.part.pending_fallback = self._fallback_reason
             raise
         if self.attempt is not None and not self.query.client.is_containerd:
             self.source.attempts.pulls.delivered(self.attempt.pull, fetch.part, self._manifest)

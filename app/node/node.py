@@ -179,7 +179,7 @@ class Node:
     def leave(self) -> None:
         self._ready = False
         self._bootstrap.stop()
-        self._speeds.pass_on()
+        self._rates.pass_on()
         if not self.membership.leave(_LEAVE_TIMEOUT_S):
             log.warning("could not inform all members that this node is leaving: they will report it as failed")
 
@@ -313,8 +313,10 @@ class Node:
         )
         parts = self.peers, self.membership, self.store, self.pulls
         self._herd = Herd(*parts, self._may_serve, time.monotonic, self.metrics, is_on=config.shares_downloads)
-        self._speeds = RateExchange(self.membership, self.peers, time.monotonic)
-        self._attempts = Attempts(self.pulls, self._speeds, self._registries, time.monotonic, config.max_slowdown)
+        self._rates = RateExchange(self.membership, self.peers, time.monotonic)
+        self._attempts = Attempts(
+            self.pulls, self._rates, self._registries.can_deliver, time.monotonic, config.max_slowdown
+        )
         self._peer_source = self._make_peer_source()
         self._tag_rule = TagRule(
             config.fixed_tags,
@@ -407,7 +409,7 @@ class Node:
         services: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (lambda what, body, _sender: self.directory.answer(what, body), MAX_REQUEST_BYTES),
             RECHECK_PREFIX: (self._recheck, MAX_BYTES),
-            RATES_PREFIX: (self._speeds.answer, MAX_BYTES),
+            RATES_PREFIX: (self._rates.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
             pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_BYTES),
             **herd.services,

@@ -1,4 +1,4 @@
-"""Applies the deadline of `app/pulls/lag.py`: measures the waits of each pull, and cancels a late one."""
+"""Applies the deadline: measures the waits of each pull, and cancels a late one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,20 +10,21 @@ import gevent
 import structlog
 
 from app.background import BackgroundTask
-from app.oci.key import Digest
+from app.oci.key import Digest, Key
+from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
+from app.pulls.settings import TICK_INTERVAL_S
 from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
 from app.source import DOWNLOAD_SLOTS, Query
-from app.upstream.registries import Registries
 from gossip.membership import Member
 
 log = structlog.get_logger()
 
-#: Seconds between two looks at the running pulls, and at none.
-_TICK_S, _IDLE_S = 0.2, 3600.0
+#: Time between two ticks while no pull is running. The first request ends it.
+_IDLE_INTERVAL_S = 3600.0
 
 
 class DeadlineExceeded(BaseException):
@@ -54,7 +55,6 @@ class Attempt:
     #: The holder that has completed a body last, and when.
     holder: Member | None = None
     holder_at: float = -inf
-    may_end: bool = True  # only containerd continues at the registry
     nodes: int = 1  # the highest number of nodes that have pulled at the same time
 
     @property
@@ -69,17 +69,17 @@ class Attempts:
 
     pulls: Pulls
     exchange: RateExchange
-    registries: Registries
+    can_deliver: Callable[[Key], bool]  # whether the registry works; see `Registries.can_deliver`
     clock: Callable[[], float]
     max_slowdown: float  # infinite: there is no deadline
 
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
         self._ticked_at = 0.0
-        self._task = BackgroundTask("watching pulls", self.tick, retry_s=_TICK_S)
+        self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
 
     def start(self) -> None:
-        self._task.start(_IDLE_S)
+        self._task.start(_IDLE_INTERVAL_S)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -101,15 +101,16 @@ class Attempts:
         if pull is None or pull.outcome is not None:
             return None
         attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
-        attempt.may_end = attempt.may_end and query.client.is_containerd
+        if not query.client.is_containerd:
+            pull.deadline.apply(DeadlineEvent.OTHER_CLIENT)
         attempt.lag.shares_slots = query.client.shares_slots
         return attempt
 
-    def is_late(self, attempt: Attempt) -> bool:
+    def recheck_expiry(self, attempt: Attempt) -> bool:
         """Return whether a new request goes to the registry. A manifest may just have shown that there is more time."""
-        if attempt.pull.is_late:
+        if attempt.pull.deadline.state is DeadlineState.EXPIRED:
             self._judge(attempt.pull, attempt)
-        return attempt.pull.is_late
+        return attempt.pull.deadline.state is DeadlineState.EXPIRED
 
     @contextmanager
     def hold(
@@ -133,19 +134,19 @@ class Attempts:
     def tick(self) -> float:
         """Update all running pulls, and end the requests of the late ones. Return the seconds until the next call."""
         now = self.clock()
-        if now - self._ticked_at < _TICK_S / 2:
-            return _TICK_S  # woken by the first request: nothing has happened yet
+        if now - self._ticked_at < TICK_INTERVAL_S / 2:
+            return TICK_INTERVAL_S  # woken by the first request: nothing has happened yet
         passed_s, self._ticked_at = now - self._ticked_at, now
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
                 self.pulls.advance(pull, held.part, held.position())
             if pull.silent_s and attempt.waits_for_containerd:
-                pull.unread_s += min(passed_s, 2 * _TICK_S)  # in a longer tick, the mirror itself stood still
+                pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)  # in a longer tick, the mirror itself stood still
         self.pulls.look()
         self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
         if self.max_slowdown < inf:
             self._judge_all(now, passed_s)
-        return _TICK_S if self._attempts else _IDLE_S
+        return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
@@ -174,27 +175,31 @@ class Attempts:
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
         """Decide whether the pull is late. If so, end its requests."""
-        pull.is_late = self._must_leave(pull, attempt)
-        if not pull.is_late:
+        deadline = pull.deadline
+        if deadline.state not in (DeadlineState.RUNNING, DeadlineState.EXPIRED):
             return
-        if not pull.was_late:
-            pull.was_late, mb_per_s = True, round(self._expected_rate(pull) / 1e6, 1)
+        is_first = not deadline.hand_backs
+        deadline.apply(DeadlineEvent.LATE if self._must_leave(pull, attempt) else DeadlineEvent.ON_TIME)
+        if deadline.state is DeadlineState.RUNNING:
+            return
+        if is_first:
+            mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull handed back to the registry: it has waited too long for peers", image=pull.name, **figures)
         for held in attempt.held:
             gevent.get_hub().loop.run_callback(_end, attempt, held)
 
     def _must_leave(self, pull: Pull, attempt: Attempt) -> bool:
-        if not attempt.may_end or pull.needs_peers or not (pull.missing or attempt.held):
+        if not (pull.missing or attempt.held):
             return False
         late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))
         if self._expected_rate(pull) <= late_above:
             return False
-        if pull.is_late:
+        if pull.deadline.state is DeadlineState.EXPIRED:
             return True
         # The expected rate may be much too high, but `late_above` falls until even a slow registry is worth it.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
-        return self.registries.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
+        return self.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
 
     def _expected_rate(self, pull: Pull) -> float:
         return self.exchange.expected_rate(pull.registry)

@@ -1,4 +1,4 @@
-"""The deadline of a pull: the mirror keeps its requests only while the registry could still finish in time. Pure.
+"""When a pull is late: the mirror keeps its requests only while the registry could still finish in time. Pure.
 
     behind  = seconds that the pull has waited for peers - work done in that time
     allowed = (--max-slowdown - 1) * work * `fleet_factor` + `SLACK_S`
@@ -18,23 +18,9 @@ from itertools import islice
 from math import inf, log2
 
 from app.limited_dict import LimitedDict
+from app.pulls import settings
 from app.pulls.record import Pull
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
-
-#: The promise allows 10 s. The rest is for the check of the registry, the canaries, and containerd's way there.
-SLACK_S = 6.0
-#: More pulling nodes than this are a *fleet*.
-_FEW_NODES = 8
-#: A node is *slow* if it gets less than this share of its expected rate, and so has lost more than `_SLOW_S` plus
-#: `_PAUSED_SHARE` of the work: a long download meets longer pauses, such as those of a busy disk (case `huge-layer`).
-_SLOW_SHARE, _SLOW_S, _PAUSED_SHARE = 0.25, 2.0, 0.05
-#: A pull may be overtaken by one that begins before it has requested its layers, but at most this much later.
-_AT_ONCE_S = 1.0
-#: A pull remembers this many rivals. Forgetting one only makes the deadline earlier.
-_MAX_RIVALS = 32
-#: All pulls together look at this many parts of their rivals, which takes 15 ms. That is enough for 20 pulls of 50
-#: layers. Leaving parts out only makes the deadline earlier.
-MAX_RIVAL_PARTS = 20_000
 
 
 def fleet_factor(nodes: int) -> float:
@@ -42,7 +28,7 @@ def fleet_factor(nodes: int) -> float:
 
     Each doubling of a fleet adds a level to its tree, and makes it less likely that the registry can feed all nodes.
     """
-    return 1 + log2(max(1, nodes / _FEW_NODES))
+    return 1 + log2(max(1, nodes / settings.MAX_SMALL_ROLLOUT_NODES))
 
 
 @dataclass(slots=True)
@@ -61,9 +47,9 @@ class Lag:
     shares_slots: bool = False  # see `Client.shares_slots`
     spent_s: float = 0.0
     received: int = 0
-    _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(_MAX_RIVALS))
-    #: How far a download from the registry is behind `_SLOW_SHARE` of the expected rate. It is a time, not a number of
-    #: bytes, so that a moment with much too high a rate counts only as a moment.
+    _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(settings.MAX_RIVALS))
+    #: How far a download from the registry is behind `MIN_DOWNLOAD_SHARE` of the expected rate. It is a time, not a
+    #: number of bytes, so that a moment with much too high a rate counts only as a moment.
     _lost_s: float = 0.0
 
     def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
@@ -94,20 +80,23 @@ class Lag:
         download slots, a rival that is ahead in containerd's queue would get all its bytes first. These bytes count
         like the pull's own, so it does not matter in which order the peers send the images.
         """
-        if self.spent_s <= SLACK_S:
+        if self.spent_s <= settings.SLACK_S:
             return inf
         pull, expected_rate = self.pull, rate_of(self.pull)
         work_s = own_s = (pull.received + pull.missing) / expected_rate
         done_s = self.received / expected_rate
-        max_parts = MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
+        max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         for other, rival in self._rivals.items():
-            is_ahead = self.shares_slots and other.began_at < min(pull.layers_at, pull.began_at + _AT_ONCE_S)
+            is_ahead = self.shares_slots and other.began_at < min(
+                pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S
+            )
             max_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
             parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)
             done_s += min(rival.received / rate_of(other), max_s)
-        return expected_rate * (done_s + (max_slowdown - 1) * work_s * fleet_factor(nodes)) / (self.spent_s - SLACK_S)
+        allowed_s = (max_slowdown - 1) * work_s * fleet_factor(nodes)
+        return expected_rate * (done_s + allowed_s) / (self.spent_s - settings.SLACK_S)
 
     def downloaded(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.
@@ -115,8 +104,12 @@ class Lag:
         All its pulls from registries count together, since one may wait for the download slots of another. Each pull
         from peers may take its share of the link, but its bytes say nothing about the way to the registry.
         """
-        minimum, share = _SLOW_SHARE * expected_rate, 1 / (1 + sum(bool(each.held) for each in received))
+        minimum, share = (
+            settings.MIN_DOWNLOAD_SHARE * expected_rate,
+            1 / (1 + sum(bool(each.held) for each in received)),
+        )
         direct = sum(more for each, more in received.items() if not each.held)
         self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
         work_s = (self.pull.received + self.pull.missing) / expected_rate
-        return self._lost_s > _SLOW_S + _PAUSED_SHARE * work_s + DOWNLOAD_SLOTS * PIECE_BYTES / minimum
+        unseen_s = DOWNLOAD_SLOTS * PIECE_BYTES / minimum
+        return self._lost_s > settings.MAX_LOST_S + settings.MAX_LOST_SHARE * work_s + unseen_s

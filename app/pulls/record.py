@@ -8,10 +8,10 @@ from math import inf
 from typing import Literal
 
 from app.oci.key import Digest, Key
+from app.pulls.deadline import Deadline
+from app.pulls.settings import TICK_INTERVAL_S
 from app.source import SMALL_BYTES
 
-#: The mirror sees new bytes at most this long after they have arrived.
-_SEEN_S = 0.2
 #: If a part has this many segments, the last one takes all further bytes.
 _MAX_SEGMENTS = 16
 
@@ -91,7 +91,7 @@ class Part:
     from_registry: int = 0
     fallback_reason: FallbackReason | None = None  # None unless the origin is the registry
     #: A body has ended early for this reason. So containerd's next request goes to the registry at once.
-    leaves: FallbackReason | None = None
+    pending_fallback: FallbackReason | None = None
     requested_at: float | None = None
     left_at: float = 0.0  # when the mirror last left it to the registry
     first_byte_at: float | None = None
@@ -121,7 +121,7 @@ class Part:
         last = self.segments[-1] if self.segments else None
         is_same = last is not None and (last.origin, last.failovers) == (self.origin, self.failovers)
         if not is_same and len(self.segments) < _MAX_SEGMENTS:
-            began_at = max(now - _SEEN_S, last.ended_at if last else self.requested_at or now)
+            began_at = max(now - TICK_INTERVAL_S, last.ended_at if last else self.requested_at or now)
             self.segments.append(Segment(self.origin, self.failovers, began_at, now))
         segment = self.segments[-1]
         segment.gap = max(segment.gap, (now - segment.ended_at, segment.ended_at - segment.began_at))
@@ -175,12 +175,7 @@ class Pull:
     held: int = 0
     #: False for other clients. The mirror sees only what it sends them itself.
     is_containerd: bool = True
-    #: Whether requests are left to the registry now, and whether any was; see `deadline.py`.
-    is_late: bool = False
-    was_late: bool = False
-    #: The registry has failed to deliver content that the mirror left to it, so the pull has no deadline, and
-    #: waits even for silent peers.
-    needs_peers: bool = False
+    deadline: Deadline = field(default_factory=Deadline)
     #: In this attempt, layer retention has linked the layers or given up. So further requests need not wait for it.
     is_kept: bool = False
     #: The registry sends this node much less than it usually sends.
@@ -246,18 +241,3 @@ class Pull:
     def open_parts(self) -> Iterator[tuple[Digest, Part]]:
         """Yield the parts that containerd still has to complete."""
         return ((digest, part) for digest, part in self.parts.items() if not (part.is_complete or part.is_skipped))
-
-
-@dataclass(eq=False, slots=True)
-class RateSample:
-    """A time in which this node downloads layers from one registry without a pause.
-
-    containerd writes 1 MiB at a time, so `unseen` more bytes than `received` may have arrived.
-    """
-
-    number: int
-    began_at: float
-    seen_at: float  # when `received` was true
-    received: int = 0
-    unseen: int = 0
-    is_over: bool = False

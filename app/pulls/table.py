@@ -21,7 +21,9 @@ from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manife
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
-from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, RateSample, TagResolution
+from app.pulls.deadline import DeadlineEvent, DeadlineState
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, TagResolution
+from app.rates.aggregator import RateSample
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES, Kind, Query
 from app.telemetry.metrics import Metrics
 
@@ -156,8 +158,7 @@ class Pulls:
         if part.origin is not None:
             self.advance(pull, part, start)
         if part.fallback_reason is FallbackReason.DEADLINE:
-            # If the registry has sent bytes, perhaps only one connection broke. The deadline then decides anew.
-            pull.is_late, pull.needs_peers = False, pull.needs_peers or not part.has_grown
+            pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.REFUSED)
         pull.active_at, part.requested_at = now, part.requested_at or now
         pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
@@ -180,9 +181,8 @@ class Pulls:
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self._metrics.registry_bytes.inc(more)
-            if (
-                part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN
-            ):  # without its request, nobody knows how long it took
+            # Without its request, nobody knows how long a part took.
+            if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
                 run = self._run(pull.registry, part)
                 run.received, run.seen_at = run.received + more, now
 
@@ -216,12 +216,8 @@ class Pulls:
                 part.is_skipped = not part.is_complete
                 pull.parts[digest] = replace(unseen[digest], is_layer=part.is_layer) if digest in unseen else part
             times = [part.left_at for part in unseen.values()]
-            pull.id, pull.began_at, pull.ended_at, pull.outcome = (
-                self._new_id(),
-                min(times),
-                max(times),
-                PullOutcome.DONE,
-            )
+            pull.id, pull.outcome = self._new_id(), PullOutcome.DONE
+            pull.began_at, pull.ended_at = min(times), max(times)
             self._report(pull)
 
     def delivered(self, pull: Pull, part: Part, manifest: bytes) -> None:
@@ -263,7 +259,8 @@ class Pulls:
             self._tags[key] = self._clock(), TagResolution()
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
-            pull.needs_peers = pull.needs_peers or (is_same and pull.registry == key.registry and pull.is_refused)
+            if is_same and pull.registry == key.registry and pull.is_refused:
+                pull.deadline.apply(DeadlineEvent.REFUSED)
             pull.is_kept = pull.is_kept and pull.key.repository != key.repository
 
     def _of_manifest(self, key: Key, digest: Digest) -> Pull:
@@ -306,8 +303,9 @@ class Pulls:
         pull = Pull(key, name, manifest, now, now - asked_at, self._new_id(), resolution, active_at=now)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
-        if earlier is not None and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _REPEATED_S:
-            pull.needs_peers = earlier.is_refused or earlier.needs_peers
+        is_retry = earlier and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _REPEATED_S
+        if earlier and is_retry and (earlier.is_refused or earlier.deadline.state is DeadlineState.WAIVED):
+            pull.deadline.apply(DeadlineEvent.REFUSED)
         self._limit_running(_MAX_RUNNING - 1)
         self.running.append(pull)
         return pull
@@ -372,10 +370,8 @@ class Pulls:
             part.origin, part.fallback_reason, part.left_at = Origin.REGISTRY, FallbackReason.UNSEEN, self._clock()
             part.is_complete = part.is_skipped = False
             return
-        part = self._unseen[digest] = Part(
-            size, size, Origin.REGISTRY, is_complete=True, fallback_reason=FallbackReason.UNSEEN
-        )
-        part.from_registry, part.left_at, part.complete_at = size, self._clock(), self._clock()
+        part = self._unseen[digest] = Part(size, size, Origin.REGISTRY, is_complete=True, from_registry=size)
+        part.fallback_reason, part.left_at, part.complete_at = FallbackReason.UNSEEN, self._clock(), self._clock()
         self._metrics.registry_bytes.inc(size)
 
     def _complete(self, pull: Pull, part: Part, size: int) -> None:
@@ -439,21 +435,23 @@ class Pulls:
 
     def _end(self, pull: Pull) -> None:
         self.running.remove(pull)
-        pull.is_late, pull.ended_at = False, pull.active_at
-        if pull.is_containerd:
-            # containerd requests no layer at all if it has them unpacked.
-            is_done = all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
-            if self._store.remote_snapshotter and pull.manifest and pull.layers_at == inf:
-                is_done = is_done and bool(self._store.inventory.targets(pull.manifest))
-        else:
-            is_done = all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
-            for _, part in list(pull.open_parts()) if is_done else ():
+        pull.ended_at, pull.outcome = pull.active_at, PullOutcome.DONE if self._is_done(pull) else PullOutcome.FAILED
+        if pull.outcome is PullOutcome.DONE and not pull.is_containerd:
+            for _, part in list(pull.open_parts()):
                 self._assume_done(part)
-        pull.outcome = PullOutcome.DONE if is_done else PullOutcome.FAILED
         if pull.awaits_manifest:
             pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
-        if pull.received or pull.was_late or pull.problem:
+        if pull.received or pull.deadline.hand_backs or pull.problem:
             self._report(pull)
+
+    def _is_done(self, pull: Pull) -> bool:
+        if not pull.is_containerd:
+            return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
+        # containerd requests no layer at all if it has them unpacked.
+        is_done = all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
+        if self._store.remote_snapshotter and pull.manifest and pull.layers_at == inf:
+            return is_done and bool(self._store.inventory.targets(pull.manifest))
+        return is_done
 
     def _assume_done(self, part: Part) -> None:
         """Assume that a client or a snapshotter had a part already, or has got it from the registry."""
@@ -476,20 +474,19 @@ class Pulls:
             self.finished.remove(surplus)
 
     def _count(self, pull: Pull) -> None:
-        self._metrics.pulls.labels(pull.outcome, "yes" if pull.was_late else "no").inc()
+        self._metrics.pulls.labels(pull.outcome, "yes" if pull.deadline.hand_backs else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
         if pull.outcome is PullOutcome.DONE and any(part.requested_at for part in parts):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
+        reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
         details = {
             "problem": pull.problem,
             "slowest_peer": pull.slowest_peer,
             "failovers": sum(part.failovers for part in parts),
             "lost_peers": ",".join(sorted({f"{each.node}:{each.reason}" for part in parts for each in part.losses})),
-            "fallback_reasons": ",".join(
-                sorted({part.fallback_reason for part in parts if part.fallback_reason and part.from_registry})
-            ),
+            "fallback_reasons": ",".join(sorted(reasons)),
         }
         log.info(
             "pull",

@@ -21,7 +21,6 @@ from math import inf
 
 from app.limited_dict import LimitedDict
 from app.peers.messages import Backpressure, Count, Name, PeerMessage
-from app.pulls.record import RateSample
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: The expected rate while nothing is known. A holder that is much slower than this makes the node try the registry.
@@ -48,6 +47,21 @@ _PEAK_RATE_S, _PEAK_RATE_KEPT_S = 1.0, 3600.0
 #: No report counts for more, so that the sums fit into a message.
 _HIGHEST_SPEED = 10**11
 _MAX_REGISTRIES, _MAX_NODES = 256, 16_384
+
+
+@dataclass(eq=False, slots=True)
+class RateSample:
+    """A time in which this node downloads layers from one registry without a pause.
+
+    containerd writes 1 MiB at a time, so `unseen` more bytes than `received` may have arrived.
+    """
+
+    number: int
+    began_at: float
+    seen_at: float  # when `received` was true
+    received: int = 0
+    unseen: int = 0
+    is_over: bool = False
 
 
 class RegistryRate(PeerMessage, frozen=True):

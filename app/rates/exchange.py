@@ -20,8 +20,7 @@ from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
 from app.peers.tags import started_at_ms
-from app.pulls.record import RateSample
-from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RegistryRate
+from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()

@@ -81,7 +81,7 @@ def test_push(shared_lab: Lab, hosts: Hosts) -> None:
 def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
     """The deadline applies to Docker: it gets the rest from the registry if the holder is much too slow."""
     holder, node = hosts
-    handed_back = partial(node.rykte.sample, "rykte_pulls_total", ending="done", handed_back="yes")
+    handed_back = partial(node.rykte.sample, "rykte_pulls_total", outcome="done", handed_back="yes")
     image, before = held(shared_lab, hosts, use, name := f"late-{use.__name__}", 30), handed_back()
     holder.namespace.slow_down(8)
     try:

@@ -89,7 +89,7 @@ class RelayBench(PullScene):
             resolver=self.resolver, store=self.store, registries=self.registries, rechecks=self.rechecks, **shared
         )
         exchange = RateExchange(membership, self.peers, self.clock)
-        self.attempts = Attempts(self.pulls, exchange, self.registries, self.clock, 2.0)
+        self.attempts = Attempts(self.pulls, exchange, self.registries.can_deliver, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
         herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
         self.bodies = Bodies(self.history, **({"buffering_s": LONG} | options))

@@ -70,6 +70,7 @@ class Scene(RelayBench):
         gevent.idle()
         part = self.pull.parts[request.key.reference]
         wait(lambda: client.ready() or sum(part.senders.values()) == (self.sent or 0))
+        wait(lambda: not self.attempts.of(request).waits_for_containerd)
         return client
 
     def _get(self, request: Query) -> str:
@@ -104,7 +105,7 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     assert [(part.origin, part.fallback_reason) for part in parts] == [(Origin.REGISTRY, FallbackReason.DEADLINE)] * 2
     scene.cancel()
     scene.wait(3)
-    assert scene.count("rykte_pulls_total", ending="failed", handed_back="yes") == 1
+    assert scene.count("rykte_pulls_total", outcome="failed", handed_back="yes") == 1
 
 
 def test_bytes_buy_time(scene: Scene) -> None:

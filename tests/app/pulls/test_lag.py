@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key
-from app.pulls.lag import MAX_RIVAL_PARTS, SLACK_S, Lag
+from app.pulls.lag import Lag
 from app.pulls.record import Part, Pull, PullOutcome
+from app.pulls.settings import MAX_RIVAL_PARTS, SLACK_S
 
 MB = 1_000_000
 _EXPECTED_RATE = 10 * MB

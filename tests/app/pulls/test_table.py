@@ -6,6 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.oci.key import Digest, Key, Tag, parse_image_name
+from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.record import FallbackReason, Origin, Part, PullOutcome
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
@@ -42,7 +43,7 @@ def test_a_whole_pull(scene: PullScene) -> None:
     part = pull.parts[FIRST.digest]
     assert (part.from_peers, part.from_registry, part.complete_at) == (4 * MB, 6 * MB, pytest.approx(101))
     assert scene.count("rykte_registry_bytes_total") == sum(len(it.content) for it in image.blobs.values()) - 4 * MB
-    assert scene.count("rykte_pulls_total", ending="done", handed_back="no") == 1
+    assert scene.count("rykte_pulls_total", outcome="done", handed_back="no") == 1
 
 
 def test_log_line_and_duration(scene: PullScene) -> None:
@@ -245,7 +246,11 @@ def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: 
     scene.cancel()
     scene.wait(pause_s)
     second = scene.begin(image)
-    assert (first.outcome, scene.pulls.running, second.needs_peers) == (PullOutcome.FAILED, [second], "refused" in end)
+    assert (first.outcome, scene.pulls.running, second.deadline.state is DeadlineState.WAIVED) == (
+        PullOutcome.FAILED,
+        [second],
+        "refused" in end,
+    )
 
 
 @pytest.mark.parametrize("why", list(FallbackReason))
@@ -257,7 +262,7 @@ def test_a_holder_may_have_had_it(scene: PullScene, why: FallbackReason, pause_s
     first.parts[FIRST.digest].fallback_reason = why
     scene.cancel()
     scene.wait(pause_s)
-    assert scene.begin().needs_peers == (
+    assert (scene.begin().deadline.state is DeadlineState.WAIVED) == (
         why in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
     )
 
@@ -284,7 +289,7 @@ def test_memory_is_bounded(scene: PullScene) -> None:
     """The numbers of running pulls, of finished ones and of a pull's parts are limited."""
     for number in range(300):
         scene.requested(query(Kind.MANIFEST, Digest.of(b"%d" % number)))
-        scene.pulls.running[-1].was_late = True
+        scene.pulls.running[-1].deadline.apply(DeadlineEvent.LATE)
     assert len(scene.pulls.running) == 256
     scene.wait(3)
     assert len(scene.pulls.finished) == 64
@@ -334,7 +339,8 @@ def test_a_flood_of_pulls(scene: PullScene, registry: str, repository: str, rece
         key = Key(registry.format(number), repository.format(number), Digest.of(b"%d" % number))
         scene.requested(replace(query(Kind.MANIFEST, key.reference), key=key))
         pull = scene.pulls.running[-1]
-        pull.was_late, pull.children, pull.parts[SECOND.digest] = True, (), Part(offset=received, is_layer=True)
+        pull.deadline.apply(DeadlineEvent.LATE)
+        pull.children, pull.parts[SECOND.digest] = (), Part(offset=received, is_layer=True)
     assert (scene.pulls.running[0], scene.pulls.finished[0]) == (running, finished)
 
 

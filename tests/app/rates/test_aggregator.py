@@ -6,8 +6,7 @@ from math import inf
 import pytest
 
 from app.peers.messages import MAX_PAUSE_S
-from app.pulls.record import RateSample
-from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RegistryRate
+from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from tests.fake_clock import FakeClock
 
 MB = 1_000_000

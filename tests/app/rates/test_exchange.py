@@ -8,7 +8,7 @@ import pytest
 from app.peers.errors import PeerError
 from app.peers.health import PeerHealth
 from app.peers.messages import BadMessage
-from app.pulls.record import RateSample
+from app.rates.aggregator import RateSample
 from app.rates.exchange import RateExchange
 from gossip.membership import Member, MemberState
 from tests.fake_clock import FakeClock
