@@ -27,11 +27,11 @@ from gossip.wire.security import Security
 
 #: A received payload on one of the `piggyback_topics` does not wake the web hub. The payload waits until another report
 #: wakes the hub, at most this long.
-_PIGGYBACK_WAIT_S = 15.0
+_MAX_PIGGYBACK_DELAY_S = 15.0
 #: After passing on this many reports, the engine gives other greenlets a turn.
 _BATCH = 256
 #: After `stop`, the thread normally ends within milliseconds. After this time, the thread counts as hung.
-_STOP_S = 10.0
+_STOP_TIMEOUT_S = 10.0
 
 
 class SwimEngine:
@@ -126,15 +126,15 @@ class SwimEngine:
         return bool(self._leaving.get())
 
     def stop(self) -> None:
-        """See `Membership.stop`. Waits up to `_STOP_S` for the thread to end."""
+        """See `Membership.stop`. Waits up to `_STOP_TIMEOUT_S` for the thread to end."""
         if self._reader is None:
             return
         if self._loop is not None:
             self._loop.stop()
             self._loop = None
-        self._reader.join(_STOP_S)
+        self._reader.join(_STOP_TIMEOUT_S)
         if not self._reader.dead:  # the sockets stay open, since the thread may still use them
-            self._notify(Notice("error", "gossip thread did not stop", (("waited_s", _STOP_S),)))
+            self._notify(Notice("error", "gossip thread did not stop", (("waited_s", _STOP_TIMEOUT_S),)))
             self._reader.kill()
 
     def _ask(self, command: Callable[[Swim, object, float], None]) -> "AsyncResult[int]":
@@ -173,7 +173,7 @@ class SwimEngine:
         """Pass the reports to the listener until the thread has ended, then free its resources."""
         ended = False
         while not ended:
-            self._arrived.wait(_PIGGYBACK_WAIT_S)
+            self._arrived.wait(_MAX_PIGGYBACK_DELAY_S)
             self._arrived.clear()
             with self._lock:  # if `_ended` is set, these are the last reports, and the thread no longer uses `_wakeup`
                 ended = self._ended

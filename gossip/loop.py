@@ -38,9 +38,9 @@ _PIECE_BYTES = 64 << 10
 _BACKLOG = 128
 #: Handle datagrams for at most this long before timers and streams get a turn. Other nodes probe this node on a stream
 #: if its datagrams are lost, so a flood of datagrams must not block the streams.
-_DATAGRAMS_S = 0.005
+_MAX_DATAGRAM_TURN_S = 0.005
 #: Pause after an error in `accept`. If no file descriptor is free, an immediate retry would only use CPU time.
-_ACCEPT_PAUSE_S = 0.1
+_ACCEPT_RETRY_INTERVAL_S = 0.1
 
 
 @dataclass(slots=True, eq=False)
@@ -168,8 +168,8 @@ class SocketLoop:
     # -- datagrams --
 
     def _receive_datagrams(self) -> bool:
-        """Handle waiting datagrams for up to `_DATAGRAMS_S`. Return whether none is left."""
-        end = time.monotonic() + _DATAGRAMS_S
+        """Handle waiting datagrams for up to `_MAX_DATAGRAM_TURN_S`. Return whether none is left."""
+        end = time.monotonic() + _MAX_DATAGRAM_TURN_S
         while time.monotonic() < end:
             try:
                 data, sender = self._udp.recvfrom(_MAX_DATAGRAM_BYTES)
@@ -199,7 +199,7 @@ class SocketLoop:
         except OSError as error:
             self._report(Notice("warning", "connection not accepted", (("error", str(error)),)))
             self._unwatch(self._tcp.fileno())
-            again_at = time.monotonic() + _ACCEPT_PAUSE_S
+            again_at = time.monotonic() + _ACCEPT_RETRY_INTERVAL_S
             self._timers.at(again_at, lambda _now: self._watch(self._tcp.fileno(), self._accept))
             return
         connection = _Socket(self._tcp.family, socket.SOCK_STREAM, fileno=descriptor)

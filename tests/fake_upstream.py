@@ -9,7 +9,7 @@ from random import Random
 from app.content.store import ContentStore
 from app.oci.key import Key
 from app.telemetry.metrics import Metrics
-from app.upstream.health import ANSWER_S, OUTAGE_S
+from app.upstream.health import ANSWER_TIMEOUT_S, MIN_OUTAGE_S
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
 from app.upstream.rule import TagRule
@@ -37,7 +37,7 @@ class FakeUpstream:
         """Let a pull of this tag fail, and let the checks show an outage."""
         self.result = CheckResult.SILENT
         self.registries.referred(tag)
-        self.clock.now += ANSWER_S
+        self.clock.now += ANSWER_TIMEOUT_S
         assert self.registries.is_down(tag)
 
     def is_pulling(self, tag: Key) -> bool:
@@ -49,7 +49,7 @@ class FakeUpstream:
 
     def _check(self, key: Key, timeout_s: float) -> CheckResult:
         self.checked.append(key)
-        self.clock.now += min(timeout_s, OUTAGE_S) if self.result is CheckResult.SILENT else 0.0
+        self.clock.now += min(timeout_s, MIN_OUTAGE_S) if self.result is CheckResult.SILENT else 0.0
         return self.result
 
 

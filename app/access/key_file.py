@@ -23,9 +23,9 @@ from gossip.wire.keyring import MAX_KEYS, ClusterKey, Keyring
 
 log = structlog.get_logger()
 
-INTERVAL_S = 2.0
+KEY_FILE_INTERVAL_S = 2.0
 #: Enough for sixteen keys with comments. A larger file is not a key file.
-MAX_BYTES = 16 << 10
+MAX_KEY_FILE_BYTES = 16 << 10
 
 
 class KeyFileError(Exception):
@@ -75,7 +75,7 @@ class KeyFile:
     def __post_init__(self) -> None:
         self._keys: tuple[ClusterKey, ...] = ()
         self._problem = ""
-        self._task = BackgroundTask("key file", self.look, retry_s=INTERVAL_S)
+        self._task = BackgroundTask("key file", self.look, retry_s=KEY_FILE_INTERVAL_S)
 
     def load(self) -> None:
         """Read the keys. Raises `KeyFileError`."""
@@ -97,7 +97,7 @@ class KeyFile:
 
     def start(self) -> None:
         if self.path is not None:
-            self._task.start(INTERVAL_S)
+            self._task.start(KEY_FILE_INTERVAL_S)
 
     def stop(self) -> None:
         self._task.stop()
@@ -118,7 +118,7 @@ class KeyFile:
             if self.keyring is not None:
                 self.keyring.use(_gossip_keys(keys))
             log.info("the keys have changed", path=str(self.path), keys=len(keys))
-        return INTERVAL_S
+        return KEY_FILE_INTERVAL_S
 
 
 def _http_keys(keys: Sequence[ClusterKey]) -> tuple[bytes, ...]:
@@ -134,9 +134,9 @@ def _read(path: Path) -> tuple[ClusterKey, ...]:
     """Return the keys of a file, at least one. Raises `KeyFileError`."""
     try:
         with path.open("rb") as file:
-            content = file.read(MAX_BYTES + 1)
-        if len(content) > MAX_BYTES:
-            raise ValueError(f"it has more than {MAX_BYTES} bytes, so it is not a list of keys")
+            content = file.read(MAX_KEY_FILE_BYTES + 1)
+        if len(content) > MAX_KEY_FILE_BYTES:
+            raise ValueError(f"it has more than {MAX_KEY_FILE_BYTES} bytes, so it is not a list of keys")
         return parse_keys(content.decode("utf-8-sig", "replace"))
     except OSError as error:
         raise KeyFileError(

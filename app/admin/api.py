@@ -29,12 +29,12 @@ from app.admin.reports import ImagesReport, StateReport
 from app.admin.status import NodeStatus
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.messages import BadMessage
-from app.upstream.health import MEMORY_S
+from app.upstream.health import REFERRAL_TTL_S
 
 T = TypeVar("T", bound=Document)
 
 #: Time limit for the examination of a peer. It takes about 10 s if that peer can't reach others.
-_EXAMINATION_S = 20.0
+_EXAMINATION_TIMEOUT_S = 20.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]
@@ -103,7 +103,12 @@ class Api:
         )
         self._holdings = Collector("images", ImagesReport, self.own.holdings, *others, 2.0)
         self._examinations = Collector(
-            "doctor", ExaminationInfo, lambda *_: self.doctor(Parameters()), *others, 2.0, timeout_s=_EXAMINATION_S
+            "doctor",
+            ExaminationInfo,
+            lambda *_: self.doctor(Parameters()),
+            *others,
+            2.0,
+            timeout_s=_EXAMINATION_TIMEOUT_S,
         )
         self._collectors = self._reports, self._holdings, self._examinations
 
@@ -166,7 +171,7 @@ class Api:
         if asked.scope == "cluster":
             explainer = explainer.for_new_node({each.registry for each in overview.outages_of(reports)})
         told = explainer.explain(asked.image)
-        failures = overview.failures_of(reports, image, self.wall_clock() - MEMORY_S)
+        failures = overview.failures_of(reports, image, self.wall_clock() - REFERRAL_TTL_S)
         return replace(told, summary=" ".join([*failures, told.summary]))
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:

@@ -28,20 +28,21 @@ from gossip.membership import Member, MemberState
 
 PREFIX = "/_rykte/v1/reports"
 
-_AT_ONCE, _PER_S = 64, 200
-_TIMEOUT_S = 2.0
+_MAX_PARALLEL_REPORTS = 64  # requests to peers that run at the same time
+_MAX_REPORTS_PER_S = 200  # requests to peers that begin in a second
+_REPORT_TIMEOUT_S = 2.0
 #: The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for an invalid report.
 MAX_REPORT_BYTES = 2 * 1024 * 1024
 #: Memory for the reports of all peers: about 240,000 copies of images. If it is full, the largest reports are dropped.
 _MAX_KEPT_BYTES = 100_000_000
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
-_DROPPED_S = 60.0
+_DROPPED_TTL_S = 60.0
 #: A look does not wait for a node that was unreachable this recently. An older silence says nothing about the present.
 _UNREACHABLE_TTL_S = 5.0
 #: All nodes together report this many finished pulls, but each at least one.
-_FINISHED = 500
+_MAX_LISTED_PULLS = 500
 #: If nobody has looked for this long, the reports are dropped.
-_KEEP_S = 60.0
+_REPORT_TTL_S = 60.0
 
 T = TypeVar("T", bound=Document)
 
@@ -100,7 +101,7 @@ class Collector(Generic[T]):
     fresh_s: float
     is_busy: Callable[[T], bool] = lambda _report: False
     max_kept_bytes: int = _MAX_KEPT_BYTES
-    timeout_s: float = _TIMEOUT_S
+    timeout_s: float = _REPORT_TIMEOUT_S
     _kept_bytes: int = field(default=0, init=False)  # may be too high, but never too low
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
     _peers: dict[str, CollectedReport[T]] = field(default_factory=dict, init=False)
@@ -116,7 +117,7 @@ class Collector(Generic[T]):
         return b"" if _hash(report) == ask.known else report
 
     def own(self) -> CollectedReport[T]:
-        return CollectedReport(self.cluster.local(), self.make(_FINISHED, False))
+        return CollectedReport(self.cluster.local(), self.make(_MAX_LISTED_PULLS, False))
 
     def collect(self, wait_s: float) -> list[CollectedReport[T]]:
         """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones."""
@@ -132,15 +133,15 @@ class Collector(Generic[T]):
         """Queue a request for each peer whose turn has come. Busy ones come first, and more often."""
         busy = {each for each in peers if each.report is not None and self.is_busy(each.report)}
         for each in peers:
-            turn_s = len(busy if each in busy else peers) / _PER_S
-            is_due = now - each.asked_at > max(self.fresh_s, turn_s) and now - each.dropped_at > _DROPPED_S
+            turn_s = len(busy if each in busy else peers) / _MAX_REPORTS_PER_S
+            is_due = now - each.asked_at > max(self.fresh_s, turn_s) and now - each.dropped_at > _DROPPED_TTL_S
             if each.member.state.takes_part and each.asking is None and is_due:
                 each.asking = Event()
                 if each.state is NodeState.UNREACHABLE and now - each.asked_at > max(_UNREACHABLE_TTL_S, 2 * turn_s):
                     _set_missing(each, NodeState.PENDING, None)
                 (self._queue.appendleft if each in busy else self._queue.append)(each)
         working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
-        for _ in range(min(len(self._queue), _AT_ONCE - working)):
+        for _ in range(min(len(self._queue), _MAX_PARALLEL_REPORTS - working)):
             self._workers.spawn(self._work)
 
     def stop(self) -> None:
@@ -152,7 +153,7 @@ class Collector(Generic[T]):
     def _update_peers(self) -> list[CollectedReport[T]]:
         if self._dropping is not None:
             self._dropping.kill(block=False)
-        self._dropping = gevent.spawn_later(_KEEP_S, self._drop)
+        self._dropping = gevent.spawn_later(_REPORT_TTL_S, self._drop)
         members = _other_mirrors(self.cluster.members(), self.cluster.local())
         self._peers = {each.name: self._peers.get(each.name) or CollectedReport(each) for each in members}
         for member in members:
@@ -178,7 +179,7 @@ class Collector(Generic[T]):
                     asking.set()
 
     def _ask(self, entry: CollectedReport[T]) -> None:
-        ask = ReportRequest(entry.known, max(1, _FINISHED // (len(self._peers) + 1)))
+        ask = ReportRequest(entry.known, max(1, _MAX_LISTED_PULLS // (len(self._peers) + 1)))
         try:
             body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MAX_REPORT_BYTES, self.timeout_s)
             if body or not ask.known:

@@ -26,12 +26,12 @@ from app.upstream.rule import TagRoute
 from gossip.membership import Member
 
 #: So many requests run at once, since a dead member takes a second.
-_AT_ONCE = 16
-#: Of the peers whose filters match, so many are asked for the image, and so many for each of its parts.
-_MAX_HOLDERS, _MAX_ASKED = 64, 8
+_MAX_PARALLEL_PROBES = 16
+_MAX_IMAGE_PROBES = 64  # peers whose filters match, and that are asked for the image
+_MAX_PART_PROBES = 8  # the same for each of its parts
 #: Real images have at most 127 layers.
-_MAX_PARTS = 256
-_TIMEOUT_S = 1.0
+_MAX_EXPLAINED_PARTS = 256
+_HOLDER_TIMEOUT_S = 1.0
 _SOURCES = ("local", "peers", "registry")
 
 #: The nodes that were asked, each with the digest that it has confirmed.
@@ -144,8 +144,8 @@ class Explainer:
 
     def _ask_holders(self, key: Key, is_image: bool) -> _Answers:
         """Return this node if it has the key, and the peers whose filters match, each with the digest that it gives."""
-        candidates = self._candidates(key, is_image)[:_MAX_HOLDERS]
-        answers = Pool(_AT_ONCE).map(lambda member: (member, self.confirm(member, key)), candidates)
+        candidates = self._candidates(key, is_image)[:_MAX_IMAGE_PROBES]
+        answers = Pool(_MAX_PARALLEL_PROBES).map(lambda member: (member, self.confirm(member, key)), candidates)
         with suppress(StoreError):
             own = self._store.resolve(key).target if isinstance(key.reference, Tag) else self._store.stat(key.reference)
             if not (self.is_for_new_node and self._exclusion(key)):
@@ -165,8 +165,10 @@ class Explainer:
         found = next(manifests_for(digest, own_platform(), partial(self._read_manifest, key)), None)
         if found is None:
             return None
-        children = list(dict.fromkeys(found[1].children))[:_MAX_PARTS]
-        return Pool(_AT_ONCE).map(lambda child: (child.digest, self._part(key, child, child is children[0])), children)
+        children = list(dict.fromkeys(found[1].children))[:_MAX_EXPLAINED_PARTS]
+        return Pool(_MAX_PARALLEL_PROBES).map(
+            lambda child: (child.digest, self._part(key, child, child is children[0])), children
+        )
 
     def _read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
         with suppress(StoreError):
@@ -174,9 +176,9 @@ class Explainer:
                 return manifest
         key = Key(image.registry, image.repository, digest)
         request = request_of(Query(Kind.MANIFEST, key))
-        for member in self._candidates(key, is_manifest=True)[:_MAX_ASKED]:
-            with suppress(PeerError), closing(self.peers.get(member, *request, _TIMEOUT_S)) as stream:
-                content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _TIMEOUT_S)
+        for member in self._candidates(key, is_manifest=True)[:_MAX_PART_PROBES]:
+            with suppress(PeerError), closing(self.peers.get(member, *request, _HOLDER_TIMEOUT_S)) as stream:
+                content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _HOLDER_TIMEOUT_S)
                 if Digest.of(content, digest.algorithm) == digest:
                     return to_manifest(content)
         return None
@@ -186,13 +188,13 @@ class Explainer:
         candidates = self._candidates(key, is_manifest=False)
         source: Literal["local", "peers", "registry"] = "local"
         if part.digest not in self._store.contents:
-            asked = enumerate(candidates[:_MAX_ASKED])
+            asked = enumerate(candidates[:_MAX_PART_PROBES])
             first = next((number for number, member in asked if self._has(member, key)), len(candidates))
             candidates = candidates[first:]
             source = "peers" if candidates else "registry"
         elif self.is_for_new_node:
             source, candidates = "peers", sorted([self.node.membership.local(), *candidates], key=node_name)
-        holders = [node_name(member) for member in candidates[:_MAX_ASKED]]
+        holders = [node_name(member) for member in candidates[:_MAX_PART_PROBES]]
         kind: Literal["config", "layer"] = "config" if is_config else "layer"
         return ExplainedPart(
             cut_digests(str(part.digest)), kind, min(part.size, MAX_SAFE_INTEGER), source, len(candidates), holders
@@ -200,7 +202,7 @@ class Explainer:
 
     def _has(self, member: Member, key: Key) -> bool:
         with suppress(PeerError):
-            head = self.peers.head(member, *request_of(Query(Kind.BLOB, key)), _TIMEOUT_S)
+            head = self.peers.head(member, *request_of(Query(Kind.BLOB, key)), _HOLDER_TIMEOUT_S)
             return isinstance(read_answer(key, head), Hit)
         return False
 

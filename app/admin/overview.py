@@ -28,7 +28,7 @@ from app.admin.documents import (
     UncheckedTopic,
 )
 from app.admin.pull_history import Totals, counted_since
-from app.admin.reports import HISTORY_S, STEP_S, ImagesReport, StateReport
+from app.admin.reports import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, ImagesReport, StateReport
 from app.admin.rollouts import describe_rollout, rollout_of, start_of
 from app.admin.status import findings_of
 from app.background import in_turns
@@ -62,8 +62,8 @@ def nodes_of(collected: Sequence[CollectedReport[StateReport]], now: float, *, i
         traffic=Traffic.sum(each.traffic for each in runs),
         outages=outages_of(collected),
         history=_history(reports, now),
-        history_s=HISTORY_S,
-        step_s=STEP_S,
+        history_s=TRAFFIC_TTL_S,
+        step_s=TRAFFIC_INTERVAL_S,
         since_at=max(counted_since(now), min(each.started_at for each in runs)),
         incomplete_nodes=len(_incomplete(collected, ended.values())),
     )
@@ -167,8 +167,8 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
     registries: Counter[int] = Counter()
     for report in in_turns(reports):
         for sample in report.history:
-            if now - HISTORY_S < sample.at <= now + STEP_S:
-                at = sample.at - sample.at % STEP_S
+            if now - TRAFFIC_TTL_S < sample.at <= now + TRAFFIC_INTERVAL_S:
+                at = sample.at - sample.at % TRAFFIC_INTERVAL_S
                 peers[at] += sample.from_peers
                 registries[at] += sample.from_registries
     return [Sample(at, min(peers[at], MAX_SAFE_INTEGER), min(registries[at], MAX_SAFE_INTEGER)) for at in sorted(peers)]

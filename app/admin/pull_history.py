@@ -26,19 +26,19 @@ from gossip.membership import Member, MemberState
 
 PREFIX = "/_rykte/v1/pull_histories"
 #: Maximum size of a pull history. It has room for about 25 pulls of 12 layers.
-MAX_BYTES = 128 * 1024
+MAX_HISTORY_BYTES = 128 * 1024
 HOUR_S = 3600
 
 #: The figures cover the current hour and those before it, up to this number.
 _HOURS = 24
-#: A pull history is kept by this many other nodes. If one of them does not respond, up to `_TRIED` are tried.
-_NEIGHBOURS, _TRIED = 2, 5
+_NEIGHBOURS = 2  # other nodes that keep a pull history
+_MAX_TRIED_NEIGHBOURS = 5  # nodes that are tried if some don't respond
 #: If a mirror has more pull histories, it drops the one with the fewest bytes.
 _MAX_KEPT = 64
 #: Number of earlier runs of this node whose pulls are read. Each pull history repeats the pulls of those before it.
 _READ = 3
-#: Time limits for sending: in the background, and when the mirror stops.
-_SEND_S, _LAST_SEND_S = 2.0, 0.7
+_SEND_TIMEOUT_S = 2.0  # in the background
+_LAST_SEND_TIMEOUT_S = 0.7  # when the mirror stops
 
 
 class Hour(Document, frozen=True):
@@ -118,7 +118,7 @@ class PullHistories:
         """Update this run's pull history. The largest pulls lose their parts if it is too large."""
         own, last = self.cluster.local(), self._own.book if self._own else None
         # The rest of a pull history has less than 8 kB.
-        room = MAX_BYTES - 8192 - len(to_json(details.history))
+        room = MAX_HISTORY_BYTES - 8192 - len(to_json(details.history))
         encoded = to_json(Details(details.history, fit_pulls(details.finished, room)))
         content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
         # An idle run renews its pull history too. Otherwise that would be too old to count as soon as the run has
@@ -166,10 +166,10 @@ class PullHistories:
             for kept in filter(None, (self._own, *self._ended())):
                 node = kept.book.node
                 start = bisect(places, _crc(node))
-                near = [ring[at % len(ring)] for at in range(start, start + min(len(ring), _TRIED))]
+                near = [ring[at % len(ring)] for at in range(start, start + min(len(ring), _MAX_TRIED_NEIGHBOURS))]
                 senders.spawn(self._send, kept, [each for each in ring if node_name(each) == node], len(ring))
                 senders.spawn(self._send, kept, [each for each in near if node_name(each) != node], _NEIGHBOURS)
-            senders.join(_LAST_SEND_S if is_stopping else None)
+            senders.join(_LAST_SEND_TIMEOUT_S if is_stopping else None)
         finally:
             senders.kill()
 
@@ -178,7 +178,7 @@ class PullHistories:
         for member in members:
             if member.name not in (self.cluster.local().name, kept.book.member, *kept.sent_to):
                 try:
-                    self.post(member, f"{PREFIX}/keep", to_json(kept.book), 0, _SEND_S)
+                    self.post(member, f"{PREFIX}/keep", to_json(kept.book), 0, _SEND_TIMEOUT_S)
                 except PeerError:
                     continue
                 kept.sent_to.add(member.name)

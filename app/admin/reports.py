@@ -32,8 +32,8 @@ from app.oci.platform import own_platform
 from app.pulls import record
 from app.pulls.table import Pulls
 
-#: The history has the bytes of each step, for this long.
-STEP_S, HISTORY_S = 5, 1800
+TRAFFIC_INTERVAL_S = 5  # time between two samples of the traffic
+TRAFFIC_TTL_S = 1800  # how long the samples are kept
 #: Number of finished pulls that outlive the mirror.
 _SAVED_PULLS = 20
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
@@ -94,7 +94,9 @@ class Reports:
     pull_histories: PullHistories
     clock: Callable[[], float] = time.monotonic  # that of `pulls`
     wall_clock: Callable[[], float] = time.time
-    _history: deque[Sample] = field(default_factory=lambda: deque(maxlen=HISTORY_S // STEP_S), init=False)
+    _history: deque[Sample] = field(
+        default_factory=lambda: deque(maxlen=TRAFFIC_TTL_S // TRAFFIC_INTERVAL_S), init=False
+    )
 
     def __post_init__(self) -> None:
         self._started_at = round(self.wall_clock(), 1)
@@ -107,8 +109,8 @@ class Reports:
         self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, PullInfo]] = WeakKeyDictionary()
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
-        self._task = BackgroundTask("history of the traffic", self.sample, retry_s=STEP_S)
-        self._saving = BackgroundTask("pull_history", self.save, retry_s=STEP_S)
+        self._task = BackgroundTask("history of the traffic", self.sample, retry_s=TRAFFIC_INTERVAL_S)
+        self._saving = BackgroundTask("pull_history", self.save, retry_s=TRAFFIC_INTERVAL_S)
 
     def start(self) -> None:
         self._counting_since = self.wall_clock()
@@ -136,7 +138,9 @@ class Reports:
             self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull()
         )
         self.pull_histories.send(is_stopping=is_stopping)
-        return STEP_S - self.wall_clock() % STEP_S  # together with `sample`, which saves a wake-up
+        return (
+            TRAFFIC_INTERVAL_S - self.wall_clock() % TRAFFIC_INTERVAL_S
+        )  # together with `sample`, which saves a wake-up
 
     def _found_pull(self) -> float:
         """Return when containerd stored the last blob that it pulled before this run, or 0."""
@@ -157,12 +161,12 @@ class Reports:
     def sample(self) -> float:
         """Add the bytes since the last call to the history. Return the seconds until the end of the current step."""
         now, before, counted = self.wall_clock(), self._counted, self.node.traffic()
-        at = round(now / STEP_S) * STEP_S
+        at = round(now / TRAFFIC_INTERVAL_S) * TRAFFIC_INTERVAL_S
         more = counted.from_peers - before.from_peers, counted.from_registries - before.from_registries
         if any(more):
             self._history.append(Sample(at, *more))
         self._counted = counted
-        return at + STEP_S - now
+        return at + TRAFFIC_INTERVAL_S - now
 
     def report(self, max_finished: int, for_peer: bool) -> StateReport:
         """Return the node's state, with all running pulls and the latest finished ones."""
@@ -189,9 +193,9 @@ class Reports:
 
     def _whole_history(self) -> list[Sample]:
         samples = {*self._history, *(each for run in self.pull_histories.earlier_details() for each in run.history)}
-        since = self.wall_clock() - HISTORY_S
+        since = self.wall_clock() - TRAFFIC_TTL_S
         latest = sorted((each for each in samples if each.at > since), key=astuple)
-        return latest[-HISTORY_S // STEP_S :]
+        return latest[-TRAFFIC_TTL_S // TRAFFIC_INTERVAL_S :]
 
     def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:
         own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))

@@ -8,7 +8,7 @@ from app.admin.documents import PullInfo, RolloutInfo
 from app.doctor.diagnosis import join_names
 
 #: A pull belongs to a rollout if it begins at most this many seconds after the pulls before it have ended.
-_GAP_S = 20
+_MAX_ROLLOUT_GAP_S = 20
 _REFERENCE = re.compile(r"[:@][^/]*$")
 
 
@@ -31,7 +31,7 @@ def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
     found: list[PullInfo] = []
     ended_at, pulled = 0.0, set[str]()
     for each in sorted((each for each in pulls if each.image in images), key=start_of):
-        if start_of(each) > ended_at + _GAP_S or each.node in pulled:
+        if start_of(each) > ended_at + _MAX_ROLLOUT_GAP_S or each.node in pulled:
             if any(it.id == pull_id for it in found):
                 break
             found, pulled, ended_at = [], set(), 0.0

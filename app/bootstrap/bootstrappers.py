@@ -17,12 +17,12 @@ from gossip.membership import Membership
 Lookup = Callable[[str, int], list[Address]]
 
 # Longer than one timeout of the system's resolver (5 s), so that it can ask a second name server.
-_LOOKUP_S = 7.0
+_DNS_TIMEOUT_S = 7.0
 # A headless Service without a ready pod has no DNS name. Other errors may be temporary.
 _NO_ADDRESS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
-def lookup(host: str, port: int, *, deadline_s: float = _LOOKUP_S) -> list[Address]:
+def lookup(host: str, port: int, *, deadline_s: float = _DNS_TIMEOUT_S) -> list[Address]:
     """Return the addresses of a host with the port. An IP address is returned as it is.
 
     The system's resolver finds all addresses of a headless Service with thousands of pods, since it repeats a request

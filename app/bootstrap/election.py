@@ -17,10 +17,10 @@ from typing import Any
 from app.config.values import is_ip, peer
 from app.net.address import Address, host_port
 
-LEASE_S = 10
-RETRY_S = 2.0
+LEASE_DURATION_S = 10
+ELECTION_INTERVAL_S = 2.0
 #: The API server was down if this node could not read the Lease for this time.
-_OUTAGE_S = 5.0
+_API_SERVER_TIMEOUT_S = 5.0
 
 
 class ForeignLease(Exception):
@@ -66,7 +66,7 @@ class Election:
         spec = lease.get("spec") or {}
         if self._holder and not self.holds:
             holder_address(self._holder)
-            if now - self._version_seen < LEASE_S:
+            if now - self._version_seen < LEASE_DURATION_S:
                 return None
         return {**lease, "spec": {**spec, **self._spec(spec, wall)}} if stands or self.holds else None
 
@@ -82,14 +82,14 @@ class Election:
 
     def note(self, lease: Mapping[str, Any], now: float) -> None:
         version = lease.get("metadata", {}).get("resourceVersion")
-        if version != self._version or now - self._read_at > _OUTAGE_S:
+        if version != self._version or now - self._read_at > _API_SERVER_TIMEOUT_S:
             self._version, self._version_seen = version, now
         self._read_at = now
         self._holder = (lease.get("spec") or {}).get("holderIdentity") or ""
 
     def _spec(self, before: Mapping[str, Any], wall: datetime) -> dict[str, Any]:
         renewed = wall.strftime("%Y-%m-%dT%H:%M:%S.%fZ")  # the API server requires six digits after the point
-        spec = {"holderIdentity": self._identity, "leaseDurationSeconds": LEASE_S, "renewTime": renewed}
+        spec = {"holderIdentity": self._identity, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": renewed}
         if before.get("holderIdentity") == self._identity:
             return spec
         return {**spec, "acquireTime": renewed, "leaseTransitions": before.get("leaseTransitions", -1) + 1}

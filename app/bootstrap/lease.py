@@ -19,7 +19,7 @@ from gevent.lock import BoundedSemaphore
 
 from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
-from app.bootstrap.election import RETRY_S, Election, ForeignLease
+from app.bootstrap.election import ELECTION_INTERVAL_S, Election, ForeignLease
 from app.config.config import Config
 from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address
@@ -31,7 +31,7 @@ log = structlog.get_logger()
 #: Number of nodes that stand for election. With five, some remain if several nodes stop at the same time.
 CANDIDATES = 5
 # Maximum time to release the Lease at the end of the process. If that fails, the Lease expires.
-_RELEASE_S = 1.0
+_RELEASE_TIMEOUT_S = 1.0
 
 
 @dataclass
@@ -43,7 +43,7 @@ class LeaseBootstrapper(Bootstrapper):
     election: Election
     stands: Callable[[], bool]
     clock: Callable[[], float]
-    retry_s: float = RETRY_S
+    retry_s: float = ELECTION_INTERVAL_S
 
     def __post_init__(self) -> None:
         self._one_turn = BoundedSemaphore()
@@ -93,7 +93,7 @@ class LeaseBootstrapper(Bootstrapper):
 
     def _release(self) -> None:
         try:
-            with gevent.Timeout(_RELEASE_S):
+            with gevent.Timeout(_RELEASE_TIMEOUT_S):
                 freed = self.election.release(self.api.get(self.place))
                 if freed is not None:
                     self.api.replace(self.place, freed)

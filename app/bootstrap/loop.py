@@ -10,14 +10,14 @@ from gevent.event import Event
 
 from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
-from app.bootstrap.schedule import MAX_WAIT_S, SearchSchedule
+from app.bootstrap.schedule import MAX_LONE_SEARCH_INTERVAL_S, SearchSchedule
 from gossip.errors import GossipError
 from gossip.membership import Member, Membership
 
 log = structlog.get_logger()
 
 #: Seconds after which an unchanged state is logged again.
-REPEAT_S = 60.0
+STATE_LOG_INTERVAL_S = 60.0
 
 
 @dataclass
@@ -39,7 +39,7 @@ class Bootstrap:
         self._logged = ""
         self._problem = ""
         self._connected = Event()
-        self._task = BackgroundTask("bootstrap", self._search, retry_s=MAX_WAIT_S)
+        self._task = BackgroundTask("bootstrap", self._search, retry_s=MAX_LONE_SEARCH_INTERVAL_S)
 
     def start(self) -> None:
         self._began = self.clock()
@@ -111,7 +111,7 @@ class Bootstrap:
     def _log(self, level: str, event: str, **values: object) -> None:
         """Log a new state at once. Repeat an unchanged one once a minute while the node waits for other members."""
         state, now = f"{event} {values}", self.clock()
-        waits = event != "cluster joined" and self.awaits_company and now - self._logged_at >= REPEAT_S
+        waits = event != "cluster joined" and self.awaits_company and now - self._logged_at >= STATE_LOG_INTERVAL_S
         if state != self._logged or waits:
             self._logged, self._logged_at = state, now
             getattr(log, level)(event, **values)

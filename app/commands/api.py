@@ -23,9 +23,9 @@ from app.net.address import host_port
 from app.net.http_client import NoResponse, body_of, reason_of
 
 # A cluster of 5,000 members fills about 1 MB.
-_MAX_RESPONSE_BYTES = 32 * 1024 * 1024
-#: The node waits for its peers for this part of `--timeout`, and for at most as long as the API allows.
-_WAIT_SHARE, _MAX_WAIT_S = 0.4, 30
+_MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
+_WAIT_SHARE = 0.4  # the node waits for its peers for this part of `--timeout`
+_MAX_PEER_WAIT_S = 30  # the API allows no longer wait
 
 #: The metrics address of a mirror on this machine, unless it was changed.
 _HERE = "127.0.0.1", OPTIONS["--metrics-addr"].default_value[1]
@@ -114,11 +114,11 @@ class ApiClient:
             ) as response:
                 if left_out := response.headers.get(LEFT_OUT):
                     click.echo(f"Warning: the response is too large. Entries left out: {printable(left_out)}", err=True)
-                return self._decode(response.status_code, b"".join(body_of(response, _MAX_RESPONSE_BYTES)), kind)
+                return self._decode(response.status_code, b"".join(body_of(response, _MAX_DOCUMENT_BYTES)), kind)
 
     def collect(self, path: str, kind: type[_D], *, cluster: bool, **query: str | None) -> _D:
         """Return the response about this node, or about the cluster. The node waits for its peers less long than we."""
-        wait = f"{min(self.timeout_s * _WAIT_SHARE, _MAX_WAIT_S):g}"
+        wait = f"{min(self.timeout_s * _WAIT_SHARE, _MAX_PEER_WAIT_S):g}"
         return self.get(path, kind, None, scope="cluster" if cluster else None, wait=wait, **query)
 
     def _decode(self, status: int, body: bytes, kind: type[_D]) -> _D:

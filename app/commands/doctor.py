@@ -29,7 +29,7 @@ from app.net.address import Address, host_port
 from app.registry.probes import EXAMINATION
 
 #: Number of nodes to ask at the same time. If each takes half a second, 5,000 nodes take less than a minute.
-_AT_ONCE = 64
+_MAX_PARALLEL_EXAMINATIONS = 64
 #: Maximum number of nodes whose details are shown for one fault.
 _SHOWN = 5
 #: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
@@ -128,7 +128,7 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
         except ApiError as error:
             return replace(_unreachable(error, Diagnosis()), node=address[0])
 
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+    with ThreadPoolExecutor(_MAX_PARALLEL_EXAMINATIONS) as pool:
         return _each_node_once(list(zip(addresses, pool.map(ask, addresses), strict=True)))
 
 

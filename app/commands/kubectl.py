@@ -47,7 +47,7 @@ _IMAGES_TEMPLATE = "{.spec.nodeName}," + " ".join(
 _USUAL_NAMESPACE = "rykte"
 #: Number of pods to try. The pod of a node that has just died still counts as ready.
 _ATTEMPTS = 3
-_POLL_S = 0.02
+_TUNNEL_POLL_INTERVAL_S = 0.02
 
 
 class KubectlError(click.ClickException):
@@ -209,7 +209,7 @@ class Tunnel:
             if is_over:
                 self.close()
                 raise _failure(pod, printable(" ".join(said.split())) or f"no response in {self.timeout_s:g} s")
-            time.sleep(_POLL_S)
+            time.sleep(_TUNNEL_POLL_INTERVAL_S)
 
     def _output(self, *words: str) -> str:
         """Run kubectl, and return what it prints. The user sees its errors, and the questions of a login."""

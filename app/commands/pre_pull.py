@@ -14,8 +14,8 @@ import click
 #: A static program that can sleep. It loads no file of the image that it runs in, not even a library.
 _SLEEPER = "catatonit"
 #: After this many seconds, the images are pulled without the mirror. A working mirror starts much faster.
-_PATIENCE_S = 120.0
-_POLL_S = 1.0
+_WAIT_TIMEOUT_S = 120.0
+_POLL_INTERVAL_S = 1.0
 
 
 @click.command()
@@ -28,7 +28,7 @@ def pre_pull(program: Path, host: str, port: int) -> None:
         shutil.copy(shutil.which(_SLEEPER) or _SLEEPER, program)
     except OSError as error:
         raise click.ClickException(f"{_SLEEPER} can't be copied to {program}: {error}") from error
-    click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_S).close()))
+    click.echo(wait_for_mirror(lambda: socket.create_connection((host, port), _POLL_INTERVAL_S).close()))
 
 
 def wait_for_mirror(
@@ -38,16 +38,16 @@ def wait_for_mirror(
     sleep: Callable[[float], None] = time.sleep,
 ) -> str:
     """Call `connect` until it raises no `OSError`, or give up. Return the outcome as a line for the log."""
-    deadline = clock() + _PATIENCE_S
+    deadline = clock() + _WAIT_TIMEOUT_S
     while True:
         try:
             connect()
         except OSError as error:
             if clock() >= deadline:
                 return (
-                    f"this node's mirror can't be reached after {_PATIENCE_S:g} s ({error}), so the images may come"
+                    f"this node's mirror can't be reached after {_WAIT_TIMEOUT_S:g} s ({error}), so the images may come"
                     " from their registries: check the mirror's pod, and network policies"
                 )
-            sleep(_POLL_S)
+            sleep(_POLL_INTERVAL_S)
         else:
             return "this node's mirror is ready"

@@ -33,7 +33,7 @@ from app.commands.wording import PEERS, REGISTRY, counted, missing_reports, perc
 from app.oci.key import Digest, InvalidName, parse_typed_name
 
 #: Time between two requests of `--watch`. The node caches the reports of its peers for as long.
-_INTERVAL_S = 0.5
+_WATCH_INTERVAL_S = 0.5
 #: Number of finished pulls on a terminal. A pipe gets all that the node sends.
 _LATEST = 10
 #: A search looks at this many pulls: all that the API gives.
@@ -166,7 +166,7 @@ def _follow(ask: Callable[[], PullInfo | PullList]) -> Iterator[_Update]:
         yield answer, problem
         if isinstance(answer, PullInfo) and answer.state != "running":
             return
-        time.sleep(_INTERVAL_S)
+        time.sleep(_WATCH_INTERVAL_S)
         try:
             answer, problem = ask(), None
         except ApiError as error:

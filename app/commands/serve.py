@@ -90,12 +90,12 @@ def serve(context: click.Context, /, **given: Any) -> None:
         context.exit(2)
     # Imported only now, because `--help` and errors in the settings should not wait for gunicorn and gevent.
     from app.server.master import serve as run
-    from app.server.worker import DRAIN_S
+    from app.server.worker import DRAIN_TIMEOUT_S
     from app.telemetry.log import adopt_logging
 
     adopt_logging(config.log_level)
     _report_unknown_variables()
-    run(DRAIN_S, partial(_load, given, had_address=is_own_address(config.advertise_addr)))
+    run(DRAIN_TIMEOUT_S, partial(_load, given, had_address=is_own_address(config.advertise_addr)))
 
 
 def load_from_environment() -> "Node":

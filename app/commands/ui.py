@@ -10,7 +10,7 @@ from app.admin.documents import Status
 from app.commands.api import ApiClient, ApiError, finds_node
 
 #: How often to look whether the port still leads to a pod.
-_CHECK_S = 1.0
+_TUNNEL_CHECK_INTERVAL_S = 1.0
 
 
 @click.command()
@@ -31,7 +31,7 @@ def ui(api: ApiClient, port: int | None, browser: bool) -> None:
     known = None
     with suppress(KeyboardInterrupt):
         while api.tunnel is not None:
-            time.sleep(_CHECK_S)
+            time.sleep(_TUNNEL_CHECK_INTERVAL_S)
             try:
                 api.get("/api/v1/status", Status)  # kubectl notices the end of its pod only by a request
                 known = None

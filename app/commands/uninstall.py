@@ -16,7 +16,7 @@ from app.commands.mirror import remove
 from app.config.values import seconds
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 
-_POLL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _REMEDY = (
     "containerd on the other nodes still asks the mirror first, gets no connection, and then asks the registry."
     " To clean such a node, run `rykte mirror remove --certs-dir DIR` there (DIR: containerd's config_path)"
@@ -99,7 +99,7 @@ def wait_cleaned(
         if clock() >= deadline:
             left = _not_cleaned(cluster, namespace, name)
             raise click.ClickException(f"{state} after {timeout_s:g} s; {left}. {_REMEDY}")
-        sleep(_POLL_S)
+        sleep(_POLL_INTERVAL_S)
 
 
 def _progress(daemonset: Mapping[str, Any]) -> tuple[int, int] | None:

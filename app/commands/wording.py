@@ -7,8 +7,8 @@ from app.admin.documents import FindingInfo, Outage
 from app.commands.terminal import Block, Paragraph
 from app.doctor.diagnosis import FAULTS, join_names
 
-#: The styles of bytes from peers and from a registry.
-PEERS, REGISTRY = "bright_blue", "yellow"
+PEERS = "bright_blue"  # the style of bytes from peers
+REGISTRY = "yellow"  # the style of bytes from a registry
 _SEVERITY_STYLES = {"error": "bold red", "warning": "bold yellow"}
 _ORDER = {check: number for number, check in enumerate(FAULTS)}
 #: What `parse_typed_name` adds to a name. A first folder with a dot stays, since it would look like a registry.

@@ -15,8 +15,8 @@ _FLAGS = inotify_simple.flags
 # ATTRIB: the last name of an open file was removed
 _MASK = _FLAGS.MODIFY | _FLAGS.CLOSE_WRITE | _FLAGS.ATTRIB | _FLAGS.MOVE_SELF | _FLAGS.DELETE_SELF
 #: Seconds between two looks at a file that the kernel refuses to watch.
-_POLL_S = 0.02
-_ABANDONED_S = 0.5  # containerd renames a complete file much sooner after closing it
+_FILE_POLL_INTERVAL_S = 0.02
+_RENAME_TIMEOUT_S = 0.5  # containerd renames a complete file much sooner after closing it
 
 
 class GrowthWatcher:
@@ -103,7 +103,7 @@ class GrowingFile:
     def wait(self, timeout_s: float) -> None:
         """Wait until the file has changed since the last call."""
         if self.number is None:
-            gevent.sleep(min(_POLL_S, timeout_s))
+            gevent.sleep(min(_FILE_POLL_INTERVAL_S, timeout_s))
             return
         self.changed.wait(timeout_s)
         self.changed.clear()
@@ -112,9 +112,9 @@ class GrowingFile:
     def abandoned(self) -> bool:
         """Whether the download was cancelled, has failed, or is private.
 
-        Callers stop waiting when the file is complete. So a file that was closed `_ABANDONED_S` ago is abandoned.
+        Callers stop waiting when the file is complete. So a file that was closed `_RENAME_TIMEOUT_S` ago is abandoned.
         """
-        return self.is_private or time.monotonic() - self.closed_at > _ABANDONED_S
+        return self.is_private or time.monotonic() - self.closed_at > _RENAME_TIMEOUT_S
 
     @property
     def is_private(self) -> bool:

@@ -26,11 +26,11 @@ log = structlog.get_logger()
 
 REF_NAME = "org.opencontainers.image.ref.name"
 _MAX_INDEX_BYTES = 16 << 20  # about 50,000 images
-_PERIOD_S = 60.0  # seconds between checks, in case inotify missed a change
-_PERIOD_UNWATCHED_S = 2.0
+_SCAN_INTERVAL_S = 60.0  # seconds between checks, in case inotify missed a change
+_UNWATCHED_SCAN_INTERVAL_S = 2.0
 # The pause after a check is at least this many times as long as the check, however often the directory changes.
-_REST = 10
-_REST_MIN_S = 0.01
+_SCAN_PAUSE_FACTOR = 10
+_MIN_SCAN_INTERVAL_S = 0.01
 
 
 def parse_index(content: bytes) -> dict[str, Descriptor | str]:
@@ -75,7 +75,7 @@ class LayoutStore(ContentStore):
         self._files = BlobFiles(path)
         super().__init__(self._files, metrics)
         self._path = path
-        self._task = BackgroundTask("layout", self._follow, retry_s=_PERIOD_UNWATCHED_S)
+        self._task = BackgroundTask("layout", self._follow, retry_s=_UNWATCHED_SCAN_INTERVAL_S)
         self._watch_problem = ""
         self._images: dict[str, Image] = {}
         self._refused: dict[str, str] = {}  # invalid names -> the reasons
@@ -108,14 +108,14 @@ class LayoutStore(ContentStore):
                 log.warning("can't watch the layout, reading it every two seconds instead", reason=str(error))
             self._watch_problem = str(error)
             self._read()
-            return _PERIOD_UNWATCHED_S
+            return _UNWATCHED_SCAN_INTERVAL_S
         self._watch_problem = ""
         try:
             while True:
                 began = time.monotonic()
                 self._read()
-                gevent.sleep(max(_REST_MIN_S, _REST * (time.monotonic() - began)))
-                watch.read(_PERIOD_S)
+                gevent.sleep(max(_MIN_SCAN_INTERVAL_S, _SCAN_PAUSE_FACTOR * (time.monotonic() - began)))
+                watch.read(_SCAN_INTERVAL_S)
         except StoreUnavailable:  # the directory is gone
             return 0.0
         finally:

@@ -23,7 +23,7 @@ from app.telemetry.metrics import Metrics
 log = structlog.get_logger()
 
 #: Duration of a quarantine if the store can't notice the end of the fault. Others last until the file changes.
-_QUARANTINE_S = 600.0
+_QUARANTINE_TTL_S = 600.0
 #: Long work on manifests pauses for a second for each such weight, so that requests get a part of the time.
 _MAX_WEIGHT_PER_S = 64 << 20
 
@@ -148,7 +148,7 @@ class ContentStore:
         With `passing`, the fault may be temporary: after ten minutes, the next listing adds the blob again.
         """
         # A blob that is read through containerd has no state that shows a replacement, so its quarantine expires.
-        self._quarantine[digest] = state, math.inf if state and not passing else self._clock() + _QUARANTINE_S
+        self._quarantine[digest] = state, math.inf if state and not passing else self._clock() + _QUARANTINE_TTL_S
         if not self._is_quarantined(digest) or digest not in self.contents:
             return  # the file was replaced or deleted in the meantime
         log.error(

@@ -104,8 +104,8 @@ class OwnFilter:
         return Delta(self.origin, self.epoch, self.sequence, revision, since, keys)
 
 
-#: Seconds without a broadcast before a refresh is sent. After 600 s (`directory.TTL_S`), others ignore the filter.
-REFRESH_S = 540.0
+#: Seconds without a broadcast before a refresh is sent. After 600 s (`FILTER_TTL_S`), others ignore the filter.
+REFRESH_INTERVAL_S = 540.0
 #: A key with this many live holders is not urgent, since a search does not ask more peers than this at once.
 ENOUGH_HOLDERS = 3
 #: A key with this many live holders is not broadcast. One more holder helps little, and if all nodes pull an image at
@@ -113,15 +113,15 @@ ENOUGH_HOLDERS = 3
 SUPPRESS_HOLDERS = 16
 #: A key that is not urgent waits this many seconds for more keys. Without this wait, 100 nodes that pull an image of 15
 #: layers within 30 s send 480 deltas, which is 13 kB/s for each node.
-FOLLOW_S = 2.0
-#: The cluster counts as busy from this many received deltas a second. All keys then wait for `FOLLOW_S`.
-BUSY_DELTAS_S = 20.0
+BATCH_DELAY_S = 2.0
+#: The cluster counts as busy from this many received deltas a second. All keys then wait for `BATCH_DELAY_S`.
+BUSY_DELTAS_PER_S = 20.0
 #: Maximum number of deltas that a node sends at once. Each second allows one more, unless the cluster is busy.
 BURST = 64
 #: Seconds that a key may wait in the queue. After one interval of anti-entropy the other nodes have it anyway.
-KEEP_S = 10.0
+QUEUED_KEY_TTL_S = 10.0
 #: Maximum number of queued keys. Above it a new epoch begins, since one fetch of the filter costs less than deltas.
-MAX_WAITING = 8 * MAX_KEYS
+MAX_QUEUED_KEYS = 8 * MAX_KEYS
 #: `follow_epoch` ignores epochs from this one on. If it followed the highest possible one, no later epoch could begin.
 _MAX_EPOCH = 0xFFFF0000
 
@@ -149,7 +149,7 @@ class Announcer:
         self._epoch_at = inf  # when to begin a new epoch, unless removals need one earlier (`OwnFilter.rebuild_at`)
         self._next_bulk_epoch_at = -inf  # before this time, a full queue does not cause a new epoch
         # All nodes of a cluster may start together, so the first refresh is at a random time.
-        self._refresh_at = now + REFRESH_S * rng.uniform(0.5, 1.0)
+        self._refresh_at = now + REFRESH_INTERVAL_S * rng.uniform(0.5, 1.0)
         self._tokens = float(BURST)  # deltas that this node may send now
         self._heard = 0.0  # deltas received per second, averaged over about the last second
         self._counted_at = now
@@ -160,16 +160,17 @@ class Announcer:
             return
         if self._own.is_too_small(members):
             self._epoch_at = now
-        elif members > 1 and len(self._queue) < MAX_WAITING:
+        elif members > 1 and len(self._queue) < MAX_QUEUED_KEYS:
             self._queue.append(_QueuedKey(self._own.revision, fingerprint, now))
             self._count(now)
-            can_wait = holders >= ENOUGH_HOLDERS or self._heard >= BUSY_DELTAS_S
-            batch_at = max(now + (FOLLOW_S if can_wait else 0.0), self._last_batch_at + batch_s(members))
+            can_wait = holders >= ENOUGH_HOLDERS or self._heard >= BUSY_DELTAS_PER_S
+            batch_at = max(now + (BATCH_DELAY_S if can_wait else 0.0), self._last_batch_at + batch_s(members))
             self._batch_at = min(self._batch_at, batch_at)
         elif members > 1 and self._next_bulk_epoch_at <= now:
-            # The queue is full: begin a new epoch, at most one per `KEEP_S`. In between, anti-entropy sends the keys.
+            # The queue is full: begin a new epoch, at most one per `QUEUED_KEY_TTL_S`. In between, anti-entropy sends
+            # the keys.
             self._epoch_at = now
-            self._next_bulk_epoch_at = now + KEEP_S
+            self._next_bulk_epoch_at = now + QUEUED_KEY_TTL_S
 
     def follow_epoch(self, version: Version, now: float) -> None:
         """Begin a new epoch if another node knows a later one of this node. This happens if the clock was set back."""
@@ -194,7 +195,7 @@ class Announcer:
         if self._refresh_at <= now and not deltas:
             deltas.append(self._own.refresh())
         if deltas:
-            self._refresh_at = now + REFRESH_S * self._rng.uniform(0.95, 1.0)
+            self._refresh_at = now + REFRESH_INTERVAL_S * self._rng.uniform(0.95, 1.0)
         return deltas
 
     def next_deadline(self) -> float:
@@ -206,13 +207,13 @@ class Announcer:
         elapsed = max(0.0, now - self._counted_at)
         self._counted_at = now
         self._heard *= exp(-elapsed)
-        if self._heard < BUSY_DELTAS_S:
+        if self._heard < BUSY_DELTAS_PER_S:
             self._tokens = min(float(BURST), self._tokens + elapsed)
 
     def _batches(self, holders: Callable[[int], int], now: float) -> list[Delta]:
         """Return the queued keys as deltas, as many as this node may send."""
         self._count(now)
-        while self._queue and self._queue[0].since <= now - KEEP_S:
+        while self._queue and self._queue[0].since <= now - QUEUED_KEY_TTL_S:
             self._queue.popleft()
         deltas = []
         while self._queue and self._tokens >= 1.0:

@@ -9,9 +9,9 @@ Nothing is pushed: the requesting node decides what it takes. Any node may retur
 `SyncSchedule` decides when to send a request, and to which node:
 
 - A new node requests all filters from one node. If that fails, it tries all others before it asks the same one again.
-- After that it compares its directory with a random node every `ROUND_S`. After a difference the interval is shorter:
-  it starts at `DIFFERENT_S`, and doubles up to `ROUND_S` while the directories are equal. If they differ, the other
-  node soon sends a comparison too, since it may lack changes of the requesting node.
+- After that it compares its directory with a random node every `SYNC_INTERVAL_S`. After a difference the interval is
+  shorter: it starts at `SHORT_SYNC_INTERVAL_S`, and doubles up to `SYNC_INTERVAL_S` while the directories are equal. If
+  they differ, the other node soon sends a comparison too, since it may lack changes of the requesting node.
 - If a broadcast of a node was lost, its filter is fetched from that node after a random delay. Without the delay all
   nodes would send this request at the same moment.
 
@@ -169,20 +169,20 @@ def _inflate(data: bytes, limit: int) -> Iterator[bytes]:
         raise DirectoryError("the list is cut off")
 
 
-ROUND_S = 10.0
-DIFFERENT_S = 2.0
+SYNC_INTERVAL_S = 10.0
+SHORT_SYNC_INTERVAL_S = 2.0
 #: After the first peer joins, wait this many seconds for others that join with it. Then send the first request.
-SETTLE_S = 0.005
+FIRST_SYNC_DELAY_S = 0.005
 #: Seconds between retries. A member is in the gossip shortly before its HTTP port is open.
-RETRY_S = (0.1, 0.3, 1.0, 2.0, 5.0)
+SYNC_RETRY_DELAYS_S = (0.1, 0.3, 1.0, 2.0, 5.0)
 #: Maximum number of requests at the same time. Each peer gets one at most.
 MAX_REQUESTS = 4
 
 #: Intervals vary by this share at random.
 _SPREAD = 0.1
-#: The pause after a comparison is at least this many times as long as it took, up to `ROUND_S`. If thousands of nodes
-#: pull an image at the same time, each comparison transfers megabytes.
-_REST = 9
+#: The pause after a comparison is at least this many times as long as it took, up to `SYNC_INTERVAL_S`. If thousands of
+#: nodes pull an image at the same time, each comparison transfers megabytes.
+_SYNC_PAUSE_FACTOR = 9
 
 
 def jitter_s(members: int) -> float:
@@ -211,7 +211,7 @@ class SyncSchedule:
         self._round_at = inf  # the next comparison; infinite during one, and while there is no peer
         #: How many requests for all filters have failed in a row.
         self.failures = 0
-        self._pause_s = ROUND_S  # until the next comparison
+        self._pause_s = SYNC_INTERVAL_S  # until the next comparison
         self._began_at = self._rests_until = 0.0  # when the last comparison began, and the earliest time for the next
         self._next: Origin | None = None  # the peer to prefer in the next comparison, if any
         self._silent: set[Origin] = set()  # peers that did not answer the first request for all filters
@@ -227,7 +227,7 @@ class SyncSchedule:
         """Record a new or returned peer, whose filter may be unknown or outdated."""
         is_comparing = any(reason is not SyncReason.GAP for reason in self.asked.values())
         if self._round_at == inf and not is_comparing:
-            self._round_at = now + SETTLE_S
+            self._round_at = now + FIRST_SYNC_DELAY_S
         if self.synchronised:
             self.gap(peer, members, now)
 
@@ -262,9 +262,9 @@ class SyncSchedule:
 
     def peer_differs(self, peer: Origin, now: float) -> None:
         """Compare soon with this peer, which found a difference to this node, unless a comparison is due anyway."""
-        if self.synchronised and now + DIFFERENT_S * (1.0 + _SPREAD) < self._round_at < inf:
+        if self.synchronised and now + SHORT_SYNC_INTERVAL_S * (1.0 + _SPREAD) < self._round_at < inf:
             self._next = peer
-            self._round_at = max(self._rests_until, now + self._rng.uniform(0.0, DIFFERENT_S))
+            self._round_at = max(self._rests_until, now + self._rng.uniform(0.0, SHORT_SYNC_INTERVAL_S))
 
     def due(self, peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
         """Return the requests to send now. `peers` are the present peers."""
@@ -278,7 +278,7 @@ class SyncSchedule:
                 asks[peer] = self.asked[peer] = SyncReason.ROUND if self.synchronised else SyncReason.JOIN
                 self._next, self._began_at = None, now
             elif peers:
-                self._round_at = now + RETRY_S[0]
+                self._round_at = now + SYNC_RETRY_DELAYS_S[0]
         for peer, (at, _) in self._gaps.items():
             if not self._room():
                 break
@@ -305,8 +305,8 @@ class SyncSchedule:
         self.synchronised = True
         self._silent.clear()
         self.failures = 0
-        self._pause_s = DIFFERENT_S if differs else min(2 * self._pause_s, ROUND_S)
-        self._rests_until = now + min(_REST * (now - self._began_at), ROUND_S)
+        self._pause_s = SHORT_SYNC_INTERVAL_S if differs else min(2 * self._pause_s, SYNC_INTERVAL_S)
+        self._rests_until = now + min(_SYNC_PAUSE_FACTOR * (now - self._began_at), SYNC_INTERVAL_S)
         self._round_at = max(self._rests_until, now + self._spread(self._pause_s))
 
     def failed(self, peer: Origin, now: float) -> None:
@@ -315,15 +315,15 @@ class SyncSchedule:
         reason = self.asked.pop(peer, None)
         if reason is SyncReason.GAP:
             # A peer that is not in `_gaps` any more needs no retry. After the last retry, a comparison finds the gap.
-            _, failures = self._gaps.pop(peer, (now, len(RETRY_S)))
-            if failures < len(RETRY_S):
-                self._gaps[peer] = now + RETRY_S[failures], failures + 1
+            _, failures = self._gaps.pop(peer, (now, len(SYNC_RETRY_DELAYS_S)))
+            if failures < len(SYNC_RETRY_DELAYS_S):
+                self._gaps[peer] = now + SYNC_RETRY_DELAYS_S[failures], failures + 1
         elif reason is SyncReason.JOIN:
             self._silent.add(peer)
-            self._round_at = now + RETRY_S[min(self.failures, len(RETRY_S) - 1)]
+            self._round_at = now + SYNC_RETRY_DELAYS_S[min(self.failures, len(SYNC_RETRY_DELAYS_S) - 1)]
             self.failures += 1
         elif reason is SyncReason.ROUND:
-            self._round_at = now + self._spread(DIFFERENT_S)
+            self._round_at = now + self._spread(SHORT_SYNC_INTERVAL_S)
 
     def _room(self) -> bool:
         return len(self.asked) < MAX_REQUESTS

@@ -19,11 +19,11 @@ from app.peers.tags import zone
 from gossip.membership import Member
 
 #: Lookups ignore the filter of a peer that has not changed or confirmed it for this many seconds.
-TTL_S = 600.0
+FILTER_TTL_S = 600.0
 #: A refresh is lost if a peer is silent for this long: it is sent every 540 s, and takes at most 25 s to arrive.
-_SILENT_S = 580.0
+_REFRESH_TIMEOUT_S = 580.0
 #: Seconds to wait for a new filter after a 404: the longest time until a rebuild, and some rounds of anti-entropy.
-MISS_WAIT_S = REBUILD_INTERVAL_S + REBUILD_DELAY_S + 45.0
+MISS_TIMEOUT_S = REBUILD_INTERVAL_S + REBUILD_DELAY_S + 45.0
 #: Maximum number of 404 responses whose cause is not known yet. Further ones are not counted.
 MAX_OPEN_MISSES = 4096
 
@@ -52,7 +52,7 @@ class Peer:
     heard_at: float  # when the peer last confirmed or changed its filter, or else when the peer joined
     replica: Replica = field(default_factory=Replica)
     keys: int = 0  # an estimate
-    expired: bool = False  # whether there was no news of the filter for `TTL_S`
+    expired: bool = False  # whether there was no news of the filter for `FILTER_TTL_S`
     misses: Counter[MissCause] = field(default_factory=Counter)
 
 
@@ -103,7 +103,7 @@ class Directory:
         self.index.remove(origin)
 
     def expire(self, now: float) -> list[Origin]:
-        """Make lookups ignore filters without news for `TTL_S`, and remove those of failed members.
+        """Make lookups ignore filters without news for `FILTER_TTL_S`, and remove those of failed members.
 
         Returns the peers whose filters will expire within seconds, because a refresh was lost. Request these filters
         before they expire. Afterwards, this node requests them only if another node still has them as valid. Otherwise
@@ -111,8 +111,8 @@ class Directory:
         """
         silent = []
         for origin, peer in list(self.peers.items()):
-            if peer.heard_at + TTL_S > now:
-                if origin in self.present and peer.heard_at + _SILENT_S <= now:
+            if peer.heard_at + FILTER_TTL_S > now:
+                if origin in self.present and peer.heard_at + _REFRESH_TIMEOUT_S <= now:
                     silent.append(origin)
             elif origin not in self.present:
                 self.drop(peer.member)
@@ -210,13 +210,14 @@ class Directory:
         """Return why peers responded with 404 for keys in their filters, as far as found since the last call.
 
         The next epoch of the peer's filter shows the cause. If the new filter lacks the key, the previous one was
-        stale. If it still has the key, or there is no new epoch within `MISS_WAIT_S`, the match was a false positive.
+        stale. If it still has the key, or there is no new epoch within `MISS_TIMEOUT_S`, the match was a false
+        positive.
         A match also counts as a false positive if the node has the key but is configured not to serve it.
         """
         causes = []
         for (origin, fingerprint), (epoch, asked_at) in list(self._misses.items()):
             is_known = origin in self.index
-            if is_known and self.peers[origin].replica.version.epoch == epoch and now < asked_at + MISS_WAIT_S:
+            if is_known and self.peers[origin].replica.version.epoch == epoch and now < asked_at + MISS_TIMEOUT_S:
                 continue
             del self._misses[origin, fingerprint]
             if is_known:

@@ -23,7 +23,7 @@ from gossip.membership import Member
 
 log = structlog.get_logger()
 
-_EXPIRY_CHECK_S = 5.0  # interval for expiring filters, and for finding the causes of 404 responses
+_EXPIRY_INTERVAL_S = 5.0  # interval for expiring filters, and for finding the causes of 404 responses
 #: A request for a peer's own filter also asks for up to this many other missing filters, since the peer may have them.
 #: The limit does no harm: each filter is also requested from its own node. Without it, thousands of members that don't
 #: respond would keep the process busy for minutes, since each request would list all of them.
@@ -52,7 +52,7 @@ class DirectoryProtocol:
         self._protocol_version = local.tags.get("v")
         self._announcer = Announcer(self.own, rng, now)
         self.schedule = SyncSchedule(rng)
-        self._expire_at = now + _EXPIRY_CHECK_S
+        self._expire_at = now + _EXPIRY_INTERVAL_S
         self._metrics = metrics
         self._effects: list[Delta | DirectoryRequest] = []
 
@@ -155,7 +155,7 @@ class DirectoryProtocol:
                 self._effects.append(delta)
                 self._metrics.directory_deltas.labels("sent").inc()
         if self._expire_at <= now:
-            self._expire_at = now + _EXPIRY_CHECK_S
+            self._expire_at = now + _EXPIRY_INTERVAL_S
             for silent in self.directory.expire(now):
                 self.schedule.gap(silent, self.directory.members, now)
             for cause in self.directory.miss_causes(now):

@@ -28,7 +28,7 @@ from gossip.membership import Member, Membership
 
 log = structlog.get_logger()
 
-_STOP_S = 2.0  # how long `stop` waits for the end of this node's own requests
+_SYNC_STOP_TIMEOUT_S = 2.0  # how long `stop` waits for the end of this node's own requests
 _ANSWERS_AT_ONCE = 2  # a response may have several megabytes; other requests wait
 #: After this many failed requests, a new node stops waiting for filters: probably all nodes have just started.
 _MAX_FAILED_REQUESTS = 2
@@ -85,7 +85,7 @@ class DirectoryService:
     def stop(self) -> None:
         """Stop the background work. May be called twice. Requests from peers are still answered."""
         self._task.stop()
-        self._requests.kill(timeout=_STOP_S)
+        self._requests.kill(timeout=_SYNC_STOP_TIMEOUT_S)
 
     # -- own keys --
 

@@ -10,7 +10,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Self
 
-_MAX_NAMES = 5
+_MAX_LISTED_NAMES = 5
 #: A finding is about this many nodes at most, so that reports stay small.
 _MAX_BLAMED = 16
 _MAX_NAME_CHARACTERS = 200
@@ -118,7 +118,7 @@ def join_names(names: Sequence[str]) -> str:
     """
     shown = [
         "".join(each if each.isprintable() else "?" for each in name[:_MAX_NAME_CHARACTERS])
-        for name in sorted(names)[:_MAX_NAMES]
+        for name in sorted(names)[:_MAX_LISTED_NAMES]
     ]
     more = len(names) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")

@@ -19,10 +19,10 @@ from app.doctor.diagnosis import Finding, join_names
 from app.hosts.files import hosts_file
 from app.hosts.plan import HEAD, Registry
 
-#: The containerd namespace of Docker's images, and the only directory in which Docker looks for hosts.toml files.
-DOCKER_NAMESPACE, DOCKER_CERTS_DIR = "moby", Path("/etc/docker/certs.d")
-_INFO_S = 3.0
-_MAX_BYTES = 1 << 20
+DOCKER_NAMESPACE = "moby"  # the containerd namespace of Docker's images
+DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")  # the only directory in which Docker looks for hosts.toml files
+_INFO_TIMEOUT_S = 3.0
+_MAX_INFO_BYTES = 1 << 20
 
 
 class _Index(msgspec.Struct, rename="pascal"):
@@ -84,7 +84,7 @@ class DockerApi:
 
     def settings(self) -> DockerSettings:
         try:
-            return msgspec.json.decode(self._request("GET", "/info", _INFO_S), type=DockerSettings)
+            return msgspec.json.decode(self._request("GET", "/info", _INFO_TIMEOUT_S), type=DockerSettings)
         except msgspec.MsgspecError as error:
             raise StoreUnavailable(f"{self.socket_path} does not respond like Docker: {error}") from error
 
@@ -100,7 +100,7 @@ class DockerApi:
                 http.sock.connect(str(self.socket_path))
                 http.request(method, target)
                 with http.getresponse() as response:
-                    body = response.read(_MAX_BYTES)
+                    body = response.read(_MAX_INFO_BYTES)
         except (OSError, HTTPException) as error:
             raise StoreUnavailable(f"Docker at {self.socket_path} (--docker-socket): {error}") from error
         if response.status != 200:

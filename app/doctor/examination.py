@@ -26,9 +26,9 @@ from app.registry.probes import PROBE_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
 _PULLS_AFTER_START = 4
-_VERSION_S = 3.0
+_VERSION_TIMEOUT_S = 3.0
 #: Time limit for the test pull. containerd asks the mirror within some ms, and what it does after that does not matter.
-_PULL_S = 3.0
+_TEST_PULL_TIMEOUT_S = 3.0
 CANNOT_CHECK = "outages-unnoticed"
 
 
@@ -88,7 +88,7 @@ class Examination:
 
     def _examine_containerd(self) -> Iterator[Result]:
         try:
-            self._version = parse_version(self.containerd.version(_VERSION_S))
+            self._version = parse_version(self.containerd.version(_VERSION_TIMEOUT_S))
         except StoreError as error:
             yield self._silence(error)
         else:
@@ -139,7 +139,7 @@ class Examination:
         with suppress(OSError):
             if problem := HostsCheck(certs_dir, self.node, self.network, in_pod=self.in_pod).check_problem():
                 return problem
-        if self.try_check is None or self.try_check(_PULL_S):
+        if self.try_check is None or self.try_check(_TEST_PULL_TIMEOUT_S):
             return None
         return (
             f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end; or the"
@@ -168,7 +168,7 @@ class Examination:
         for left in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
             digest = f"sha256:{self.rng.getrandbits(256):064x}"
             try:
-                pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _PULL_S)
+                pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
             except NotServed as error:
                 hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
                 yield Unchecked(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")

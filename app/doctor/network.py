@@ -16,7 +16,7 @@ from app.access.access import Access
 from app.net.address import Address, host_port
 from app.registry.probes import LARGE
 
-_PAUSE_S = 3.0
+_RETRY_DELAY_S = 3.0
 _CHUNK_BYTES = 8192
 _MAX_CHARACTERS = 128  # of the node name and of the version in a response
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class Network:
 
     def pause(self) -> None:
         """Wait for some seconds, in which a mirror that has just started opens its ports."""
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_DELAY_S)
 
     @contextmanager
     def _response(self, address: Address, target: str, authorization: str | None = None) -> Iterator[HTTPResponse]:

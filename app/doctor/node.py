@@ -4,18 +4,18 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from app.directory.directory import TTL_S
+from app.directory.directory import FILTER_TTL_S
 from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, blamed, join_names
 from app.net.address import Address
 from app.peers.tags import latest_starts, node_name, registry_port
 from gossip.membership import Member, MemberState
 
 #: A node may take this long after its start to find its cluster. Until then, it is no fault if it is not ready.
-_START_S = 30.0
+_READY_TIMEOUT_S = 30.0
 #: After a member has joined, its filter may take this long to arrive.
-_SETTLED_S = 120.0
+_FILTER_TIMEOUT_S = 120.0
 #: Less throttling than this in an hour is not reported, since no pull can have been much slower for it.
-_THROTTLED_S = 2.0
+_MIN_THROTTLED_S = 2.0
 _TAKES_PART = ("alive", "suspect")
 
 
@@ -39,7 +39,8 @@ def peer_mirrors(members: Mapping[str, Any], own_name: str, by_stream_only: Coll
             registry=(row["host"], int(row["http"])),
             gossip=(row["host"], row["port"]),
             # without a filter, the age is the time since the member joined
-            is_stale=row["age_s"] is None or row["age_s"] > (_SETTLED_S if row["keys"] is None else TTL_S),
+            is_stale=row["age_s"] is None
+            or row["age_s"] > (_FILTER_TIMEOUT_S if row["keys"] is None else FILTER_TTL_S),
             answers_datagrams=row["name"] not in by_stream_only,
             zone=row["zone"],
         )
@@ -82,7 +83,7 @@ class ExaminedNode:
 
     @property
     def is_new(self) -> bool:
-        return bool(self.status["uptime_s"] < _START_S)
+        return bool(self.status["uptime_s"] < _READY_TIMEOUT_S)
 
     def judge(self) -> Iterator[Result]:
         """Yield the faults that the node reports itself, except for those of its store."""
@@ -95,14 +96,14 @@ class ExaminedNode:
         if self.foreign:
             about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
             yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were refused lately", about)
-        if self.throttled_s >= _THROTTLED_S:
+        if self.throttled_s >= _MIN_THROTTLED_S:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:
             yield Finding("blobs-damaged", f"{damaged} blobs are damaged")
         if not (self.zone or self.is_new) and (zones := {each.zone for each in self.peers if each.zone}):
             yield Finding("zone-missing", f"{self.name} has no zone, but its peers are in {join_names(sorted(zones))}")
         stale = [each.node for each in self.peers if each.is_stale]
-        if stale and status["uptime_s"] >= _SETTLED_S:
+        if stale and status["uptime_s"] >= _FILTER_TIMEOUT_S:
             about = blamed(stale, len(self.peers))
             yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown", about)
 

@@ -14,9 +14,9 @@ from app.doctor.node import ExaminedNode, PeerMirror
 from app.net.address import host_port
 
 #: Maximum number of peers to check. They are checked in parallel, which takes three seconds at most.
-MAX_PEERS = 16
+MAX_EXAMINED_PEERS = 16
 #: Larger differences between clocks are a fault. A Date header has whole seconds only. Clocks set by NTP differ less.
-_CLOCK_TOLERANCE_S = 10.0
+_MAX_CLOCK_SKEW_S = 10.0
 _PORT_FAULTS = "peer-registry-unreachable", "peer-gossip-unreachable"
 
 
@@ -41,11 +41,11 @@ def check(node: ExaminedNode, network: Network, rng: random.Random) -> list[Peer
     """
 
     def check_all(peers: Sequence[PeerMirror]) -> list[PeerCheck]:
-        return list(Pool(MAX_PEERS).map(lambda peer: _check(peer, network), peers))
+        return list(Pool(MAX_EXAMINED_PEERS).map(lambda peer: _check(peer, network), peers))
 
     names = Counter([node.name, *(each.node for each in node.peers)])
     order = rng.sample(node.peers, len(node.peers))
-    checks = check_all(sorted(order, key=lambda peer: names[peer.node] == 1)[:MAX_PEERS])
+    checks = check_all(sorted(order, key=lambda peer: names[peer.node] == 1)[:MAX_EXAMINED_PEERS])
     if again := [each.peer for each in checks if each.problems]:
         network.pause()
         checks = [*(each for each in checks if not each.problems), *check_all(again)]
@@ -72,7 +72,9 @@ def judge(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
     if len(down) == len(checks) > 1:
         down = []
     if failed := sorted({*down, *node.failed}):
-        yield Finding("peer-failed", f"the mirror of {join_names(failed)} has failed", tuple(failed[:MAX_PEERS]))
+        yield Finding(
+            "peer-failed", f"the mirror of {join_names(failed)} has failed", tuple(failed[:MAX_EXAMINED_PEERS])
+        )
     checks = [each for each in checks if each.peer.node not in down]
     yield from _connections(checks)
     if deaf := [each.node for each in node.peers if not each.answers_datagrams]:
@@ -122,7 +124,7 @@ def _clocks(own: str, peers: Mapping[str, float]) -> Iterator[Finding]:
     clocks = {own: 0.0, **peers}
 
     def agreeing(at: float) -> list[str]:
-        return [name for name, clock in clocks.items() if abs(clock - at) <= _CLOCK_TOLERANCE_S]
+        return [name for name, clock in clocks.items() if abs(clock - at) <= _MAX_CLOCK_SKEW_S]
 
     most = max(clocks.values(), key=lambda clock: len(agreeing(clock)))
     right = agreeing(most)

@@ -31,13 +31,13 @@ from gossip.membership import Engine
 log = structlog.get_logger()
 
 #: Seconds until the first examination. By then the registry port is open, and the first members are known.
-_FIRST_S = 3.0
-_PERIOD_S = 600.0
-#: The shorter period after the first examination, which can't check much yet, and while there are errors or problems
-#: with peers. A new one is examined again sooner, since most of them last only for seconds.
-_SHORT_PERIOD_S, _MIN_PERIOD_S = 60.0, 10.0
+_FIRST_EXAMINATION_DELAY_S = 3.0
+_EXAMINATION_INTERVAL_S = 600.0
+#: After the first examination, which can't check much yet, and while there are errors or problems with peers.
+_SHORT_INTERVAL_S = 60.0
+_URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them last only for seconds
 #: Maximum number of requests that wait for an examination. More could leave no connection for the kubelet's probes.
-_MAX_WAITING = 4
+_MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
 _TOPICS_OF_READINESS = (Topic.NODE, Topic.PEERS)
 #: Errors of these topics can keep containerd from its mirror, except those that concern only some registries.
@@ -77,12 +77,12 @@ class NodeDoctor:
         self._due_at = -inf
         self._urgent_since: float | None = None  # since when there are findings that shorten the period
         self._turn = RLock()
-        self._waiting = BoundedSemaphore(_MAX_WAITING)
-        self._task = BackgroundTask("doctor", self._run_if_due, retry_s=_PERIOD_S)
+        self._waiting = BoundedSemaphore(_MAX_WAITING_REQUESTS)
+        self._task = BackgroundTask("doctor", self._run_if_due, retry_s=_EXAMINATION_INTERVAL_S)
         self.diagnosis = _NOT_YET
 
     def start(self) -> None:
-        self._task.start(_FIRST_S)
+        self._task.start(_FIRST_EXAMINATION_DELAY_S)
 
     def stop(self) -> None:
         self._task.stop()
@@ -135,10 +135,10 @@ class NodeDoctor:
     def _period_s(self, began_at: float, *, is_first: bool) -> float:
         if not any(map(_is_urgent, self.diagnosis.findings)):
             self._urgent_since = None
-            return _SHORT_PERIOD_S if is_first else _PERIOD_S
+            return _SHORT_INTERVAL_S if is_first else _EXAMINATION_INTERVAL_S
         if self._urgent_since is None:
             self._urgent_since = began_at
-        return min(max((began_at - self._urgent_since) / 2, _MIN_PERIOD_S), _SHORT_PERIOD_S)
+        return min(max((began_at - self._urgent_since) / 2, _URGENT_INTERVAL_S), _SHORT_INTERVAL_S)
 
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""

@@ -5,9 +5,9 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 #: Throttling is reported for this long. It happens only during pulls, which can be rare.
-_REMEMBERED_S = 3600.0
+_READING_TTL_S = 3600.0
 #: Minimum time between two readings that are kept. This limits their number.
-_STEP_S = 60.0
+_READING_INTERVAL_S = 60.0
 #: The counter in `cpu.stat` of version 1 and 2 -> its unit in seconds.
 _COUNTERS = {"throttled_time": 1e-9, "throttled_usec": 1e-6}
 
@@ -41,8 +41,8 @@ class Throttling:
     def recent_s(self, now: float, total_s: float) -> float:
         """Note a result of `read_throttled_s`, and return its growth in the last hour."""
         readings = self._readings
-        if not readings or now - readings[-1][0] >= _STEP_S:
+        if not readings or now - readings[-1][0] >= _READING_INTERVAL_S:
             readings.append((now, total_s))
-        while now - readings[0][0] > _REMEMBERED_S:
+        while now - readings[0][0] > _READING_TTL_S:
             readings.popleft()
         return total_s - readings[0][1]

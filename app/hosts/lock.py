@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-_POLL_S = 0.05
+_LOCK_POLL_INTERVAL_S = 0.05
 _CANT_CREATE = (errno.EROFS, errno.ENOSPC, errno.EDQUOT)
 
 
@@ -43,7 +43,7 @@ def locked(path: Path, patience_s: float = 60.0) -> Iterator[None]:
         if time.monotonic() >= deadline:
             problem = f"is still locked after {patience_s:g} s: end the other `rykte mirror` command"
             raise OSError(errno.ETIMEDOUT, problem, str(path))
-        time.sleep(_POLL_S)
+        time.sleep(_LOCK_POLL_INTERVAL_S)
     yield
 
 

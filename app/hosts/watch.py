@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 #: How often to look for changes, in seconds.
-POLL_S = 5
+HOSTS_POLL_INTERVAL_S = 5
 #: How long to wait after a run that changed files. Another program may change them back each time.
-PAUSE_S = 60
+REWRITE_INTERVAL_S = 60
 
 
 def change_times(certs_dir: str, backup: str, others: "Sequence[str]") -> dict[str, int]:
@@ -93,7 +93,7 @@ def watch(
     handled = before = None
     while not mark.was_removed():
         now = look()
-        pause_s = POLL_S
+        pause_s = HOSTS_POLL_INTERVAL_S
         if before is None or now == before != handled:
             if code := run():
                 return code
@@ -101,7 +101,7 @@ def watch(
             # changes do so too.
             handled, now = now, look()
             if now != handled:
-                pause_s = PAUSE_S
+                pause_s = REWRITE_INTERVAL_S
         before = now
         sleep(pause_s)
     return None

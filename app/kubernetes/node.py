@@ -21,8 +21,8 @@ from gossip.membership import Membership
 log = structlog.get_logger()
 
 #: Seconds between two attempts of `NodeSetup`. The wait doubles after an error, and once the taint is removed.
-_POLL_S = 1.0
-_MAX_WAIT_S = 60.0
+_MIN_SETUP_INTERVAL_S = 1.0
+_MAX_SETUP_INTERVAL_S = 60.0
 #: Source: Kubernetes, "Well-Known Labels, Annotations and Taints".
 _ZONE_LABEL = "topology.kubernetes.io/zone"
 
@@ -36,13 +36,13 @@ class NodeSetup:
     use_tags: Callable[[Mapping[str, str]], None] | None
     taint: str | None
     is_ready: Callable[[], bool]
-    wait_s: float = _POLL_S
+    wait_s: float = _MIN_SETUP_INTERVAL_S
 
     def __post_init__(self) -> None:
         self._backoff_s = self.wait_s
         self._tags: Mapping[str, str] = {}
         self._problem = ""  # the last one that was logged
-        self._task = BackgroundTask("node setup", self.run, retry_s=_MAX_WAIT_S)
+        self._task = BackgroundTask("node setup", self.run, retry_s=_MAX_SETUP_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start()
@@ -82,7 +82,7 @@ class NodeSetup:
             if str(error) != self._problem:
                 self._problem = str(error)
                 log.warning("can't use the node's object in Kubernetes", reason=self._problem)
-        self._backoff_s = min(2.0 * self._backoff_s, _MAX_WAIT_S)
+        self._backoff_s = min(2.0 * self._backoff_s, _MAX_SETUP_INTERVAL_S)
         return self._backoff_s
 
 

@@ -28,7 +28,7 @@ _LONE_SLICE_BYTES = 4 * SLICE_BYTES
 #: Bytes at a body's end that are held back until its blob is verified. No client accepts a body without its end.
 HELD_BYTES = 128 * 1024
 #: If the verification of a blob makes no progress for this long, the disk counts as hanging.
-_STALL_S = 30.0
+_DISK_TIMEOUT_S = 30.0
 #: Errors that mean that this file system has no sendfile(2).
 _NO_SENDFILE = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ESPIPE)
 
@@ -63,7 +63,7 @@ class LocalBody:
             stop = min(span.start + checked, span.stop - HELD_BYTES)
             if stop > self._offset:
                 return stop
-            if not check.wait_beyond(check.hashed, _STALL_S):
+            if not check.wait_beyond(check.hashed, _DISK_TIMEOUT_S):
                 raise Interrupted(f"the check of {check.digest} hangs after {check.hashed} bytes")
         if check.verdict is Verdict.RIGHT:
             return span.stop

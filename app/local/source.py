@@ -22,7 +22,7 @@ log = structlog.get_logger()
 _SMALL_TIMEOUT_S = 2.0
 #: How long a client waits for the check of large content that is requested for the first time. That is enough to hash
 #: 200 MB from the page cache. Damage that is found before the first byte is sent does not make the pull fail.
-HEAD_START_S = 0.1
+FIRST_HASH_TIMEOUT_S = 0.1
 
 
 @dataclass(eq=False)
@@ -36,7 +36,7 @@ class LocalSource:
     name = "local"
     store: ContentStore
     verifier: Verifier
-    head_start_s: float = HEAD_START_S
+    head_start_s: float = FIRST_HASH_TIMEOUT_S
     age_s: Callable[[Key, Image], float | None] = lambda _key, _image: None
     admission: Admission = field(default_factory=Admission)
     may_serve: Callable[[Digest], bool] = lambda _digest: True

@@ -38,21 +38,22 @@ STEP_BYTES = 8 * 1024 * 1024
 _READ_BYTES = 1024 * 1024
 #: If a step and its wait for a thread take longer than this, the next step has only `_READ_BYTES`. So if many clients
 #: request content from a slow disk, each of them gets some bytes soon. Other mirrors give up after 2 s without bytes.
-_LONG_STEP_S = 0.1
+_MAX_STEP_S = 0.1
 #: Maximum number of threads for hashing. The hub's pool has ten, and the calls to containerd need the others.
 _THREADS = 2
 #: Time limit for ending the running checks. A step takes longer only on a disk that hangs.
-_STOP_S = 5.0
+_HASH_STOP_TIMEOUT_S = 5.0
 #: The rate of checks that no client waits for. It takes 1 % of a core and a fifth of what a small cloud disk can read.
 #: 50 GB take 33 minutes.
 _IDLE_BYTES_PER_S = 25_000_000
 #: Time between two background checks. One that finds nothing to hash costs an open(2) and an fstat(2) for each blob.
-_ROUND_S = 600.0
-_FIRST_ROUND_S = 5.0
+_SCRUB_INTERVAL_S = 600.0
+_FIRST_SCRUB_DELAY_S = 5.0
 #: Peers can have a blob hashed again, but only once in this time: many nodes may get wrong bytes at once.
-_RECHECK_BLOB_S = 60.0
-#: One peer can do so this often in this time. A failed pull may end with a report for each of its running downloads.
-_RECHECKS_PER_PEER, _RECHECK_PEER_S = 8, 600.0
+_BLOB_RECHECK_INTERVAL_S = 60.0
+#: One peer can do so this often. A failed pull may end with a report for each of its running downloads.
+_RECHECKS_PER_PEER = 8
+_PEER_RECHECKS_TTL_S = 600.0  # then the peer's count begins again
 #: Maximum number of rechecks to remember. The oldest are forgotten first.
 _MAX_RECHECKS = 1024
 
@@ -117,7 +118,7 @@ class Verifier:
         self._rechecks: deque[tuple[float, Digest, str]] = deque(maxlen=_MAX_RECHECKS)  # when, what, for which peer
         self._threads = BoundedSemaphore(_THREADS)
         self._greenlets = Group()
-        self._background = BackgroundTask("verifier", self.check_all, retry_s=_ROUND_S)
+        self._background = BackgroundTask("verifier", self.check_all, retry_s=_SCRUB_INTERVAL_S)
         self._stopped = False
         #: How many blobs the last background check has done, and how many there are.
         self.progress = (0, 0)
@@ -125,7 +126,7 @@ class Verifier:
 
     def start(self) -> None:
         """Check all content in the background, again and again."""
-        self._background.start(_FIRST_ROUND_S)
+        self._background.start(_FIRST_SCRUB_DELAY_S)
 
     def stop(self) -> None:
         """End all checks. Idempotent."""
@@ -133,7 +134,7 @@ class Verifier:
         self._background.stop()
         for check in self._running.values():
             check.hurried.set()
-        self._greenlets.join(timeout=_STOP_S)
+        self._greenlets.join(timeout=_HASH_STOP_TIMEOUT_S)
 
     def is_right(self, digest: Digest, state: tuple[int, ...] | None) -> bool:
         """Return whether the bytes of a blob with this `Blob.state` are known to be right."""
@@ -159,8 +160,8 @@ class Verifier:
         Does nothing if the blob is not trusted anyway, or if the blob or the peer has reached its limit.
         """
         now = self.clock()
-        is_recent = any(each == digest and now - at < _RECHECK_BLOB_S for at, each, _ in self._rechecks)
-        caused = sum(each == peer and now - at < _RECHECK_PEER_S for at, _, each in self._rechecks)
+        is_recent = any(each == digest and now - at < _BLOB_RECHECK_INTERVAL_S for at, each, _ in self._rechecks)
+        caused = sum(each == peer and now - at < _PEER_RECHECKS_TTL_S for at, _, each in self._rechecks)
         if is_recent or caused >= _RECHECKS_PER_PEER or self.store.inventory.verified.pop(digest, None) is None:
             return
         self._rechecks.append((now, digest, peer))
@@ -185,7 +186,7 @@ class Verifier:
             self._check_idly(digest)
             self.progress = done, len(digests)
             gevent.sleep(0)
-        return _ROUND_S
+        return _SCRUB_INTERVAL_S
 
     def _check_idly(self, digest: Digest) -> None:
         try:
@@ -244,7 +245,7 @@ class Verifier:
                 return Verdict.UNREADABLE, f"can't be read after byte {check.hashed}: {error.strerror}"
             if not count:
                 return Verdict.UNREADABLE, f"ends at byte {check.hashed} of {size}"
-            step = STEP_BYTES if time.monotonic() - began < _LONG_STEP_S else _READ_BYTES
+            step = STEP_BYTES if time.monotonic() - began < _MAX_STEP_S else _READ_BYTES
             check.advance(count)
             check.hurried.wait(count / self.idle_bytes_per_s)
         if state.hexdigest() == check.digest.hex:

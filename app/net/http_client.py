@@ -10,10 +10,10 @@ import gevent
 import requests
 
 _CHUNK_BYTES = 256 * 1024
-_CONNECT_S = 1.0
-_READ_S = 3.0
-#: Time limit for the whole response. `_READ_S` is the limit for each piece of it.
-_DEADLINE_S = 5.0
+_HTTP_CONNECT_TIMEOUT_S = 1.0
+_HTTP_READ_TIMEOUT_S = 3.0
+#: Time limit for the whole response. `_HTTP_READ_TIMEOUT_S` is the limit for each piece of it.
+_HTTP_TIMEOUT_S = 5.0
 _REASON_CHARACTERS = 300
 
 
@@ -29,11 +29,15 @@ def fetch(
     limit: int,
     body: bytes | None = None,
     headers: Mapping[str, str] | None = None,
-    deadline_s: float = _DEADLINE_S,
+    deadline_s: float = _HTTP_TIMEOUT_S,
 ) -> tuple[int, bytes]:
     """Send a request. Return the response's status and body. Raises `NoResponse`, also for more than `limit` bytes."""
     deadline = gevent.Timeout(deadline_s, NoResponse(f"did not respond within {deadline_s:g} s"))
-    how: dict[str, Any] = {"headers": headers, "timeout": (_CONNECT_S, _READ_S), "stream": True}
+    how: dict[str, Any] = {
+        "headers": headers,
+        "timeout": (_HTTP_CONNECT_TIMEOUT_S, _HTTP_READ_TIMEOUT_S),
+        "stream": True,
+    }
     how["proxies"] = {"no_proxy": "*"}  # `trust_env = False` would ignore REQUESTS_CA_BUNDLE too
     try:
         with deadline, session.request(method, url, data=body, **how) as response:

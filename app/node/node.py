@@ -68,7 +68,7 @@ from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
 from app.retention.retention import LayerRetention
 from app.retention.room import spareness
-from app.server.worker import DRAIN_S, StartError
+from app.server.worker import DRAIN_TIMEOUT_S, StartError
 from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
@@ -104,7 +104,7 @@ class Node:
         # False if the advertised address belongs to no interface, because it is translated (NAT).
         self._had_address = is_own_address(config.advertise_addr)
         self.registry_addr, self.metrics_addr = config.registry_addr, config.metrics_addr
-        self.drain_s = DRAIN_S
+        self.drain_s = DRAIN_TIMEOUT_S
         self.metrics = Metrics()
         self._admission = config.admission()
         self._history = RecentDownloads(time.monotonic)
@@ -411,7 +411,7 @@ class Node:
             RECHECK_PREFIX: (self._recheck, MAX_BYTES),
             RATES_PREFIX: (self._rates.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
-            pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_BYTES),
+            pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_HISTORY_BYTES),
             **herd.services,
         }
         return Gate(

@@ -22,9 +22,9 @@ from app.peers.tags import registry_port
 from gossip.membership import Member
 
 #: A healthy peer misses shorter time limits on a busy machine.
-_TELLING_S = 1.0
-#: How long a member's proof of the key counts, since keys and the owners of addresses change, and for how many members.
-_PROVEN_S, _MAX_PROVEN = 60.0, 4096
+_MIN_FAIR_TIMEOUT_S = 1.0
+_PROOF_TTL_S = 60.0  # how long a member's proof of the key counts, since keys and the owners of addresses change
+_MAX_PROVEN = 4096  # members whose proof is remembered
 
 
 def address_of(member: Member) -> Address:
@@ -42,7 +42,7 @@ def _is_telling(error: PeerError, method: str, timeout_s: float) -> bool:
     """
     if error.reason != "timeout":
         return method != "POST"
-    return isinstance(error, NoConnection) or timeout_s >= _TELLING_S
+    return isinstance(error, NoConnection) or timeout_s >= _MIN_FAIR_TIMEOUT_S
 
 
 @dataclass(eq=False)
@@ -173,7 +173,7 @@ class Peers:
         self._check(member.name, authorization, head)
         if head.status != 200:
             raise Declined(member.name, head.status, "did not prove that it has a key of this cluster")
-        self._proven_until[address] = time.monotonic() + _PROVEN_S
+        self._proven_until[address] = time.monotonic() + _PROOF_TTL_S
 
     def _check(self, peer: str, authorization: str, head: ResponseHead) -> None:
         """Raise `PeerError` if this response must not be used. `authorization` is the signature of the request."""

@@ -20,8 +20,9 @@ from gossip.membership import Member
 _RECEIVE_BYTES = 16 * 1024
 #: A reader of a body wakes up when this many bytes have arrived, or after this time. At 1 Gbit/s, that takes 40 % less
 #: CPU time than to wake up for each packet (measured). containerd writes 1 MiB at once, so a batch delays no write.
-#: The time is long, because a parent often pauses between two writes, and each useless wake-up costs CPU time.
-_BATCH_BYTES, _BATCH_S = 1024 * 1024, 0.25
+_BATCH_BYTES = 1024 * 1024
+#: This is long, because a parent often pauses between two writes, and each useless wake-up costs CPU time.
+_BATCH_TIMEOUT_S = 0.25
 #: Lets connections to different peers use the same local port (ip(7)). Python 3.11 has no name for this option.
 _IP_BIND_ADDRESS_NO_PORT = 24
 #: Errors that mean that the peer's port can't be reached. Others mean that the peer has closed the connection.
@@ -152,7 +153,7 @@ class PeerStream:
         """Wait for the body's first bytes, or for a batch of up to `maximum`. May return earlier: call it in a loop."""
         if self.received:
             self.connection.wake_at(min(maximum, self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
-            timeout_s = min(timeout_s, _BATCH_S)
+            timeout_s = min(timeout_s, _BATCH_TIMEOUT_S)
         with suppress(TimeoutError):
             socket.wait_read(self.connection.socket.fileno(), timeout_s)
 

@@ -34,22 +34,22 @@ _WEIGHT = 0.3
 _UNKNOWN_LATENCY_S = 0.001
 #: Smaller differences in latency are ignored. Repeated requests to one peer differ by as much.
 _LATENCY_STEP_S = 0.001
-#: The first and the longest back-off. A peer that restarts is back within seconds, and the gossip soon removes a dead
-#: one. Failures are forgotten if the peer has had none for the longest time after its back-off.
-_BACK_OFF_S, _MAX_BACK_OFF_S = 2.0, 60.0
+_MIN_BACK_OFF_S = 2.0  # a peer that restarts is back within seconds
+#: The gossip soon removes a dead peer. Failures are forgotten if it has had none for this long after its back-off.
+_MAX_BACK_OFF_S = 60.0
 #: A peer is unresponsive after it was awaited for this long without a body. It gets the longest back-off at once, so
 #: that it does not delay each layer anew.
 UNRESPONSIVE_TIMEOUT_S = 20.0
 #: A body counts when this much of it has arrived: more than one packet.
 PROOF_BYTES = 16 * 1024
 #: A peer is delivering for this long after each `PROOF_BYTES`. So 66 kbit/s are enough.
-_DELIVERING_S = 2.0
+_DELIVERING_TTL_S = 2.0
 #: How long a peer's reported load is used.
-_LOAD_S = 5.0
+_LOAD_TTL_S = 5.0
 #: How long a peer is excluded for a digest after it sent wrong bytes, because a retry would not help. During this time,
 #: its other large bodies are verified too. So are those of a peer that ended a body early, because a peer does that
 #: when it finds wrong bytes.
-_WRONG_BYTES_S = 600.0
+_WRONG_BYTES_TTL_S = 600.0
 #: Maximum sizes of `_records` and `_excluded`. An attacker could announce any number of members to fill the memory.
 _MAX_PEERS = 16_384
 _MAX_EXCLUDED = 4_096
@@ -189,7 +189,7 @@ class PeerHealth:
     def reported_load(self, name: str, load: int) -> None:
         """Record how many bodies the peer is sending, according to itself."""
         record = self._record(name)
-        record.load, record.load_until = load, self._clock() + _LOAD_S
+        record.load, record.load_until = load, self._clock() + _LOAD_TTL_S
 
     def failed(self, name: str, awaited_s: float = 0.0) -> None:
         """Record any failure, and for how long the peer was awaited in vain before it."""
@@ -202,7 +202,7 @@ class PeerHealth:
         if failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S:
             failures.back_off_s = _MAX_BACK_OFF_S
         elif now >= failures.until:  # failures within a back-off count as one
-            failures.back_off_s = min(max(2 * failures.back_off_s, _BACK_OFF_S), _MAX_BACK_OFF_S)
+            failures.back_off_s = min(max(2 * failures.back_off_s, _MIN_BACK_OFF_S), _MAX_BACK_OFF_S)
         failures.until = now + failures.back_off_s
 
     def stayed_silent(self, name: str) -> None:
@@ -227,21 +227,21 @@ class PeerHealth:
     def delivered(self, name: str) -> None:
         """Record that the peer sent `PROOF_BYTES` of a body, or as many again."""
         record = self._record(name)
-        record.delivering_until = self._clock() + _DELIVERING_S
+        record.delivering_until = self._clock() + _DELIVERING_TTL_S
         if record.failures.back_off_s:
             record.failures = _Failures()
 
     def broke_off(self, name: str) -> None:
         """Record that a body of the peer ended early."""
         self.failed(name)
-        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_S
+        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_TTL_S
 
     def may_have_given_wrong_bytes(self, name: str) -> None:
         """Put the peer on probation. It is not excluded, since another sender or this node's disk may be the cause."""
-        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_S
+        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_TTL_S
 
     def gave_wrong_bytes(self, name: str, digest: Digest) -> None:
-        self._record(name).suspect_until = self._excluded[name, digest] = self._clock() + _WRONG_BYTES_S
+        self._record(name).suspect_until = self._excluded[name, digest] = self._clock() + _WRONG_BYTES_TTL_S
 
     def forget(self, name: str) -> None:
         """Delete the record of a member that left or failed. `in_flight` still counts its transfers until they end."""

@@ -10,9 +10,9 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 
 MAX_BYTES = 4096
-#: Thousands of nodes may report to one, and each message takes up to 0.9 ms of CPU time. So senders are told to pause
-#: until only 500 messages arrive in a second, but for `MAX_PAUSE_S` at most.
-_MESSAGE_S, MAX_PAUSE_S = 0.002, 10.0
+#: Thousands of nodes may report to one, and a message takes up to 0.9 ms of CPU time. So 500 a second are the limit.
+_MIN_MESSAGE_INTERVAL_S = 0.002
+MAX_PAUSE_S = 10.0  # senders are told to pause for this long at most
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -39,7 +39,7 @@ class Backpressure:
 
     def next_s(self, now: float) -> float:
         """Count a message, and return how long its sender must wait before the next one."""
-        self._next_at = min(max(now, self._next_at) + _MESSAGE_S, now + MAX_PAUSE_S)
+        self._next_at = min(max(now, self._next_at) + _MIN_MESSAGE_INTERVAL_S, now + MAX_PAUSE_S)
         return self._next_at - now
 
 

@@ -153,14 +153,14 @@ class Attempts:
         for pull, attempt in self._attempts.items():
             attempt.received += received[pull]
             # Nodes that are done would still be pulling without the mirrors.
-            attempt.nodes = max(attempt.nodes, self.exchange.speed(pull.registry).nodes)
+            attempt.nodes = max(attempt.nodes, self.exchange.rate(pull.registry).nodes)
             self._measure(pull, attempt, now, passed_s, received)
             self._judge(pull, attempt)
         busy = [pull for pull in self._attempts if pull.held or _is_downloading(pull)]
         # Other nodes hear nothing of a registry for which no peer is asked (--mirrored-registry, --registry-filter).
         for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
             is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
-            self.exchange.tell(registry, self.pulls.runs.get(registry), self.pulls.received, is_pulling=is_pulling)
+            self.exchange.tell(registry, self.pulls.samples.get(registry), self.pulls.received, is_pulling=is_pulling)
 
     def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
         """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
@@ -170,8 +170,8 @@ class Attempts:
         elif attempt.held_at < inf and not attempt.waits_for_containerd:
             attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
-        if self.exchange.speed(pull.registry).alone and not attempt.held and _is_downloading(pull):
-            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.speed(pull.registry).expected_rate)
+        if self.exchange.rate(pull.registry).alone and not attempt.held and _is_downloading(pull):
+            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.rate(pull.registry).expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
         """Decide whether the pull is late. If so, end its requests."""

@@ -30,25 +30,25 @@ from app.telemetry.metrics import Metrics
 log = structlog.get_logger()
 
 #: The longest pause that containerd makes within a pull: between config and layers, or between two layers.
-PAUSE_S = 2.0
+PULL_IDLE_TIMEOUT_S = 2.0
 #: A pull whose downloads exist, but get no bytes, counts as running for this long. Then containerd cancels it.
-_STALLED_S = 300.0
+_PULL_PROGRESS_TIMEOUT_S = 300.0
 #: containerd 2 waits this long for the registry's response. It keeps the empty download of a refused manifest.
 _MANIFEST_TIMEOUT_S = 30.0
 #: A pull whose layers are left to a remote snapshotter shows no progress. It counts as running for this long.
-_SNAPSHOTTER_S = 1800.0
+_SNAPSHOTTER_TIMEOUT_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
-_BEGIN_S = 1.0
+_INGEST_TIMEOUT_S = 1.0
 #: With many layers, a busy node needs up to this long for each file. Those of the first layers may come last.
-_BEGIN_LAYER_S = 0.1
+_LAYER_INGEST_TIMEOUT_S = 0.1
 #: A pull gets the name of a tag that containerd has requested at most this long before.
-_TAG_S = 60.0
+_TAG_TTL_S = 60.0
 #: The kubelet repeats a failed pull after five minutes at most.
-_REPEATED_S = 600.0
+_FAILED_PULL_TTL_S = 600.0
 #: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
-_UNPACKING_S = 1800.0
-#: If more pulls are running, one of them counts as failed; see `_surplus`.
-_MAX_RUNNING, _MAX_FINISHED = 256, 64
+_UNPACKING_TIMEOUT_S = 1800.0
+_MAX_RUNNING = 256  # if more pulls are running, one of them counts as failed; see `_surplus`
+_MAX_FINISHED = 64  # finished pulls that are kept
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
 _MAX_PARTS = 1_000
 #: Maximum number of parts of all running pulls, and of all finished ones. Each takes 700 bytes, and time in each look.
@@ -73,14 +73,14 @@ class Pulls:
         #: The pull with the latest request is the last one.
         self.running: list[Pull] = []
         self.finished: list[Pull] = []
-        #: The latest run of each registry.
-        self.runs: LimitedDict[str, RateSample] = LimitedDict(_MAX_RUNNING, lambda run: not run.is_over)
+        #: The latest sample of each registry.
+        self.samples: LimitedDict[str, RateSample] = LimitedDict(_MAX_RUNNING, lambda sample: not sample.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received, self.received_at = 0, 0.0
         #: The tags that no pull has yet, and when they were requested.
         self._tags: LimitedDict[Key, tuple[float, TagResolution]] = LimitedDict(_MAX_RUNNING)
         self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)  # pulled blobs that no pull has yet
-        self._run_numbers = count()
+        self._sample_numbers = count()
         self._looked_at = 0.0
         self._parse_at = -inf  # when the next large manifest may be parsed
 
@@ -99,7 +99,7 @@ class Pulls:
 
     def is_pulling(self, tag: Key) -> bool:
         """Return whether a pull of this tag is running, or has all its content and no image yet: it unpacks."""
-        store, since = self._store, self._clock() - _STALLED_S
+        store, since = self._store, self._clock() - _PULL_PROGRESS_TIMEOUT_S
         done = (pull for pull in self.finished if pull.outcome is PullOutcome.DONE and pull.active_at > since)
         tops = (pull.manifest for pull in done if pull.name == tag.image_name)
         is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
@@ -140,7 +140,7 @@ class Pulls:
             if query.begins_pull and isinstance(key.reference, Digest):
                 # A tag whose image was here already has led to no pull. Its time must not count for this one.
                 for tag, (at, _) in list(self._tags.items()):
-                    if _place(tag) == _place(key) and now - at > PAUSE_S:
+                    if _place(tag) == _place(key) and now - at > PULL_IDLE_TIMEOUT_S:
                         del self._tags[tag]
         if not query.is_download or not isinstance(digest := key.reference, Digest):
             return
@@ -183,8 +183,8 @@ class Pulls:
             self._metrics.registry_bytes.inc(more)
             # Without its request, nobody knows how long a part took.
             if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
-                run = self._run(pull.registry, part)
-                run.received, run.seen_at = run.received + more, now
+                sample = self._sample(pull.registry, part)
+                sample.received, sample.seen_at = sample.received + more, now
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store gets. Never blocks."""
@@ -201,8 +201,8 @@ class Pulls:
         now = self._clock()
         found = self.find(top, key.registry)
         if found is not None and found.ready_at is None and found.outcome is not PullOutcome.FAILED:
-            found.ready_at = now if now - found.active_at < _UNPACKING_S else None
-        for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _REPEATED_S]:
+            found.ready_at = now if now - found.active_at < _UNPACKING_TIMEOUT_S else None
+        for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _FAILED_PULL_TTL_S]:
             del self._unseen[digest]
         if not self._unseen:
             return
@@ -236,17 +236,17 @@ class Pulls:
             pull.silent_s += passed_s if pull.held else 0.0
             self._find_skipped(pull, ingests)
             for part in self._from_registry(pull, ingests):
-                self._run(pull.registry, part).seen_at = now
+                self._sample(pull.registry, part).seen_at = now
                 unseen.setdefault(pull.registry, []).append(min(part.missing, PIECE_BYTES))
-            stalled_s = _MANIFEST_TIMEOUT_S if pull.awaits_manifest else _STALLED_S
-            longest_s = PAUSE_S if ingests.isdisjoint(pull.parts) else stalled_s
+            stalled_s = _MANIFEST_TIMEOUT_S if pull.awaits_manifest else _PULL_PROGRESS_TIMEOUT_S
+            longest_s = PULL_IDLE_TIMEOUT_S if ingests.isdisjoint(pull.parts) else stalled_s
             if self._follow_snapshotter(pull):
-                longest_s = _SNAPSHOTTER_S
+                longest_s = _SNAPSHOTTER_TIMEOUT_S
             if not pull.held and now - pull.active_at >= longest_s:
                 self._end(pull)
-        for registry, run in self.runs.items():
-            run.is_over = registry not in unseen
-            run.unseen = sum(sorted(unseen.get(registry, ()))[-DOWNLOAD_SLOTS:])
+        for registry, sample in self.samples.items():
+            sample.is_over = registry not in unseen
+            sample.unseen = sum(sorted(unseen.get(registry, ()))[-DOWNLOAD_SLOTS:])
 
     # -- the pull of a request --
 
@@ -269,7 +269,9 @@ class Pulls:
             if pull.registry != key.registry:
                 continue
             if digest in (pull.manifest, pull.index):
-                is_refused = pull.awaits_manifest and not pull.held and self._clock() - pull.active_at > PAUSE_S
+                is_refused = (
+                    pull.awaits_manifest and not pull.held and self._clock() - pull.active_at > PULL_IDLE_TIMEOUT_S
+                )
                 if not (pull.parts[digest].is_complete or is_refused):
                     return pull
                 self._end(pull)  # containerd has deleted the manifest, or never got it, so this is another attempt
@@ -297,13 +299,13 @@ class Pulls:
 
     def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None) -> Pull:
         now = self._clock()
-        tags = [tag for tag, (at, _) in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_S]
+        tags = [tag for tag, (at, _) in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_TTL_S]
         name = tags[0].image_name if len(tags) == 1 else key.image_name if manifest else "/".join(_place(key))
         asked_at, resolution = max(map(self._tags.pop, tags), key=lambda each: each[0], default=(now, TagResolution()))
         pull = Pull(key, name, manifest, now, now - asked_at, self._new_id(), resolution, active_at=now)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
-        is_retry = earlier and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _REPEATED_S
+        is_retry = earlier and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _FAILED_PULL_TTL_S
         if earlier and is_retry and (earlier.is_refused or earlier.deadline.state is DeadlineState.WAIVED):
             pull.deadline.apply(DeadlineEvent.REFUSED)
         self._limit_running(_MAX_RUNNING - 1)
@@ -397,7 +399,7 @@ class Pulls:
     def _find_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
         """Mark the layers before the first one that containerd downloads: it has them unpacked, but not their blobs."""
         files = sum(digest in ingests for digest in pull.parts)
-        if self._clock() >= pull.layers_at + max(_BEGIN_S, files * _BEGIN_LAYER_S):
+        if self._clock() >= pull.layers_at + max(_INGEST_TIMEOUT_S, files * _LAYER_INGEST_TIMEOUT_S):
             has_begun = False
             for digest, part in pull.parts.items():
                 has_begun = has_begun or (part.is_layer and (part.origin is not None or digest in ingests))
@@ -423,15 +425,15 @@ class Pulls:
                 pull.active_at = self._clock()
         return False
 
-    def _run(self, registry: str, part: Part) -> RateSample:
-        """Return the run that this part belongs to. A new one begins with the first request that it has."""
-        run = self.runs.get(registry)
-        if run is None or run.is_over:
+    def _sample(self, registry: str, part: Part) -> RateSample:
+        """Return the sample that this part belongs to. A new one begins with the first request that it has."""
+        sample = self.samples.get(registry)
+        if sample is None or sample.is_over:
             waiting = (each for pull in self.running if pull.registry == registry for _, each in pull.open_parts())
             layers = (each for each in (part, *waiting) if each.is_layer and each.origin is Origin.REGISTRY)
             began_at = min(each.left_at for each in layers)
-            run = self.runs[registry] = RateSample(next(self._run_numbers), began_at, self._clock())
-        return run
+            sample = self.samples[registry] = RateSample(next(self._sample_numbers), began_at, self._clock())
+        return sample
 
     def _end(self, pull: Pull) -> None:
         self.running.remove(pull)

@@ -26,27 +26,28 @@ from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 #: The expected rate while nothing is known. A holder that is much slower than this makes the node try the registry.
 _DEFAULT_RATE = 10_000_000
 #: A node that pulls reports at this interval, or less often if there are very many; see `Backpressure`.
-REPORT_S = 0.4
-#: A run of `_SOLID_BYTES` shows that the registry is at least that fast. Smaller ones count only if there is no other.
-#: Only a *steady* run, which takes `STEADY_S`, shows that it is no faster: a short one consists mostly of round trips.
-_SOLID_BYTES, STEADY_S = 4 * PIECE_BYTES, 2.0
-#: It takes this many slow runs to lower the expected rate, since one or two nodes may just have slow links.
+RATE_REPORT_INTERVAL_S = 0.4
+#: A sample of this size shows that the registry is at least that fast. Smaller ones count only if there is no other.
+_MIN_SOLID_BYTES = 4 * PIECE_BYTES
+#: Only a *steady* sample, which takes this long, shows that it is no faster: a short one is mostly round trips.
+MIN_STEADY_S = 2.0
+#: It takes this many slow samples to lower the expected rate, since one or two nodes may just have slow links.
 _WITNESSES = 3
 #: This many late nodes may follow each canary that is fast enough, and are then canaries too. Each costs up to a copy.
 _FOLLOWERS = 3
-#: A canary keeps its place for this long, so that its run is steady by then.
-_CANARY_S = STEADY_S + 1.0
-#: A steady run remains a witness for this long. Canaries go one after another, so the first may end before the last.
-_WITNESS_TTL_S = _WITNESSES * _CANARY_S
+#: A canary keeps its place for this long, so that its sample is steady by then.
+_CANARY_TTL_S = MIN_STEADY_S + 1.0
+#: A steady sample remains a witness for this long. Canaries go one after another, so the first may end before the last.
+_WITNESS_TTL_S = _WITNESSES * _CANARY_TTL_S
 #: A canary with less than this share of the expected rate may have a bad link, or share a full uplink. So nobody
-#: follows it, and it makes room for another node after `_CANARY_S`.
+#: follows it, and it makes room for another node after `_CANARY_TTL_S`.
 MIN_CANARY_SHARE = 0.25
-#: The peak rate is measured over this long. It limits the expected rate for `_PEAK_RATE_KEPT_S`, since a link may be
-#: repaired.
-_PEAK_RATE_S, _PEAK_RATE_KEPT_S = 1.0, 3600.0
+_PEAK_RATE_INTERVAL_S = 1.0  # the peak rate is measured over this long
+_PEAK_RATE_TTL_S = 3600.0  # it limits the expected rate only for this long, since a link may be repaired
 #: No report counts for more, so that the sums fit into a message.
-_HIGHEST_SPEED = 10**11
-_MAX_REGISTRIES, _MAX_NODES = 256, 16_384
+_MAX_RATE = 10**11
+MAX_RATED_REGISTRIES = 256  # those without a measured rate are forgotten first
+_MAX_NODES = 16_384  # pulling nodes and canaries, for all registries together
 
 
 @dataclass(eq=False, slots=True)
@@ -84,7 +85,7 @@ class RegistryRate(PeerMessage, frozen=True):
 
 
 class RateReport(PeerMessage, frozen=True):
-    """`node` pulls from `registry`, unless `is_over`. Its latest `run` has got `received` bytes in `run_ms`, or less.
+    """`node` pulls from `registry`, unless `is_over`. Its latest `sample` has up to `received` bytes in `sample_ms`.
 
     `known`: what the node has learned from an earlier aggregator, or as one.
     `unseen`: so many of the `received` bytes may not have arrived yet.
@@ -93,9 +94,9 @@ class RateReport(PeerMessage, frozen=True):
 
     node: Name
     registry: Name
-    run: Count = 0
+    sample: Count = 0
     received: Count = 0
-    run_ms: Count = 0
+    sample_ms: Count = 0
     is_downloading: bool = False
     is_over: bool = False
     known: RegistryRate | None = None
@@ -104,11 +105,11 @@ class RateReport(PeerMessage, frozen=True):
 
     @property
     def speed(self) -> float:
-        return min(1000 * self.received / (self.run_ms or inf), _HIGHEST_SPEED)
+        return min(1000 * self.received / (self.sample_ms or inf), _MAX_RATE)
 
     @property
     def is_steady(self) -> bool:
-        return self.run_ms >= 1000 * STEADY_S
+        return self.sample_ms >= 1000 * MIN_STEADY_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +117,8 @@ class _Puller:
     """A node that counts as pulling `until` then."""
 
     until: float
-    #: The speed of its steady run from the registry, or 0. And the highest sum of all these speeds during that run.
+    #: The speed of its steady sample from the registry, or 0. And the highest sum of all these speeds during that
+    #: sample.
     speed: float = 0.0
     together: float = 0.0
 
@@ -129,13 +131,13 @@ class _Canary:
 
 @dataclass(slots=True)
 class _Registry:
-    #: The latest runs by node and number: whether each is solid, and its speed.
-    runs: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
+    #: The latest samples by node and number: whether each is solid, and its speed.
+    samples: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
     canaries: LimitedDict[str, _Canary] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
-    #: The nodes that have last reported a steady run.
+    #: The nodes that have last reported a steady sample.
     witnesses: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_WITNESSES))
-    #: The results of `count`: the sum of the speeds of all steady runs, `RegistryRate.shared`, and the canaries'
+    #: The results of `count`: the sum of the speeds of all steady samples, `RegistryRate.shared`, and the canaries'
     #: speeds.
     together: float = 0.0
     shared: float = 0.0
@@ -144,16 +146,16 @@ class _Registry:
 
     @property
     def best(self) -> tuple[bool, float]:
-        return max(self.runs.values(), default=(False, 0.0))
+        return max(self.samples.values(), default=(False, 0.0))
 
     @property
     def alone(self) -> float:
         return self.best[1]
 
     def record(self, report: RateReport, until: float) -> None:
-        """Remember the node, and the speed of its run. A slow run counts only at its end.
+        """Remember the node, and the speed of its sample. A slow sample counts only at its end.
 
-        If other nodes have downloaded meanwhile, the run might have had their bytes too.
+        If other nodes have downloaded meanwhile, the sample might have had their bytes too.
         """
         together = max(self.together, self.nodes.get(report.node, _Puller(until)).together)
         is_running = report.is_downloading and report.is_steady
@@ -162,11 +164,11 @@ class _Registry:
             self.witnesses[report.node] = _Puller(until + _WITNESS_TTL_S, report.speed)
         if report.is_over:
             del self.nodes[report.node]
-        key, is_solid = (report.node, report.run), report.received >= _SOLID_BYTES or report.is_steady
+        key, is_solid = (report.node, report.sample), report.received >= _MIN_SOLID_BYTES or report.is_steady
         if not report.is_downloading and report.received < PIECE_BYTES:
-            self.runs.pop(key, None)  # the registry has refused it, or there was little to get
-        elif key in self.runs or self._counts(report, is_solid=is_solid):
-            self.runs[key] = is_solid, max(report.speed, min(together, self.alone))
+            self.samples.pop(key, None)  # the registry has refused it, or there was little to get
+        elif key in self.samples or self._counts(report, is_solid=is_solid):
+            self.samples[key] = is_solid, max(report.speed, min(together, self.alone))
 
     def _counts(self, report: RateReport, *, is_solid: bool) -> bool:
         return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
@@ -179,9 +181,9 @@ class _Registry:
         """
         fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.follows_at)
         if report.follows_at and len(self.canaries) <= _FOLLOWERS * fast_canaries:
-            self.canaries.setdefault(report.node, _Canary(until + _CANARY_S))
-        if (canary := self.canaries.get(report.node)) is not None and report.run:
-            canary.speed = 1000 * (report.received - report.unseen) / (report.run_ms or inf)
+            self.canaries.setdefault(report.node, _Canary(until + _CANARY_TTL_S))
+        if (canary := self.canaries.get(report.node)) is not None and report.sample:
+            canary.speed = 1000 * (report.received - report.unseen) / (report.sample_ms or inf)
             if report.speed >= MIN_CANARY_SHARE * self.alone:
                 canary.until = max(canary.until, until)
         return canary is not None
@@ -203,7 +205,7 @@ class RateAggregator:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._registries: LimitedDict[str, _Registry] = LimitedDict(_MAX_REGISTRIES, lambda each: each.alone > 0)
+        self._registries: LimitedDict[str, _Registry] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.alone > 0)
         self._pauses = Backpressure()
 
     def report(self, report: RateReport) -> RegistryRate:
@@ -211,9 +213,11 @@ class RateAggregator:
         now = self._clock()
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
-            known.runs["", 0] = True, report.known.alone
-        pause_s = max(REPORT_S, self._pauses.next_s(now))
-        if now >= known.counted_at + REPORT_S:  # not for each report, since there may be thousands of nodes
+            known.samples["", 0] = True, report.known.alone
+        pause_s = max(RATE_REPORT_INTERVAL_S, self._pauses.next_s(now))
+        if (
+            now >= known.counted_at + RATE_REPORT_INTERVAL_S
+        ):  # not for each report, since there may be thousands of nodes
             known.count(now)
         self._make_room()
         known.record(report, now + 2 * pause_s)
@@ -239,27 +243,28 @@ class RateAggregator:
 class PeakRate:
     """The highest speed at which this node has ever received bytes, from peers and registries together.
 
-    It shows what the node can take only after a steady run from the registry: until then, the peers may have been slow.
+    It shows what the node can take only after a steady sample from the registry: until then, the peers may have been
+    slow.
     """
 
     def __init__(self) -> None:
         self._highest = 0.0
         self._began_at, self._received = -inf, 0
-        self._tried_at: LimitedDict[str, float] = LimitedDict(_MAX_REGISTRIES)
+        self._tried_at: LimitedDict[str, float] = LimitedDict(MAX_RATED_REGISTRIES)
 
     def measure(self, now: float, received: int) -> None:
         """Call this several times a second while the node pulls. `received`: the bytes of all its pulls so far."""
-        if (passed_s := now - self._began_at) >= _PEAK_RATE_S:
+        if (passed_s := now - self._began_at) >= _PEAK_RATE_INTERVAL_S:
             unseen = DOWNLOAD_SLOTS * PIECE_BYTES  # containerd may not have written them yet
             self._highest = max(self._highest, (received - self._received + unseen) / passed_s)
             self._began_at, self._received = now, received
 
-    def tried(self, registry: str, run: RateSample) -> None:
-        """Record a run from the registry. One that has hardly got bytes shows an outage, not a slow node."""
-        if run.seen_at - run.began_at >= STEADY_S and run.received >= _SOLID_BYTES:
-            self._tried_at[registry] = run.seen_at
+    def tried(self, registry: str, sample: RateSample) -> None:
+        """Record a sample from the registry. One that has hardly got bytes shows an outage, not a slow node."""
+        if sample.seen_at - sample.began_at >= MIN_STEADY_S and sample.received >= _MIN_SOLID_BYTES:
+            self._tried_at[registry] = sample.seen_at
 
     def limit(self, registry: str, now: float) -> float:
         """Return the highest expected rate that this node can have. Infinite if that is not known."""
-        is_known = self._highest > 0 and now - self._tried_at.get(registry, -inf) < _PEAK_RATE_KEPT_S
+        is_known = self._highest > 0 and now - self._tried_at.get(registry, -inf) < _PEAK_RATE_TTL_S
         return self._highest if is_known else inf

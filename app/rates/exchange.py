@@ -20,19 +20,26 @@ from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
 from app.peers.tags import started_at_ms
-from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
+from app.rates.aggregator import (
+    MAX_RATED_REGISTRIES,
+    RATE_REPORT_INTERVAL_S,
+    PeakRate,
+    RateAggregator,
+    RateReport,
+    RateSample,
+    RegistryRate,
+)
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
 
 RATES_PREFIX = "/_rykte/v1/rates"
 #: Time limit for the aggregator's response. After a failure, the report goes to the next member.
-_CALL_S = 0.5
+_AGGREGATOR_TIMEOUT_S = 0.5
 #: If this many members don't respond to a report, the cause is probably this node's network. It then decides alone.
-_MAX_TRIED = 3
-#: An aggregator that leaves tells this many members, since they may be leaving too, about this many registries.
-_HEIRS, _MAX_PASSED_ON = 3, 16
-_MAX_REGISTRIES = 256
+_MAX_TRIED_AGGREGATORS = 3
+_SUCCESSORS = 3  # an aggregator that leaves tells this many members, since they may be leaving too
+_MAX_PASSED_ON = 16  # registries whose rates it tells them
 
 
 @dataclass(slots=True)
@@ -45,7 +52,7 @@ class _Learned:
     due_at: float = 0.0
     #: Until then, `speed` is true. Later, only `speed.alone` is.
     counted_until: float = 0.0
-    #: The number of the latest run whose end was reported.
+    #: The number of the latest sample whose end was reported.
     told: int = -1
     #: `RateReport.follows_at` for the next report.
     follows_at: int = 0
@@ -62,17 +69,17 @@ class RateExchange:
         self._clock = clock
         self._aggregator = RateAggregator(clock)
         self._peak_rate = PeakRate()
-        self._learned: LimitedDict[str, _Learned] = LimitedDict(_MAX_REGISTRIES, lambda each: each.speed.alone > 0)
+        self._learned: LimitedDict[str, _Learned] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.speed.alone > 0)
         self._greenlets = Group()
 
-    def speed(self, registry: str) -> RegistryRate:
+    def rate(self, registry: str) -> RegistryRate:
         """Return what this node knows about the registry."""
         learned = self._learned.get(registry) or _Learned(RegistryRate())
         return learned.speed if self._clock() < learned.counted_until else RegistryRate(learned.speed.alone)
 
     def expected_rate(self, registry: str) -> float:
         """Return this node's own expected rate."""
-        return min(self.speed(registry).expected_rate, self._peak_rate.limit(registry, self._clock()))
+        return min(self.rate(registry).expected_rate, self._peak_rate.limit(registry, self._clock()))
 
     def may_leave(self, registry: str, follows_at: float) -> bool:
         """Return whether a late pull may go to the registry. If not, the next report asks for it.
@@ -81,27 +88,29 @@ class RateExchange:
         """
         learned = self._learned.setdefault(registry, _Learned(RegistryRate()))
         learned.follows_at = max(1, int(min(follows_at, learned.follows_at or inf)))
-        return self.speed(registry).is_canary or learned.is_alone
+        return self.rate(registry).is_canary or learned.is_alone
 
-    def tell(self, registry: str, run: RateSample | None, received: int, *, is_pulling: bool) -> None:
+    def tell(self, registry: str, sample: RateSample | None, received: int, *, is_pulling: bool) -> None:
         """Send a report in the background, if one is due and has news.
 
-        `run` is this node's latest one, and `received` the bytes of all its pulls so far.
+        `sample` is this node's latest one, and `received` the bytes of all its pulls so far.
         """
         learned = self._learned.setdefault(registry, _Learned(RegistryRate()))
-        run = None if run is None or run.number == learned.told else run
+        sample = None if sample is None or sample.number == learned.told else sample
         self._peak_rate.measure(self._clock(), received)
-        if run is not None:
-            self._peak_rate.tried(registry, run)
-        if self._clock() < learned.due_at or not (is_pulling or run):
+        if sample is not None:
+            self._peak_rate.tried(registry, sample)
+        if self._clock() < learned.due_at or not (is_pulling or sample):
             return
         report = RateReport(self._membership.local().name, registry, is_over=not is_pulling)
-        # At the very beginning of a run, its unseen bytes would suggest any speed.
-        if run is not None and (run.is_over or run.seen_at - run.began_at >= REPORT_S):
-            learned.told = run.number if run.is_over else learned.told
-            run_ms = max(1, int(1000 * (run.seen_at - run.began_at)))
-            figures = run.number + 1, run.received + run.unseen, run_ms
-            report = RateReport(report.node, registry, *figures, not run.is_over, report.is_over, unseen=run.unseen)
+        # At the very beginning of a sample, its unseen bytes would suggest any speed.
+        if sample is not None and (sample.is_over or sample.seen_at - sample.began_at >= RATE_REPORT_INTERVAL_S):
+            learned.told = sample.number if sample.is_over else learned.told
+            sample_ms = max(1, int(1000 * (sample.seen_at - sample.began_at)))
+            figures = sample.number + 1, sample.received + sample.unseen, sample_ms
+            report = RateReport(
+                report.node, registry, *figures, not sample.is_over, report.is_over, unseen=sample.unseen
+            )
         report, learned.follows_at, learned.due_at = replace(report, follows_at=learned.follows_at), 0, inf
         self._greenlets.spawn(self._report, report, learned)
 
@@ -110,12 +119,12 @@ class RateExchange:
         return self._aggregator.report(parse_message(body, RateReport)).to_json()
 
     def pass_on(self) -> None:
-        """Tell the next aggregators what this node knows as one. Call it before leaving. Takes `_CALL_S` at most."""
+        """Tell the next aggregators the known rates. Call it before leaving. Takes `_AGGREGATOR_TIMEOUT_S` at most."""
         own = self._membership.local().name
-        heirs = [member for member in self._oldest(_HEIRS + 1) if member.name != own]
+        heirs = [member for member in self._oldest(_SUCCESSORS + 1) if member.name != own]
         reports = [RateReport(own, name, is_over=True, known=it) for name, it in self._aggregator.known(_MAX_PASSED_ON)]
         calls = [self._greenlets.spawn(self._send, heir, report) for heir in heirs for report in reports]
-        gevent.joinall(calls, timeout=_CALL_S)
+        gevent.joinall(calls, timeout=_AGGREGATOR_TIMEOUT_S)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -124,11 +133,11 @@ class RateExchange:
     def _report(self, report: RateReport, learned: _Learned) -> None:
         pause_s = 0.0
         try:
-            for member in self._oldest(_MAX_TRIED) or [self._membership.local()]:
+            for member in self._oldest(_MAX_TRIED_AGGREGATORS) or [self._membership.local()]:
                 known = None if learned.aggregator in ("", member.name) else learned.speed
                 if (speed := self._send(member, replace(report, known=known))) is not None:
                     learned.speed, learned.aggregator, learned.is_alone = speed, member.name, False
-                    pause_s = min(max(REPORT_S, speed.pause_ms / 1000), MAX_PAUSE_S)
+                    pause_s = min(max(RATE_REPORT_INTERVAL_S, speed.pause_ms / 1000), MAX_PAUSE_S)
                     learned.counted_until = self._clock() + 2 * pause_s
                     return
             learned.is_alone = True
@@ -139,7 +148,9 @@ class RateExchange:
         if member.name == self._membership.local().name:
             return self._aggregator.report(report)
         try:
-            reply = self._peers.post(member, f"{RATES_PREFIX}/report", report.to_json(), MAX_BYTES, _CALL_S)
+            reply = self._peers.post(
+                member, f"{RATES_PREFIX}/report", report.to_json(), MAX_BYTES, _AGGREGATOR_TIMEOUT_S
+            )
             speed: RegistryRate = parse_message(reply, RegistryRate)
         except (PeerError, BadMessage) as error:
             log.debug("aggregator does not respond", peer=member.name, reason=str(error))

@@ -25,7 +25,7 @@ prometheus_client.values.Lock = get_original("threading", "Lock")  # type: ignor
 log = structlog.get_logger()
 
 #: Clients can request any registry. So only this many get a metric label of their own, and all others share `other`.
-_MAX_REGISTRIES = 32
+_MAX_REGISTRY_LABELS = 32
 
 
 class DeferredCalls:
@@ -77,7 +77,7 @@ class RequestRecorder:
 
     def label(self, registry: str, outcome: str) -> str:
         """Return the registry's metric label. A new one is used after the next scrape, so that no request is missed."""
-        if outcome == "hit" and registry not in self._registries and len(self._registries) <= _MAX_REGISTRIES:
+        if outcome == "hit" and registry not in self._registries and len(self._registries) <= _MAX_REGISTRY_LABELS:
             self._registries.add(registry)
             self._unread.add(registry)
             self.metrics.add_registry(registry)

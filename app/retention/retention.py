@@ -43,19 +43,20 @@ from app.source import Kind, Query
 log = structlog.get_logger()
 
 #: Maximum time that a pull waits for its links and for room. That takes some milliseconds.
-HOLD_S = 1.0
+LINK_TIMEOUT_S = 1.0
 #: Maximum number of links of one manifest. Setting 1,000 takes 50 ms, and real images have at most 127 layers.
 MAX_LAYERS = 1_000
 #: Maximum number of layers in all manifests: 2,000 images with 25 each. Beyond it, the longest manifest is given up.
 MAX_LINKS = 50_000
 #: containerd links a manifest some milliseconds after it has stored it. Stop waiting for that after this time.
-_UNLINKED_S = 60.0
-#: Limits of the pause between two looks. An unfinished manifest is looked at again after a pause as long as its age.
-_MIN_PAUSE_S, _MAX_PAUSE_S = 0.01, 30.0
+_UNLINKED_TTL_S = 60.0
+#: An unfinished manifest is looked at again after a pause as long as its age, but not sooner than this.
+_MIN_LINK_INTERVAL_S = 0.01
+_MAX_LINK_INTERVAL_S = 30.0  # time between two looks while nothing happens
 #: Pause after containerd has failed to drop layers. The kubelet looks at the disk every 10 s.
-_RETRY_S = 1.0
+_DROP_RETRY_INTERVAL_S = 1.0
 #: After it has named an image, containerd needs up to this long to end the pull's lease and to delete dropped layers.
-_LEASE_TTL_S = 2.0
+_CONTENT_LEASE_TTL_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +103,7 @@ class LayerRetention:
         self._dropping = BoundedSemaphore()  # or two pulls would both make room for the same shortage
         self._has_unlinked = False  # whether links were removed since the last garbage collection
         self._problem = ""
-        self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MAX_PAUSE_S)
+        self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MAX_LINK_INTERVAL_S)
         self._jobs = Group()
 
     def start(self) -> None:
@@ -114,13 +115,13 @@ class LayerRetention:
         self._jobs.kill()
 
     def requested(self, query: Query) -> None:
-        """Call this after `Pulls.requested`. It blocks an attempt for `HOLD_S` at most, and raises no `StoreError`."""
+        """Call this after `Pulls.requested`. Blocks an attempt up to `LINK_TIMEOUT_S`, and raises no `StoreError`."""
         digest = query.key.reference
         if not (self._is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
             return
         if pulls := [pull for pull in self._pulls.with_part(digest) if not pull.is_kept]:
             job = self._jobs.spawn(self._link_images, pulls, digest)
-            job.join(HOLD_S)
+            job.join(LINK_TIMEOUT_S)
             if not job.ready():
                 log.warning("containerd is slow, the pull continues before its layers are kept", blob=str(digest))
                 for pull in pulls:
@@ -164,7 +165,7 @@ class LayerRetention:
         for digest in in_turns(sorted(self._arrived, key=lambda each: contents[each].committed_at or 0, reverse=True)):
             since = self._arrived[digest]
             try:
-                is_done = not self._is_manifest(digest) or self._link(digest) or self._clock() > since + _UNLINKED_S
+                is_done = not self._is_manifest(digest) or self._link(digest) or self._clock() > since + _UNLINKED_TTL_S
             except StoreError as error:
                 self._report(error)
                 continue
@@ -172,8 +173,8 @@ class LayerRetention:
                 del self._arrived[digest]
         safe_s = self._make_room()
         self._adopt()
-        age_s = self._clock() - max(self._arrived.values(), default=-_MAX_PAUSE_S)
-        return min(max(min(age_s, safe_s), _MIN_PAUSE_S), _MAX_PAUSE_S)
+        age_s = self._clock() - max(self._arrived.values(), default=-_MAX_LINK_INTERVAL_S)
+        return min(max(min(age_s, safe_s), _MIN_LINK_INTERVAL_S), _MAX_LINK_INTERVAL_S)
 
     # -- links --
 
@@ -302,7 +303,7 @@ class LayerRetention:
                 self._collect()
             except StoreError as error:
                 self._report(error)
-                return _RETRY_S
+                return _DROP_RETRY_INTERVAL_S
         return safe_s
 
     def _download_bytes(self) -> int:
@@ -317,7 +318,7 @@ class LayerRetention:
             is_unnamed = pull.manifest in self._discarded and not self._store.inventory.targets(pull.manifest)
             if pull.ready_at is None and (pull.outcome is None or is_unnamed):
                 held.update(pull.parts)
-            elif pull.ready_at is not None and self._clock() < pull.ready_at + _LEASE_TTL_S:
+            elif pull.ready_at is not None and self._clock() < pull.ready_at + _CONTENT_LEASE_TTL_S:
                 released.update(pull.parts)
         return held, released
 

@@ -38,9 +38,9 @@ from app.source import CLIENT_LEFT, Body, Interrupted, WsgiApp
 from app.transfer.sockets import has_left
 
 #: gunicorn's worker notices a signal within a second, and so does the adapter.
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 #: An old worker is killed this long after `--graceful-timeout`, and has as long again to end.
-_OVERDUE_S = 10.0
+_KILL_DELAY_S = 10.0
 
 log = logging.getLogger(__name__)  # not structlog, see `master.py`
 
@@ -76,16 +76,16 @@ class Adapter:
         """Start the node, let the worker `serve` until it is told to stop, and stop the node."""
         raise_file_limit()
         _wait_for_older(worker, master)
-        with ExitStack() as ending:
+        with ExitStack() as cleanup:
             try:
                 service = self._load()
-                ending.callback(service.stop)
-                registry = _start(service, worker, ending)
+                cleanup.callback(service.stop)
+                registry = _start(service, worker, cleanup)
             except StartError as error:
                 _refuse(str(error))
             self._app = service.registry_app
-            ending.callback(gevent.spawn(_leave_at_end, service, worker, registry).join)
-            ending.callback(setattr, worker, "alive", False)  # also if `serve` fails
+            cleanup.callback(gevent.spawn(_leave_at_end, service, worker, registry).join)
+            cleanup.callback(setattr, worker, "alive", False)  # also if `serve` fails
             with Watchdog().watching():
                 serve()
 
@@ -137,7 +137,7 @@ def _wait_for_older(worker: GeventWorker, master: Arbiter) -> None:
 
     `master` is this process's copy from the time of the fork. There is no lock, so no other user can take one.
     """
-    deadline = time.monotonic() + worker.cfg.graceful_timeout + _OVERDUE_S
+    deadline = time.monotonic() + worker.cfg.graceful_timeout + _KILL_DELAY_S
     if older := [pid for pid in master.WORKERS if _is_sibling(pid)]:
         worker.log.info("Waiting until the other worker has ended: only one can run the node")
     while older := [pid for pid in older if _is_sibling(pid)]:
@@ -145,14 +145,14 @@ def _wait_for_older(worker: GeventWorker, master: Arbiter) -> None:
         # After SIGTTIN the other worker is meant to stay. The master replaces this spare one, which then waits again.
         if not worker.alive or (late_s > 0 and master.num_workers > 1):
             sys.exit(0)
-        if late_s > _OVERDUE_S:
+        if late_s > _KILL_DELAY_S:
             _refuse(f"the old worker (pid {older[0]}) does not end, even when it is killed: check the disk")
         if late_s > 0:
             log.warning("killing the old worker (pid %d), since it has outlived --graceful-timeout", older[0])
             with suppress(ProcessLookupError):
                 os.kill(older[0], signal.SIGKILL)
         worker.notify()
-        gevent.sleep(_LOOK_S if late_s > 0 else _LOOK_S / 10)
+        gevent.sleep(_POLL_INTERVAL_S if late_s > 0 else _POLL_INTERVAL_S / 10)
 
 
 def _is_sibling(pid: int) -> bool:
@@ -163,17 +163,17 @@ def _is_sibling(pid: int) -> bool:
         return False
 
 
-def _start(service: Service, worker: GeventWorker, ending: ExitStack) -> Listener | None:
+def _start(service: Service, worker: GeventWorker, cleanup: ExitStack) -> Listener | None:
     """Start the node and open its ports. Return the registry port, unless gunicorn has it. Raises `StartError`."""
     parsing = GunicornConfig()  # gunicorn's flags apply only to its own ports
     for name, value in PARSING.items():
         parsing.set(name, value)
     bound = [each.getsockname()[:2] for each in worker.sockets if each.family != socket.AF_UNIX]
     admin, registry = bind_admin(service, parsing), None
-    ending.callback(admin.cut)
+    cleanup.callback(admin.cut)
     if not _is_among(service.registry_addr, bound):
         registry = bind_registry(service, parsing)
-        ending.callback(registry.cut)
+        cleanup.callback(registry.cut)
     admin.open()
     service.start()
     if registry is not None:
@@ -200,7 +200,9 @@ def _leave_at_end(service: Service, worker: GeventWorker, registry: Listener | N
             log.error("starting the node again: %s", reason)
             worker.alive = False
         else:
-            gevent.sleep(_LOOK_S)
+            gevent.sleep(_POLL_INTERVAL_S)
     service.leave()
     if registry is not None:
-        registry.drain(max(0.0, min(service.drain_s, worker.cfg.graceful_timeout - _LOOK_S - 2 * STOP_RESERVE_S)))
+        registry.drain(
+            max(0.0, min(service.drain_s, worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S))
+        )

@@ -47,7 +47,7 @@ PARSING: dict[str, Any] = {
 _RECEIVE_BYTES = 8192
 _READABLE = 1  # libev's EV_READ
 #: Wait this long for the rest of a request body that the app did not read. Then close the connection.
-_UNREAD_BODY_S = 0.1
+_UNREAD_BODY_TIMEOUT_S = 0.1
 _STATUS = re.compile(r"[0-9]{3} [\t\x20-\x7e]*", re.ASCII)
 #: RFC 9112 §5: nothing in a field can end its line or begin another.
 _FIELDS = re.compile(r"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t\x20-\x7e\x80-\xff]*\r\n)*")
@@ -204,7 +204,7 @@ class Connection:
             self.idle_since = time.monotonic()
         try:
             # read the rest of this request's body, because the next request begins after it
-            return not self.last() and bool(parser.finish_body(deadline=self.idle_since + _UNREAD_BODY_S))
+            return not self.last() and bool(parser.finish_body(deadline=self.idle_since + _UNREAD_BODY_TIMEOUT_S))
         except errors.ParseException:
             return False
 

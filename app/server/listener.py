@@ -31,14 +31,14 @@ from app.transfer.sockets import bind, end, shut_down
 #: If a client has too many connections, each new one has to send a request that is admitted within this time. So an
 #: attacker can't keep containerd out, even if both have the same address. That happens if they use the
 #: mirror's hostPort: the portmap plugin gives one address to containerd and to all pods of the node.
-_PROOF_S = 0.5
-_PROOF_BYTES = 8192
+_ADMISSION_TIMEOUT_S = 0.5
+_ADMISSION_BYTES = 8192
 #: At most this many connections beyond the limit get a 503 at the same time. Further ones are closed at once.
 _TURNED_AWAY_AT_ONCE = 64
 _TURNED_AWAY_TIMEOUTS = {"idle_s": 1.0, "head_s": 1.0, "stall_s": 1.0}
 _BACKLOG = 1024
 #: Pause after a connection could not be accepted. If no descriptor is free, an immediate retry only wastes CPU time.
-_ACCEPT_PAUSE_S = 0.1
+_ACCEPT_RETRY_INTERVAL_S = 0.1
 _TURNED_AWAY_BODY = json.dumps(
     {"errors": [{"code": "TOOMANYREQUESTS", "message": "too many connections", "detail": "ask the next host"}]}
 ).encode()
@@ -120,7 +120,7 @@ class Listener:
                     log.warning("connections not accepted: %s; ending idle ones", error)
                 failing = True
                 self._close_one(self._replaceable())
-                gevent.sleep(_ACCEPT_PAUSE_S)
+                gevent.sleep(_ACCEPT_RETRY_INTERVAL_S)
                 continue
             failing = False
             self._greenlets.spawn(self._handle, client, address)
@@ -203,8 +203,8 @@ class Listener:
 def _first_bytes(client: socket) -> bytes:
     """Wait for the first bytes of a connection, and return them; none if they come too late. Leaves them unread."""
     try:
-        wait_read(client.fileno(), timeout=_PROOF_S)
-        return bytes(client.recv(_PROOF_BYTES, MSG_PEEK))
+        wait_read(client.fileno(), timeout=_ADMISSION_TIMEOUT_S)
+        return bytes(client.recv(_ADMISSION_BYTES, MSG_PEEK))
     except OSError:
         return b""
 

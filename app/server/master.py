@@ -19,11 +19,11 @@ from gunicorn.arbiter import Arbiter
 from gunicorn.glogging import Logger
 
 from app.server.connection import PARSING
-from app.server.watchdog import STILL_S, Watchdog
+from app.server.watchdog import WATCHDOG_TIMEOUT_S, Watchdog
 from app.server.worker import Service, Worker
 
 #: Added to the drain timeout, for the rest of the shutdown.
-_GRACE_S = 4
+_SHUTDOWN_TIMEOUT_S = 4
 #: Maximum number of open files. Relaying a layer takes four: two sockets and both ends of a pipe.
 _DESCRIPTORS = 16384
 
@@ -93,7 +93,7 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn is untyped
                 "the worker (pid %s) was killed because it stood still for %d s, so that pulls don't wait for it;"
                 " check whether the process or the machine was paused, or the log's reader was blocked",
                 args[0],
-                STILL_S,
+                WATCHDOG_TIMEOUT_S,
             )
         else:
             super().error(msg, *args, **kwargs)
@@ -114,7 +114,7 @@ class _GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn i
             "workers": 1,
             "worker_class": Worker,
             "bind": [],
-            "graceful_timeout": math.ceil(self._drain_timeout_s) + _GRACE_S,
+            "graceful_timeout": math.ceil(self._drain_timeout_s) + _SHUTDOWN_TIMEOUT_S,
             "worker_tmp_dir": "/dev/shm" if Path("/dev/shm").is_dir() else None,  # noqa: S108  - the heartbeat file
             **PARSING,
             "control_socket_disable": True,

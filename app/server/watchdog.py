@@ -23,8 +23,8 @@ from pathlib import Path
 from gevent.monkey import get_original
 
 #: A worker that stands still for this long is killed. A frozen mirror delays a pull by this time at most.
-STILL_S = 5
-_LOOK_S = 0.5
+WATCHDOG_TIMEOUT_S = 5
+_WATCHDOG_INTERVAL_S = 0.5
 #: This clock does not count the time in which the machine is suspended.
 _CLOCK = time.CLOCK_MONOTONIC
 _DUE = struct.Struct("d")
@@ -57,13 +57,13 @@ class Watchdog:
         needed, running = allocate_lock(), allocate_lock()
 
         def set_timer() -> None:
-            _DUE.pack_into(self._due, 0, time.clock_gettime(_CLOCK) + STILL_S)
-            library.timer_settime(timer, 0, struct.pack("4l", 0, 0, STILL_S, 0), None)
+            _DUE.pack_into(self._due, 0, time.clock_gettime(_CLOCK) + WATCHDOG_TIMEOUT_S)
+            library.timer_settime(timer, 0, struct.pack("4l", 0, 0, WATCHDOG_TIMEOUT_S, 0), None)
 
         def watch() -> None:
             used_s = 0.0
             try:
-                while not needed.acquire(timeout=_LOOK_S):
+                while not needed.acquire(timeout=_WATCHDOG_INTERVAL_S):
                     before_s, used_s = used_s, time.clock_gettime(hub_clock)
                     if used_s > before_s or _waits_for_machine():
                         set_timer()

@@ -32,10 +32,10 @@ from app.source import WsgiApp
 
 #: How long running requests may continue after SIGTERM. Those that take longer are cut off, and their clients continue
 #: elsewhere. A pod's grace period and systemd's timeout must be 5 s longer.
-DRAIN_S = 30.0
+DRAIN_TIMEOUT_S = 30.0
 #: This part of the graceful timeout is reserved for stopping the node. After the timeout, the master kills the worker.
 STOP_RESERVE_S = 1.5
-_HEARTBEAT_S = 1.0
+_HEARTBEAT_INTERVAL_S = 1.0
 #: The metrics port has no access control, and its requests cost more than others. So each connection serves only one
 #: request, and a client can have only 16 connections at a time. The kubelet's probes are served beyond this limit too.
 _ADMIN_LIMITS = {
@@ -154,13 +154,13 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             gc.unfreeze()  # otherwise the frozen objects outlive the modules that their destructors need
 
     def _live(self, service: Service) -> None:
-        with ExitStack() as ending:
-            ending.callback(gevent.spawn(self._beat).kill)
-            ending.callback(service.stop)
+        with ExitStack() as cleanup:
+            cleanup.callback(gevent.spawn(self._beat).kill)
+            cleanup.callback(service.stop)
             admin = bind_admin(service, self.cfg)
-            ending.callback(admin.cut)
+            cleanup.callback(admin.cut)
             registry = bind_registry(service, self.cfg)
-            ending.callback(registry.cut)
+            cleanup.callback(registry.cut)
             admin.open()
             if self._stopping.is_set():
                 return
@@ -168,7 +168,7 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             # Objects from the start are never garbage. With 5,000 nodes, a full collection blocked both hubs for 25 ms.
             gc.freeze()
             if self.watchdog is not None:  # only while clients can wait for this worker: start and stop may be slow
-                ending.enter_context(self.watchdog.watching())
+                cleanup.enter_context(self.watchdog.watching())
             registry.open()
             self.booted = True
             addresses = host_port(*service.registry_addr), host_port(*service.metrics_addr)
@@ -191,4 +191,4 @@ class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped
             if os.getppid() != self.ppid and not self._stopping.is_set():
                 log.warning("the master process is gone: stopping")
                 self.handle_exit(0, None)
-            gevent.sleep(_HEARTBEAT_S)
+            gevent.sleep(_HEARTBEAT_INTERVAL_S)

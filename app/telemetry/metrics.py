@@ -133,7 +133,7 @@ class Metrics:
         self.pulls = counter(
             "pulls",
             "Pulls of this node's containerd, by how they ended and by whether the deadline left them to the registry.",
-            ending=("done", "failed"),
+            outcome=("done", "failed"),
             handed_back=("yes", "no"),
         )
         for result in product(("done", "failed"), ("yes", "no")):

@@ -21,7 +21,7 @@ from app.net.address import Address
 #: Size of a slice, the part of a body that is sent between two polls. Measured with eight streams: 512 KiB cost two
 #: thirds more CPU. With 1 MiB, small requests wait 4 ms at p99.
 SLICE_BYTES = 1024 * 1024
-_LINGER_S = 1.0
+_LINGER_TIMEOUT_S = 1.0
 _LINGER_BYTES = 256 * 1024
 #: Errors that mean that splice is missing or does not work with this kind of socket, or that the pipe gets no memory.
 _NO_SPLICE = frozenset({errno.EINVAL, errno.EPERM, errno.ENOSYS})
@@ -98,7 +98,7 @@ def end(client: socket.socket) -> None:
     """
     shut_down(client, socket.SHUT_WR)
     left = _LINGER_BYTES
-    with closing(client), suppress(OSError), gevent.Timeout(_LINGER_S, TimeoutError):
+    with closing(client), suppress(OSError), gevent.Timeout(_LINGER_TIMEOUT_S, TimeoutError):
         while left > 0 and (received := client.recv(min(left, 16384))):
             left -= len(received)
 

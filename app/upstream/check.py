@@ -34,7 +34,7 @@ _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION
 #: After a 404 for the manifest, containerd asks for a blob. The error of this URL does not hide an earlier one.
 _NOWHERE = "end:"
 #: The time limit of a check that goes nowhere. It usually takes 20 ms.
-_CONTROL_S = 2.0
+_CONTROL_TIMEOUT_S = 2.0
 #: containerd refuses longer names, and a check's host may be longer than the image's. The redirect has the whole name.
 _MAX_NAME_LENGTH = 255
 
@@ -79,7 +79,7 @@ class RegistryCheck:
                     return result
                 if result is CheckResult.DENIES or result is CheckResult.ERRS:
                     # Another host may still give the digest. But one that hangs must not delay the verdict for long.
-                    others = gevent.joinall(asks, timeout=_CONTROL_S)
+                    others = gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
                     return CheckResult.WORKS if any(it.get() is CheckResult.WORKS for it in others) else result
         finally:
             group.kill(block=False)
@@ -88,7 +88,7 @@ class RegistryCheck:
             return CheckResult.UNKNOWN
         return ([each for each in results if each.is_response] or results)[-1]
 
-    def works(self, timeout_s: float = _CONTROL_S) -> bool:
+    def works(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
         """Return whether all registries can be checked. None is asked."""
         routes = self._routes(timeout_s)
         return all(each is not UNREADABLE for each in routes.values()) and self._arrives(routes, timeout_s)
@@ -116,7 +116,7 @@ class RegistryCheck:
         errand.is_redirected = True
         return errand.targets.get(rest.rpartition("/")[2])
 
-    def _routes(self, timeout_s: float = _CONTROL_S) -> Mapping[str, Route]:
+    def _routes(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> Mapping[str, Route]:
         """Return the routes by directory. If a file is closed to the mirror, containerd brings them."""
         routes = read_routes(self.certs_dir(), self.is_own_token)
         if all(each is not UNREADABLE for each in routes.values()):
@@ -124,7 +124,7 @@ class RegistryCheck:
         self._run(errand := _RunningCheck(ROUTES_REGISTRY), "control", timeout_s)
         return decode_routes(errand.routes) or routes
 
-    def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_S) -> bool:
+    def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
         """Return whether containerd brings a check to this mirror, and ends it in time."""
         errand = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
         error = self._run(errand, "control", timeout_s)

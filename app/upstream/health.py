@@ -3,7 +3,7 @@
 The registry is down for a tag only if all three hold:
 
 1. A real pull has lately got no digest from the registry.
-2. Checks have failed for `OUTAGE_S` without a success in between: those of this tag, or all of the registry.
+2. Checks have failed for `MIN_OUTAGE_S` without a success in between: those of this tag, or all of the registry.
 3. A check of this very tag fails now.
 
 `RegistryHealth` decides the first two, and `Registries` makes the checks.
@@ -17,17 +17,17 @@ from app.oci.key import Digest, Key, Tag
 from app.upstream.result import CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
-ANSWER_S = 5.0
+ANSWER_TIMEOUT_S = 5.0
 #: A pull without a digest counts for this long: the kubelet's longest pause of five minutes, and a margin.
-MEMORY_S = 360.0
+REFERRAL_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
-OUTAGE_S = 10.0
+MIN_OUTAGE_S = 10.0
 #: The time limit of a check. It has up to three requests, and a full uplink is no outage.
-SILENCE_S = 15.0
-#: The pause between two checks that fail: until they prove an outage, and from then on.
-PAUSE_S, OUTAGE_PAUSE_S = 2.0, 10.0
+CHECK_TIMEOUT_S = 15.0
+CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
+OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
 #: Maximum number of entries in each table.
-_MAX_NAMES = 256
+_MAX_REFERRALS = 256
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class Referral:
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
     def has_failed(self, now: float) -> bool:
-        return not (self.is_answered or self.may_leave_no_trace) and ANSWER_S <= now - self.at < MEMORY_S
+        return not (self.is_answered or self.may_leave_no_trace) and ANSWER_TIMEOUT_S <= now - self.at < REFERRAL_TTL_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,15 +57,17 @@ class _Streak:
 
     first_at: float
     last_at: float
-    is_slow: bool  # the last one took more than `ANSWER_S`
+    is_slow: bool  # the last one took more than `ANSWER_TIMEOUT_S`
 
     @property
     def is_outage(self) -> bool:
-        return self.last_at - self.first_at >= OUTAGE_S
+        return self.last_at - self.first_at >= MIN_OUTAGE_S
 
     def lasts_until(self, now: float) -> bool:
         """Return whether it still counts. Nobody knows what the registry has done in a long pause of the checks."""
-        return now - self.last_at < (2 * OUTAGE_PAUSE_S + SILENCE_S if self.is_outage else 2 * PAUSE_S)
+        return now - self.last_at < (
+            2 * OUTAGE_CHECK_INTERVAL_S + CHECK_TIMEOUT_S if self.is_outage else 2 * CHECK_INTERVAL_S
+        )
 
 
 class RegistryHealth:
@@ -73,17 +75,19 @@ class RegistryHealth:
 
     def __init__(self) -> None:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(
-            _MAX_NAMES, lambda each: each.is_held or each.is_answered
+            _MAX_REFERRALS, lambda each: each.is_held or each.is_answered
         )
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
-        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_NAMES)
+        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_REFERRALS)
         #: The names that have got no digest since a failed attempt, with the result of its check.
-        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_NAMES)
+        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_REFERRALS)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
         self.responded_at = -inf
-        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_NAMES)  # None stands for the whole registry
+        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(
+            _MAX_REFERRALS
+        )  # None stands for the whole registry
         #: It has given an image, to this node or another. A pod can name any number of registries that have not.
         self.is_proven = False
 
@@ -99,7 +103,7 @@ class RegistryHealth:
         """Record that containerd goes to the registry for this tag. Requests in quick succession share a referral."""
         self._settle(now)
         for each in self._of_repository(tag):
-            each.is_overtaken |= now - each.at >= ANSWER_S
+            each.is_overtaken |= now - each.at >= ANSWER_TIMEOUT_S
         self.is_proven |= is_held
         self._unrepeated.pop(tag, None)
         known = self.referrals.get(tag)
@@ -124,8 +128,8 @@ class RegistryHealth:
             self.pulled(manifest, now)
             del self.referrals[manifest]
         for tag, each in self.referrals.items():
-            may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_S)
-            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_NAMES:
+            may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_TIMEOUT_S)
+            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_REFERRALS:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
@@ -155,25 +159,25 @@ class RegistryHealth:
     # -- checks --
 
     def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
-        """Record the result of a check that had the time limit `SILENCE_S`, or has ended within a shorter one."""
+        """Record the result of a check that had the time limit `CHECK_TIMEOUT_S`, or has ended within a shorter one."""
         if result is CheckResult.UNKNOWN or began_at < self.pulled_at:  # a slow registry may outlast the check
             return
         if not result.is_failure:
             self._responded(key, now)
             return
         # An error says nothing about the time before it.
-        first_at = now - OUTAGE_S if result is CheckResult.SILENT else now
+        first_at = now - MIN_OUTAGE_S if result is CheckResult.SILENT else now
         for scope in (key, None) if began_at >= self.responded_at else (key,):
             known = self._streak(scope, began_at)
             since = min(first_at, known.first_at) if known else first_at
-            self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_S)
+            self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_TIMEOUT_S)
 
     def is_suspect(self, tag: Key, now: float) -> bool:
         """Return whether a request for this tag must wait for a check."""
         for key, each in self.referrals.items():
             if each.has_failed(now) and (each.result is None or (key == tag and each.result.is_failure)):
                 return True
-        return now - self.unanswered_at(now) < MEMORY_S and any(self._streak(scope, now) for scope in (tag, None))
+        return now - self.unanswered_at(now) < REFERRAL_TTL_S and any(self._streak(scope, now) for scope in (tag, None))
 
     def is_down(self, key: Key | None, now: float) -> bool:
         """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
@@ -182,7 +186,7 @@ class RegistryHealth:
     def patience_s(self, tag: Key, now: float) -> float:
         """Return the time limit for a request's check. It is short if the registry is known to hang."""
         streak = self._streak(tag, now) or self._streak(None, now)
-        return ANSWER_S if streak and streak.is_slow and self.is_down(tag, now) else SILENCE_S
+        return ANSWER_TIMEOUT_S if streak and streak.is_slow and self.is_down(tag, now) else CHECK_TIMEOUT_S
 
     def _streak(self, scope: Key | None, now: float) -> _Streak | None:
         streak = self._streaks.get(scope)

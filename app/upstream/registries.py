@@ -16,11 +16,11 @@ from gevent.pool import Group
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.upstream.health import (
-    ANSWER_S,
-    MEMORY_S,
-    OUTAGE_PAUSE_S,
-    PAUSE_S,
-    SILENCE_S,
+    ANSWER_TIMEOUT_S,
+    CHECK_INTERVAL_S,
+    CHECK_TIMEOUT_S,
+    OUTAGE_CHECK_INTERVAL_S,
+    REFERRAL_TTL_S,
     Referral,
     RegistryHealth,
 )
@@ -29,7 +29,7 @@ from app.upstream.result import CheckResult
 log = structlog.get_logger()
 
 #: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
-_HOLD_S = 27.0
+_TAG_HOLD_TIMEOUT_S = 27.0
 #: A registry that a check can't judge may only be slow for this long. containerd 2 waits 30 s for a response.
 _RESOLVE_TIMEOUT_S = 35.0
 #: Maximum number of registries, and of digests that the deadline asks about.
@@ -123,7 +123,7 @@ class Registries:
     def last_check(self, key: Key) -> CheckResult | None:
         """Return the result of the check after the last failed attempt, unless the name has got a digest since."""
         health, now = self._of(key), self.clock()
-        return health.causes.get(key) if now - health.unanswered_at(now) < MEMORY_S else None
+        return health.causes.get(key) if now - health.unanswered_at(now) < REFERRAL_TTL_S else None
 
     def gives_no_digest(self, tag: Key) -> bool:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
@@ -137,17 +137,17 @@ class Registries:
 
     def is_down(self, tag: Key) -> bool:
         """Return whether the registry is down for this tag. While that is not decided, wait for up to 27 s."""
-        health, ends = self._of(tag), self.clock() + _HOLD_S
+        health, ends = self._of(tag), self.clock() + _TAG_HOLD_TIMEOUT_S
         if not self.is_suspect(tag):
             return False
-        while (left_s := ends - self.clock()) >= ANSWER_S:
+        while (left_s := ends - self.clock()) >= ANSWER_TIMEOUT_S:
             was_down = health.is_down(tag, self.clock())
             result = self._check(health, tag, min(left_s, health.patience_s(tag, self.clock())))
             if not (result.is_failure and self.is_suspect(tag)):  # the pull that looked failed may have been slow
                 return False
             if was_down:
                 return health.is_down(tag, self.clock())
-            gevent.sleep(0.0 if health.is_down(tag, self.clock()) else PAUSE_S)
+            gevent.sleep(0.0 if health.is_down(tag, self.clock()) else CHECK_INTERVAL_S)
         return False
 
     def has_failed(self, key: Key) -> bool:
@@ -158,8 +158,8 @@ class Registries:
         """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check.
 
         A check of a distant registry takes a second, which a small pull can't spare. Until it ends, the pull's own tag
-        counts, if the registry has just resolved it. If no check is possible, the tag counts for `MEMORY_S`. Finished
-        pulls never show that a registry is up: an outage may have begun since.
+        counts, if the registry has just resolved it. If no check is possible, the tag counts for `REFERRAL_TTL_S`.
+        Finished pulls never show that a registry is up: an outage may have begun since.
         """
         health, now = self._of(key), self.clock()
         result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
@@ -167,7 +167,7 @@ class Registries:
             result, until = self._results[key] = CheckResult.UNKNOWN, inf
             self._greenlets.spawn(self._check_content, key)
         if result is CheckResult.UNKNOWN:
-            return health.has_named(key, now, within_s=ANSWER_S if until == inf else MEMORY_S)
+            return health.has_named(key, now, within_s=ANSWER_TIMEOUT_S if until == inf else REFERRAL_TTL_S)
         # A check has no credential. The node's last pull shows whether the registry accepts that of the pulls.
         is_accepted = not result.is_refusal and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted
@@ -191,11 +191,13 @@ class Registries:
     def _of(self, key: Key) -> RegistryHealth:
         return self._health.get(key.registry) or RegistryHealth()
 
-    def _check(self, health: RegistryHealth, key: Key, timeout_s: float = SILENCE_S) -> CheckResult:
+    def _check(self, health: RegistryHealth, key: Key, timeout_s: float = CHECK_TIMEOUT_S) -> CheckResult:
         began_at = self.clock()
         result = self.check(key, timeout_s)
         was_down = health.is_down(None, began_at)
-        if result is not CheckResult.SILENT or timeout_s == SILENCE_S:  # a short silence must not keep an outage alive
+        if (
+            result is not CheckResult.SILENT or timeout_s == CHECK_TIMEOUT_S
+        ):  # a short silence must not keep an outage alive
             health.checked(key, result, began_at, self.clock())
         if health.is_down(None, self.clock()) and not was_down:
             log.warning("registry is down", registry=key.registry, key=str(key))
@@ -210,7 +212,7 @@ class Registries:
             result = self._check(health, key)
         finally:
             is_undecided = result.is_failure and not health.is_down(key, self.clock())
-            self._results[key] = result, self.clock() + (PAUSE_S if is_undecided else OUTAGE_PAUSE_S)
+            self._results[key] = result, self.clock() + (CHECK_INTERVAL_S if is_undecided else OUTAGE_CHECK_INTERVAL_S)
 
     def _watch(self, health: RegistryHealth) -> None:
         """Check each tag that gets no answer. Check the last one that failed again, until the registry responds."""
@@ -224,7 +226,7 @@ class Registries:
                 if tag is None:
                     return
                 if due_at > self.clock():
-                    gevent.sleep(min(due_at - self.clock(), PAUSE_S))
+                    gevent.sleep(min(due_at - self.clock(), CHECK_INTERVAL_S))
                 elif (self._check(health, tag) if due_at == again_at else self._inquire(health, tag)).is_failure:
                     failing, again_at = tag, self._again_at(health, tag)
                 elif tag == failing:
@@ -237,10 +239,12 @@ class Registries:
     def _again_at(self, health: RegistryHealth, tag: Key) -> float:
         now = self.clock()
         rivals = sum(each is not health and each.need >= health.need for each in self._watchers)
-        if now - health.unanswered_at(now) >= MEMORY_S or rivals >= _MAX_FOLLOWED:
+        if now - health.unanswered_at(now) >= REFERRAL_TTL_S or rivals >= _MAX_FOLLOWED:
             return inf
         # All nodes see an outage at the same moment, and must not keep asking in step.
-        return now + (self.rng.uniform(0.5, 1.5) * OUTAGE_PAUSE_S if health.is_down(tag, now) else PAUSE_S)
+        return now + (
+            self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S if health.is_down(tag, now) else CHECK_INTERVAL_S
+        )
 
     def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
         """Find out why a pull has got no digest, and record that for the operator."""
@@ -261,14 +265,14 @@ class Registries:
         if referral.result not in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.SILENT):
             return True
         while tag in health.causes and self.clock() < referral.at + _RESOLVE_TIMEOUT_S:
-            gevent.sleep(PAUSE_S)
+            gevent.sleep(CHECK_INTERVAL_S)
         return tag in health.causes
 
 
 def _next_referral(health: RegistryHealth) -> tuple[Key | None, float]:
     """Return the oldest tag that has neither an answer nor a check, and when it needs the check."""
     waiting = ((tag, each) for tag, each in health.referrals.items() if not each.is_answered and each.result is None)
-    return next(((tag, each.at + ANSWER_S) for tag, each in waiting), (None, inf))
+    return next(((tag, each.at + ANSWER_TIMEOUT_S) for tag, each in waiting), (None, inf))
 
 
 def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool) -> bool:
@@ -276,7 +280,7 @@ def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool)
     if digest in referral.manifests or digest in referral.awaited:
         return referral.is_answered or not (referral.result and referral.result.is_refusal)
     # Such a pull is quick. The requested manifests may be those of other tags of the repository.
-    return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_S)
+    return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_TIMEOUT_S)
 
 
 def _problem(referral: Referral) -> str | None:

@@ -25,7 +25,7 @@ from app.pulls.record import TagResolution
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
-from app.upstream.health import ANSWER_S, MEMORY_S
+from app.upstream.health import ANSWER_TIMEOUT_S, REFERRAL_TTL_S
 from app.upstream.hints import download_hint, resolve_hint
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
@@ -34,9 +34,9 @@ log = structlog.get_logger()
 
 #: If containerd requests content that no node has, and the cluster resolved a tag of the same repository at most this
 #: many seconds ago, the tag probably led to this content. The registry may have deleted it.
-_LEADS_TO_S = 60.0
+_RESOLUTION_TTL_S = 60.0
 #: If that tag is fixed, it then counts as a fallback tag for this many seconds.
-_NOT_FIXED_S = 600.0
+_DEAD_END_TTL_S = 600.0
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
 
@@ -131,7 +131,7 @@ class TagRule:
         key = query.key
         if query.begins_pull and containerd >= 2 and (result := self.registries.last_check(key)):
             return resolve_hint(key.registry, result)
-        if query.start == 0 and ANSWER_S <= self.clock() - self._left_at.get(key, -inf) < MEMORY_S:
+        if query.start == 0 and ANSWER_TIMEOUT_S <= self.clock() - self._left_at.get(key, -inf) < REFERRAL_TTL_S:
             return download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
         return None
 
@@ -148,7 +148,7 @@ class TagRule:
             return
         self._left_at[key] = self.clock()
         tag, at = self._resolved.get((key.registry, key.repository), (key, -inf))
-        if abs(self.clock() - at) < _LEADS_TO_S:
+        if abs(self.clock() - at) < _RESOLUTION_TTL_S:
             self._dead_ends[tag] = self.clock()
 
     def recorded(self, tag: Key, image: Image) -> None:
@@ -167,7 +167,7 @@ class TagRule:
             self.registries.may_have_ended(parse_image_name(name))
 
     def _is_fixed(self, tag: Key) -> bool:
-        is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _NOT_FIXED_S  # the clock may be set back
+        is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S  # the clock may be set back
         return bool(self.fixed.search(tag.image_name)) and not is_dead_end
 
     def _falls_back(self, tag: Key) -> bool:

@@ -24,7 +24,7 @@ from gevent.server import StreamServer
 
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.directory import antientropy
-from app.directory.announcer import REFRESH_S, OwnFilter
+from app.directory.announcer import REFRESH_INTERVAL_S, OwnFilter
 from app.directory.antientropy import COMPARE, FILTERS
 from app.directory.versions import (
     REFRESH_TOPIC,
@@ -85,9 +85,9 @@ class Crowd:
         self._copies, self._urgent = LAN.retransmit_limit(size + 1), LAN.urgent_limit(size + 1)
         self._push_pull_s = LAN.push_pull_interval_s * LAN.push_pull_scale(size + 1)
         self._seqs, self._ltime = count(1), 1
-        # The mean time until any member of the cluster refreshes its filter. A member does so only after `REFRESH_S`
-        # without a new image, and new images follow a Poisson process.
-        self._sign_every_s = image_every_s * math.expm1(REFRESH_S / (image_every_s * size))
+        # The mean time until any member of the cluster refreshes its filter. A member does so only after
+        # `REFRESH_INTERVAL_S` without a new image, and new images follow a Poisson process.
+        self._sign_every_s = image_every_s * math.expm1(REFRESH_INTERVAL_S / (image_every_s * size))
         self._riders: deque[bytes] = deque()
         self.packets = self.messages = 0
         self._greenlets = Group()

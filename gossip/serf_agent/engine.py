@@ -32,10 +32,10 @@ from gossip.wire.fields import Fields, get, uint32
 LISTING_INTERVAL_S = 30.0
 #: The list is also requested when members change, but only after a pause: nine times as long as the last request took,
 #: and at most this long.
-_MAX_PAUSE_S = 2.0
+_MAX_LISTING_DELAY_S = 2.0
 #: Shortest and longest time between two attempts to reach a lost agent. The time doubles after each attempt, with
 #: random jitter.
-RETRY_S = (0.2, 5.0)
+RECONNECT_DELAYS_S = (0.2, 5.0)
 #: Limit for broadcasts that wait for the agent, also while it is unreachable. More are dropped.
 _MAX_WAITING = 1024
 #: Maximum number of own broadcasts that the node still expects back from the agent. Some never come back, because the
@@ -209,7 +209,7 @@ class SerfAgentEngine:
                 try:
                     self._tell(self._members.reconcile(self._list(connection)))
                     # limit the requests: a list of thousands of members takes long, and many may join at the same time
-                    gevent.sleep(min(_MAX_PAUSE_S, 9 * (time.monotonic() - began)))
+                    gevent.sleep(min(_MAX_LISTING_DELAY_S, 9 * (time.monotonic() - began)))
                     continue
                 except GossipError as error:
                     connection.fail(str(error))
@@ -218,7 +218,7 @@ class SerfAgentEngine:
             self._reconnect()
 
     def _reconnect(self) -> None:
-        wait_s, longest_s = RETRY_S
+        wait_s, longest_s = RECONNECT_DELAYS_S
         logged = ""
         while True:
             gevent.sleep(wait_s * self._rng.uniform(0.5, 1.0))

@@ -92,7 +92,7 @@ class Notice:
 Effect = SendDatagram | OpenStream | WriteStream | CloseStream | Report | Finished | Notice
 
 #: Each kind of warning is logged at most once in this time. Other nodes can cause warnings, and must not flood the log.
-QUIET_S = 1.0
+WARNING_INTERVAL_S = 1.0
 
 
 class Outbox:
@@ -112,12 +112,12 @@ class Outbox:
         return drained
 
     def warn(self, event: str, now: float, **fields: str | int | float) -> None:
-        """Log a warning, at most once in `QUIET_S`. The next warning contains the number of suppressed ones."""
+        """Log a warning, at most once in `WARNING_INTERVAL_S`. The next one has the number of suppressed ones."""
         until, suppressed = self._quiet.get(event, (now, 0))
         if now < until:
             self._quiet[event] = until, suppressed + 1
             return
-        self._quiet[event] = now + QUIET_S, 0
+        self._quiet[event] = now + WARNING_INTERVAL_S, 0
         if suppressed:
             fields["suppressed"] = suppressed
         self.put(Notice("warning", event, tuple(fields.items())))

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from app.server.worker import DRAIN_S
+from app.server.worker import DRAIN_TIMEOUT_S
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import NODE_PORT, SERF
 
@@ -131,7 +131,7 @@ def test_updates(render, values, strategy):
 
 def test_grace_period(render):
     """The pod's grace period is ten seconds longer than the time that running requests get."""
-    assert pod(render)[0]["terminationGracePeriodSeconds"] == DRAIN_S + 10
+    assert pod(render)[0]["terminationGracePeriodSeconds"] == DRAIN_TIMEOUT_S + 10
 
 
 def test_node_port(render):

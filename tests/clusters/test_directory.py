@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from app.directory.announcer import SUPPRESS_HOLDERS
-from app.directory.antientropy import SETTLE_S
+from app.directory.antientropy import FIRST_SYNC_DELAY_S
 from app.telemetry.metrics import total
 from tests.clusters.directory_cluster import DirectoryCluster
 
@@ -59,7 +59,7 @@ def test_new_node_needs_one_request(seed: int) -> None:
     assert cluster.differences() == []
 
     joiner = cluster.add("joiner")
-    cluster.run(SETTLE_S + 2 * cluster.latency_s)
+    cluster.run(FIRST_SYNC_DELAY_S + 2 * cluster.latency_s)
 
     assert joiner.fetches == 1
     assert joiner.protocol.schedule.synchronised

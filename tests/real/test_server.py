@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from app.oci.key import Digest
-from app.server.watchdog import STILL_S
+from app.server.watchdog import WATCHDOG_TIMEOUT_S
 from tests.fake_service import blob_of
 from tests.gossip.loopback import fresh_host
 from tests.http_client import Client
@@ -257,7 +257,7 @@ def _lines(node: Server) -> list[dict[str, Any]]:
 def test_a_blocked_hub_is_killed_only_while_it_serves(server: Callable[..., Server]) -> None:
     """A start or stop may block for long. A worker that blocks with an open port is killed, and the log says why."""
     # On a busy machine the timer can be set late, so the worker that must be killed blocks for much longer.
-    seconds = {"start": STILL_S + 2, "leave": 30, "stop": STILL_S + 2}
+    seconds = {"start": WATCHDOG_TIMEOUT_S + 2, "leave": 30, "stop": WATCHDOG_TIMEOUT_S + 2}
     nodes = {step: server(blocks_in=step, block_s=block_s, drain_s=40) for step, block_s in seconds.items()}
     for node in nodes.values():
         node.start()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from app.server.watchdog import STILL_S
+from app.server.watchdog import WATCHDOG_TIMEOUT_S
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
 from tests.real.lab.node import Node
@@ -151,7 +151,7 @@ def test_a_slow_disk(lab: Lab, in_hub: bool):
             answer = pool.submit(node.rykte.registry, "GET", path)
             eventually(lambda: waiting_threads(worker), 20, "the worker waits for the disk")
             if in_hub:
-                time.sleep(STILL_S + 2)
+                time.sleep(WATCHDOG_TIMEOUT_S + 2)
                 eventually(lambda: worker in waiting_threads(worker), 10, "the hub still waits for the disk")
             else:
                 assert node.rykte.registry("HEAD", path).status == 200

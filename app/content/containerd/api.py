@@ -39,15 +39,15 @@ from app.oci.key import Digest
 
 # While gRPC waits for a stream, it wakes up at this interval, only so that Python can handle signals. By default, that
 # wakes the process ten times a second, more often than everything else together on an idle node.
-_WAIT_S = 30.0
-_CALL_S = 5.0
-_LIST_S = 60.0
+_SIGNAL_INTERVAL_S = 30.0
+_GRPC_TIMEOUT_S = 5.0
+_GRPC_LIST_TIMEOUT_S = 60.0
 # After this time, and then less and less often, `try_pull` looks whether its pull has begun to download.
-_FIRST_LOOK_S = 0.05
+_MIN_PULL_POLL_INTERVAL_S = 0.05
 # Each waiting call takes one of the ten threads of gevent's pool, which the verifier and DNS look-ups need too.
 _PARALLEL_CALLS = 8
 # containerd sends a few MiB in one message. Larger requests would only use more memory here.
-_MAX_READ = 4 << 20
+_MAX_READ_BYTES = 4 << 20
 _OPTIONS = [
     ("grpc.max_receive_message_length", 64 << 20),  # the list of 20,000 images is one message of more than 4 MiB
     ("grpc.initial_reconnect_backoff_ms", 200),
@@ -101,9 +101,9 @@ def prepare_grpc() -> None:
     assert hasattr(grpc._common, "MAXIMUM_WAIT_TIMEOUT"), (
         "this grpcio has renamed its wait interval: look at grpc/_common.py"
     )
-    if grpc._common.MAXIMUM_WAIT_TIMEOUT != _WAIT_S:
+    if grpc._common.MAXIMUM_WAIT_TIMEOUT != _SIGNAL_INTERVAL_S:
         grpc.experimental.gevent.init_gevent()
-        grpc._common.MAXIMUM_WAIT_TIMEOUT = _WAIT_S
+        grpc._common.MAXIMUM_WAIT_TIMEOUT = _SIGNAL_INTERVAL_S
 
 
 class ContainerdApi:
@@ -162,7 +162,7 @@ class ContainerdApi:
 
     def images(self) -> list[Image]:
         """Return all images with a valid target, except for the names that CRI gives to image ids (`sha256:…`)."""
-        reply = self._call("images.v1.Images/List", Empty(), pb.ListImagesResponse, _LIST_S)
+        reply = self._call("images.v1.Images/List", Empty(), pb.ListImagesResponse, _GRPC_LIST_TIMEOUT_S)
         images = map(to_image, reply.images)
         return [image for image in images if image is not None and not is_image_id(image.name)]
 
@@ -236,7 +236,7 @@ class ContainerdApi:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
         with suppress(StoreUnavailable):  # the lease exists if an earlier call was interrupted
             self._call("leases.v1.Leases/Create", StringValue(value=_LEASE), Empty)
-        self._call("leases.v1.Leases/Delete", pb.DeleteLeaseRequest(id=_LEASE, sync=True), Empty, _LIST_S)
+        self._call("leases.v1.Leases/Delete", pb.DeleteLeaseRequest(id=_LEASE, sync=True), Empty, _GRPC_LIST_TIMEOUT_S)
 
     def read(self, digest: Digest, count: int, offset: int) -> bytes:
         """Return exactly `count` bytes. The range must be within the blob. Raises `NotFound`."""
@@ -298,7 +298,7 @@ class ContainerdApi:
                 response_deserializer=Empty.FromString,
             ).future(request, timeout=timeout_s, metadata=self._metadata)
             try:
-                pause_s = _FIRST_LOOK_S
+                pause_s = _MIN_PULL_POLL_INTERVAL_S
                 while not _has_ended(call, pause_s) and not self._has_ingest(name.rpartition("@")[2]):
                     pause_s *= 1.5
             except grpc.RpcError:
@@ -334,7 +334,13 @@ class ContainerdApi:
         raise StoreUnavailable(f"containerd at {self._socket_path} ended the event stream")
 
     def _call(
-        self, method: str, request: Message, reply: type[Reply], timeout_s: float = _CALL_S, *, wait: bool = False
+        self,
+        method: str,
+        request: Message,
+        reply: type[Reply],
+        timeout_s: float = _GRPC_TIMEOUT_S,
+        *,
+        wait: bool = False,
     ) -> Reply:
         """Call a method of containerd's API, or of another API if `method` has a leading slash. Raises `StoreError`."""
         call = self._channel.unary_unary(
@@ -352,7 +358,7 @@ class ContainerdApi:
             response_deserializer=reply.FromString,
         )
         with self._calls, self._translated():
-            yield from call(request, timeout=_LIST_S, metadata=self._metadata)
+            yield from call(request, timeout=_GRPC_LIST_TIMEOUT_S, metadata=self._metadata)
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
@@ -377,7 +383,7 @@ class ContainerdApi:
     def _check_socket(self) -> None:
         """Raise `StoreUnavailable` with the reason if the socket can't be reached. gRPC does not report the reason."""
         with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(_CALL_S)
+            probe.settimeout(_GRPC_TIMEOUT_S)
             try:
                 probe.connect(str(self._socket_path))
             except OSError as error:
@@ -398,7 +404,7 @@ class RemoteBlob:
         return None
 
     def pread(self, count: int, offset: int) -> bytes:
-        count = min(count, self.size - offset, _MAX_READ)
+        count = min(count, self.size - offset, _MAX_READ_BYTES)
         if count <= 0:
             return b""
         try:

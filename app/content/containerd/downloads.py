@@ -21,7 +21,7 @@ _MAX_INGESTS = 1_000  # each pull has three at a time
 _MAX_REF_BYTES = 4_096
 # A download's directory exists a moment before its `ref`: usually 1 ms, but 47 ms were measured on a busy machine.
 # After these tries, it is only looked for when something else changes, or a download is searched.
-_REF_PAUSE_S = 0.002
+_REF_POLL_INTERVAL_S = 0.002
 _REF_TRIES = 50
 # A `ref` ends with a text like `layer-sha256:<hex>` during a pull, and `tar-blobs/sha256/<hex>` during an import.
 _DIGEST_AT_END = re.compile(r"([a-z0-9]+)[:/]([0-9a-f]+)\Z")
@@ -72,7 +72,7 @@ class Downloads:
                 (self._digests if is_shared else self._others)[directory] = digest
                 if is_shared and _PULL.search(ref):
                     self._pulled.add(directory)
-        return _REF_PAUSE_S if any(self._unread.values()) else None
+        return _REF_POLL_INTERVAL_S if any(self._unread.values()) else None
 
     def ended(self, directory: Path) -> None:
         """Remove a download that was cancelled or committed. Committed content is in its final place by then."""

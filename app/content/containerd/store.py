@@ -41,28 +41,29 @@ DEFAULT_ROOT = Path("/var/lib/containerd/io.containerd.content.v1.content")
 # If blobs have no file in the content root, the store tries to read up to this many of them through containerd. If one
 # can be read, the directory is not containerd's.
 _SAMPLES = 10
-_CONNECT_S = 5.0
-_RECONNECT_S = 0.3
-_AFTER_ERROR_S = 10.0  # pause after an unexpected error. If it persists, its tracebacks must not fill the log
-_LISTING_PERIOD_S = 180.0
-_LISTING_PERIOD_UNWATCHED_S = 10.0
+_GRPC_CONNECT_TIMEOUT_S = 5.0
+_RECONNECT_INTERVAL_S = 0.3
+_ERROR_DELAY_S = 10.0  # pause after an unexpected error. If it persists, its tracebacks must not fill the log
+_CONTENT_LISTING_INTERVAL_S = 180.0
+_UNWATCHED_LISTING_INTERVAL_S = 10.0
 # Pause between the first two listings after a new connection. The first one can miss changes, since containerd's events
 # begin a moment after the subscription. Also, the first blob on a new node can arrive before its directory is watched,
 # and before containerd lists it.
-_SECOND_LISTING_S = 1.5
-_SOON_S = 1.0  # delay of a listing when it is not enough to look up single blobs
-_WATCH_AGAIN_S = 60.0
+_SECOND_LISTING_DELAY_S = 1.5
+_LISTING_DELAY_S = 1.0  # delay of a listing when it is not enough to look up single blobs
+_WATCH_RETRY_INTERVAL_S = 60.0
 # A blob's file is in place before containerd's database has its record: 3 to 11 ms, or up to 40 ms during a pull
 # (measured with containerd 1.6 and 2.3). So a lookup that fails is repeated after these pauses. A file that stays
 # unknown belongs to another namespace.
 _LOOKUP_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
 # For the same reason, a listing does not remove a download that ended less than this long ago. A busy disk can delay
 # the record by seconds.
-_RECORDED_S = 30.0
+_RECORD_TIMEOUT_S = 30.0
 # The pauses between requests for the labels of a finished download. The short ones are left out, because each request
 # takes time from other greenlets while many layers arrive. For manifests, some short pauses remain: a manifest is
 # served only when its labels are known, and other nodes that pull the same new image wait for it.
-_LABEL_PAUSES_S, _MANIFEST_PAUSES_S = _LOOKUP_PAUSES_S[6:], _LOOKUP_PAUSES_S[3:]
+_LABEL_PAUSES_S = _LOOKUP_PAUSES_S[6:]
+_MANIFEST_PAUSES_S = _LOOKUP_PAUSES_S[3:]  # with the short pauses
 # A download up to this size gets no lookup, which takes more CPU time than hashing it when a peer asks for it. The
 # event of its image tells its repository, and the next listing its labels.
 _LISTED_LATER_BYTES = 1024 * 1024
@@ -168,14 +169,14 @@ class ContainerdStore(ContentStore):
                     log.warning("can't follow the changes in containerd, trying again", problem=str(error))
                 self.problem = str(error)
             except Exception:
-                log.exception("following containerd failed", loop=name, retry_in_s=_AFTER_ERROR_S)
+                log.exception("following containerd failed", loop=name, retry_in_s=_ERROR_DELAY_S)
                 self.problem = f"following containerd failed ({name}); the log has the traceback"
-                gevent.sleep(_AFTER_ERROR_S)
-            gevent.sleep(_RECONNECT_S)
+                gevent.sleep(_ERROR_DELAY_S)
+            gevent.sleep(_RECONNECT_INTERVAL_S)
 
     def _follow(self) -> None:
         """Process the events of one connection. Raises `StoreUnavailable` when it breaks."""
-        version = self._api.version(_CONNECT_S)
+        version = self._api.version(_GRPC_CONNECT_TIMEOUT_S)
         self._find_root()
         with self._api.changed_images(self.changed_elsewhere) as names:
             log.info("connected to containerd", version=version)
@@ -190,7 +191,9 @@ class ContainerdStore(ContentStore):
     def _look_up_image(self, name: str) -> None:
         """Look up an image after an event. Events are processed in order, so that a later deletion is not undone."""
         if not self._is_watched:
-            self._list_by(_SOON_S)  # only a listing shows the image's new layers, or that its blobs are deleted
+            self._list_by(
+                _LISTING_DELAY_S
+            )  # only a listing shows the image's new layers, or that its blobs are deleted
         try:
             image = self._api.image(name)
         except NotFound:
@@ -204,7 +207,7 @@ class ContainerdStore(ContentStore):
             if self.holds(missing.digest, missing.size):
                 self._look_up(missing.digest)
             elif missing.digest == image.target.digest:  # containerd has this manifest, but its file is not here
-                self._list_by(_SOON_S)  # the listing notices if the content root has moved
+                self._list_by(_LISTING_DELAY_S)  # the listing notices if the content root has moved
 
     # -- content root ---------------------------------------------------------
 
@@ -273,19 +276,19 @@ class ContainerdStore(ContentStore):
             self._listing_moved.clear()
             self._listing_moved.wait(wait_s if self._is_connected else None)
         is_new, self._is_new = self._is_new, False
-        self._listing_at = time.monotonic() + _LISTING_PERIOD_S
+        self._listing_at = time.monotonic() + _CONTENT_LISTING_INTERVAL_S
         try:
             self._list()
         except StoreError:
             self._metrics.store_listings.labels("failed").inc()
-            self._list_by(_RECONNECT_S)
+            self._list_by(_RECONNECT_INTERVAL_S)
             raise
         self._metrics.store_listings.labels("ok").inc()
         if self._is_connected:
             self.problem = None
         self.listed.set()
-        period_s = _LISTING_PERIOD_S if self._is_watched else _LISTING_PERIOD_UNWATCHED_S
-        self._list_by(_SECOND_LISTING_S if is_new else period_s)
+        period_s = _CONTENT_LISTING_INTERVAL_S if self._is_watched else _UNWATCHED_LISTING_INTERVAL_S
+        self._list_by(_SECOND_LISTING_DELAY_S if is_new else period_s)
 
     def _list(self) -> None:
         if self._files is None:
@@ -293,7 +296,7 @@ class ContainerdStore(ContentStore):
         with suppress(StoreError):  # there is no CRI plugin, or it is still starting
             self.remote_snapshotter = self._api.remote_snapshotter()
         self.inventory.begin_listing()
-        recent = time.monotonic() - _RECORDED_S
+        recent = time.monotonic() - _RECORD_TIMEOUT_S
         # List images first, so that blobs of listed images are only missing if they were deleted.
         images = self._api.images()
         targets, loose = {image.target.digest for image in images}, count()
@@ -358,7 +361,7 @@ class ContainerdStore(ContentStore):
         except StoreUnavailable as error:
             if files.root.is_dir():  # if it is missing, containerd creates it with the first blob
                 log.warning("can't watch the content root, listing it regularly instead", reason=str(error))
-                gevent.sleep(_WATCH_AGAIN_S)
+                gevent.sleep(_WATCH_RETRY_INTERVAL_S)
             return
         self._is_watched = True
         try:
@@ -374,7 +377,7 @@ class ContainerdStore(ContentStore):
         finally:
             self._is_watched = False
             self._downloads.forget()
-            self._list_by(_SOON_S)
+            self._list_by(_LISTING_DELAY_S)
             watch.close()
 
     def _look_again(self, files: BlobFiles) -> None:
@@ -411,7 +414,7 @@ class ContainerdStore(ContentStore):
     def _look_up(self, digest: Digest, pauses_s: Iterable[float] = _LOOKUP_PAUSES_S) -> None:
         """Ask containerd about a new file, in the background."""
         if len(self._lookups) >= _MAX_LOOKUPS:
-            self._list_by(_SOON_S)
+            self._list_by(_LISTING_DELAY_S)
         elif digest not in self._lookups:
             self._lookups[digest] = list(pauses_s)
             self._greenlets.spawn(self._ask_until_known, digest, self._lookups[digest])
@@ -428,7 +431,7 @@ class ContainerdStore(ContentStore):
                         content = self._api.content(digest)
                     except StoreError:
                         if not pauses_s:  # the record may only be late
-                            self._list_by(_RECORDED_S)
+                            self._list_by(_RECORD_TIMEOUT_S)
                         continue
                 if self._lookups.get(digest) is not pauses_s:
                     return

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.access.access import Access, containerd_token, http_key
-from app.access.key_file import MAX_BYTES, KeyFile, KeyFileError, parse_keys, read_http_keys
+from app.access.key_file import MAX_KEY_FILE_BYTES, KeyFile, KeyFileError, parse_keys, read_http_keys
 from gossip.wire.keyring import MAX_KEYS, ClusterKey
 from tests.mounted_secret import MountedSecret
 
@@ -107,7 +107,7 @@ def test_http_keys_follow_the_file(tmp_path: Path) -> None:
         (None, "can't be read.*No such file.*rykte keygen"),
         (b"", "has no key"),
         (b"\n\xff\xfe\n", "line 2: a key is written in base64"),
-        (b"#" * (MAX_BYTES + 1), "more than 16384 bytes"),
+        (b"#" * (MAX_KEY_FILE_BYTES + 1), "more than 16384 bytes"),
     ],
 )
 def test_a_bad_file_at_the_start(tmp_path: Path, content: bytes | None, complaint: str) -> None:

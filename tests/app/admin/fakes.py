@@ -12,7 +12,7 @@ from app import __version__
 from app.admin.api import Api
 from app.admin.documents import PartInfo, PullInfo, Sample, SegmentInfo, Traffic
 from app.admin.explain import Explainer
-from app.admin.reports import STEP_S, HeldImage, ImagesReport, StateReport
+from app.admin.reports import TRAFFIC_INTERVAL_S, HeldImage, ImagesReport, StateReport
 from app.admin.status import NodeStatus
 from app.admin.views import create_admin
 from app.config.config import Config
@@ -196,11 +196,13 @@ def fake_cluster(
         image = held_image(f"registry.example/team-{number % 40}/app-{number}:1.{number % 7}", rng.randint(5, 900) * MB)
         for mirror in rng.sample(mirrors, min(nodes, rng.randint(1, 10))):
             mirror.images.append(image)
-    at = int(time.time()) // STEP_S * STEP_S
+    at = int(time.time()) // TRAFFIC_INTERVAL_S * TRAFFIC_INTERVAL_S
     for number, mirror in enumerate(mirrors):
         parent = mirrors[(number - 1) // 3].name if number else None
         steps = sorted(rng.sample(range(1, 300), 20), reverse=True)
-        history = [Sample(at - STEP_S * step, rng.randint(1, 90) * MB, rng.randint(0, 12) * MB) for step in steps]
+        history = [
+            Sample(at - TRAFFIC_INTERVAL_S * step, rng.randint(1, 90) * MB, rng.randint(0, 12) * MB) for step in steps
+        ]
         got = sum(each.from_peers for each in history), sum(each.from_registries for each in history)
         rollout = fake_pull(mirror.name, "registry.example/shop/web:2.0", 0.8 - 0.5 * number / nodes, parent)
         mirror.state = StateReport(

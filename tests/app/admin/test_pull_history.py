@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from app.admin.documents import Traffic, to_json
-from app.admin.pull_history import HOUR_S, MAX_BYTES, Details, Hour, PullHistories, PullHistory
+from app.admin.pull_history import HOUR_S, MAX_HISTORY_BYTES, Details, Hour, PullHistories, PullHistory
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from gossip.membership import Member
@@ -69,7 +69,7 @@ def test_large_pulls_lose_their_parts() -> None:
     bench.books.write(0, [Hour(at, Traffic.of(*[2**53] * 5)) for at in range(30)], Details([], pulls), is_pulling=False)
     bench.books.send()
     body = bench.sent[0][1]
-    assert (len(body) <= MAX_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
+    assert (len(body) <= MAX_HISTORY_BYTES, b'"app-0"' in body, b'"app-19"' in body) == (True, True, True)
 
 
 def test_the_latest_version_of_an_ended_run_counts_for_a_day() -> None:

@@ -6,7 +6,7 @@ from app.admin.bounds import read_document
 from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import Sample, to_json
 from app.admin.pull_history import PullHistories
-from app.admin.reports import HISTORY_S, ImagesReport, Reports, StateReport
+from app.admin.reports import TRAFFIC_TTL_S, ImagesReport, Reports, StateReport
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
@@ -79,7 +79,7 @@ def test_history() -> None:
         bench.scene.metrics.registry_bytes.inc(registry)
         bench.clock.now += bench.reports.sample() + 0.25
     assert bench.reports.report(0, True).history == [Sample(10_000, 100, 1), Sample(10_010, 0, 30)]
-    bench.clock.now = 10_005 + HISTORY_S
+    bench.clock.now = 10_005 + TRAFFIC_TTL_S
     assert bench.reports.report(0, True).history == [Sample(10_010, 0, 30)]
 
 

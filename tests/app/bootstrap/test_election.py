@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from app.bootstrap.election import LEASE_S, RETRY_S, Election, ForeignLease, holder_address
+from app.bootstrap.election import ELECTION_INTERVAL_S, LEASE_DURATION_S, Election, ForeignLease, holder_address
 from app.net.address import Address
 from tests.fake_kubernetes import FakeKubernetes
 
@@ -76,7 +76,7 @@ class _World:
             else:
                 contender.read(self.now)
                 self._writes.append((self.now + self._rng.uniform(0.0, 1.0), contender))
-                contender.due = self.now + RETRY_S * self._rng.uniform(0.8, 1.0) + 1.0
+                contender.due = self.now + ELECTION_INTERVAL_S * self._rng.uniform(0.8, 1.0) + 1.0
         self.now = end
 
     def leaders(self) -> list[_Contender]:
@@ -123,7 +123,7 @@ def test_two_writes_at_the_same_time(server: FakeKubernetes) -> None:
     for each in (one, two):
         each.read(0.0)
     assert (one.write(), two.write()) == (201, 409)
-    for now in range(1, LEASE_S + 2, 2):
+    for now in range(1, LEASE_DURATION_S + 2, 2):
         for each in (two, three):
             each.read(float(now))
     assert (three.write(), two.write()) == (200, 409)

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.directory.announcer import (
+    BATCH_DELAY_S,
     BURST,
     ENOUGH_HOLDERS,
-    FOLLOW_S,
-    KEEP_S,
-    MAX_WAITING,
+    MAX_QUEUED_KEYS,
+    QUEUED_KEY_TTL_S,
     REBUILD_DELAY_S,
     REBUILD_INTERVAL_S,
-    REFRESH_S,
+    REFRESH_INTERVAL_S,
     SUPPRESS_HOLDERS,
     Announcer,
     OwnFilter,
@@ -165,10 +165,10 @@ def test_a_refresh_covers_no_revisions() -> None:
 def test_every_broadcast_delays_the_refresh() -> None:
     """A refresh is due nine minutes after the last broadcast, or up to 5 % earlier."""
     bench = Bench()
-    assert REFRESH_S / 2 <= bench.announcer.next_deadline() <= REFRESH_S
+    assert REFRESH_INTERVAL_S / 2 <= bench.announcer.next_deadline() <= REFRESH_INTERVAL_S
     bench.add(range(1), now=200.0)
     bench.due(200.0)
-    assert 200.0 + 0.95 * REFRESH_S <= bench.announcer.next_deadline() <= 200.0 + REFRESH_S
+    assert 200.0 + 0.95 * REFRESH_INTERVAL_S <= bench.announcer.next_deadline() <= 200.0 + REFRESH_INTERVAL_S
 
 
 @pytest.mark.parametrize(("members", "seconds"), [(1, 0.005), (50, 0.005), (525, 0.1275), (1000, 0.25), (5000, 0.25)])
@@ -210,22 +210,22 @@ def test_keys_with_enough_holders_wait() -> None:
     """If enough other nodes have a key, it is not urgent. It is sent together with the next urgent key."""
     bench = Bench(members=10)
     bench.add(range(1), now=5.0, holders=ENOUGH_HOLDERS)
-    assert bench.announcer.next_deadline() == 5.0 + FOLLOW_S
+    assert bench.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
     bench.add(range(1, 2), now=6.0, holders=ENOUGH_HOLDERS + 1)
-    assert bench.announcer.next_deadline() == 5.0 + FOLLOW_S
+    assert bench.announcer.next_deadline() == 5.0 + BATCH_DELAY_S
     bench.add(range(2, 3), now=6.5, holders=ENOUGH_HOLDERS - 1)
     assert bench.announcer.next_deadline() == 6.5
     assert [told.keys for told in bench.due(6.5)] == [(0, 1, 2)]
 
 
 def test_new_keys_wait_while_the_cluster_is_busy() -> None:
-    """While the others send 20 or more deltas per second, even keys without other holders wait for `FOLLOW_S`."""
+    """While the others send 20 or more deltas per second, even keys without other holders wait for `BATCH_DELAY_S`."""
     bench = Bench(members=100)
     for _ in range(30):
         bench.announcer.heard(5.0)
     bench.add(range(1), now=5.1)
-    assert bench.announcer.next_deadline() == 5.1 + FOLLOW_S
-    bench.due(5.1 + FOLLOW_S)
+    assert bench.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
+    bench.due(5.1 + BATCH_DELAY_S)
     bench.add(range(1, 2), now=8.0)
     assert bench.announcer.next_deadline() == 8.0
 
@@ -286,7 +286,7 @@ def test_keys_that_waited_too_long_are_dropped() -> None:
     bench = Bench()
     bench.add(range(1), now=0.0)
     bench.add(range(1, 2), now=1.0)
-    assert [(told.keys, told.since) for told in bench.due(KEEP_S)] == [((1,), 1)]
+    assert [(told.keys, told.since) for told in bench.due(QUEUED_KEY_TTL_S)] == [((1,), 1)]
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=200))
@@ -338,20 +338,20 @@ def test_a_filter_that_is_too_small_gets_a_new_epoch() -> None:
 def test_too_many_new_keys_cause_a_new_epoch() -> None:
     """If very many keys are added at once, a new epoch is announced, because many deltas would cost more."""
     bench = Bench()
-    bench.add(range(MAX_WAITING + 1), now=1.0)
-    assert bench.due(1.001) == [Delta(ORIGIN, 101, 1, MAX_WAITING + 1, MAX_WAITING + 1)]
+    bench.add(range(MAX_QUEUED_KEYS + 1), now=1.0)
+    assert bench.due(1.001) == [Delta(ORIGIN, 101, 1, MAX_QUEUED_KEYS + 1, MAX_QUEUED_KEYS + 1)]
     assert bench.own.filter.log2 == 14
 
 
 def test_a_new_epoch_for_many_keys_begins_only_once_in_a_while() -> None:
     """If the queue is full soon after a new epoch, no other one begins. Anti-entropy transfers the remaining keys."""
     bench = Bench()
-    bench.add(range(MAX_WAITING + 1), now=1.0)
+    bench.add(range(MAX_QUEUED_KEYS + 1), now=1.0)
     bench.due(1.001)
-    bench.add(range(1000, 1001 + MAX_WAITING), now=1.1)
+    bench.add(range(1000, 1001 + MAX_QUEUED_KEYS), now=1.1)
     assert all(told.epoch == 101 and told.keys for told in bench.due(1.2))
 
-    bench.add(range(5000, 5001), now=1.0 + KEEP_S)
+    bench.add(range(5000, 5001), now=1.0 + QUEUED_KEY_TTL_S)
     assert bench.own.epoch == 101
 
 
@@ -380,7 +380,7 @@ def test_a_refresh_is_sent_if_there_is_nothing_else() -> None:
     """If nothing was sent for almost nine minutes, a refresh is sent: a delta without keys."""
     bench = Bench()
     at = bench.announcer.next_deadline()
-    assert at <= REFRESH_S
+    assert at <= REFRESH_INTERVAL_S
     assert bench.due(at) == [Delta(ORIGIN, 100, 1, 0, 0)]
     assert bench.announcer.next_deadline() > at
 

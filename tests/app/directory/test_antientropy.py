@@ -11,11 +11,11 @@ import pytest
 
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import (
-    DIFFERENT_S,
+    FIRST_SYNC_DELAY_S,
     MAX_REQUESTS,
-    RETRY_S,
-    ROUND_S,
-    SETTLE_S,
+    SHORT_SYNC_INTERVAL_S,
+    SYNC_INTERVAL_S,
+    SYNC_RETRY_DELAYS_S,
     SyncReason,
     SyncSchedule,
     answer_compare,
@@ -244,8 +244,8 @@ def joined(peers: Sequence[bytes] = (A,), now: float = 0.0) -> SyncSchedule:
     it = schedule()
     for peer in peers:
         it.peer_joined(peer, len(peers) + 1, now)
-    ask = only(it.due(peers, now + SETTLE_S))
-    it.done(ask.peer, differs=True, now=now + SETTLE_S)
+    ask = only(it.due(peers, now + FIRST_SYNC_DELAY_S))
+    it.done(ask.peer, differs=True, now=now + FIRST_SYNC_DELAY_S)
     return it
 
 
@@ -277,8 +277,8 @@ def test_a_new_node_requests_all_filters_from_one_member() -> None:
     it = schedule()
     for peer in PEERS:
         it.peer_joined(peer, 11, 5.0)
-    assert next_at(it) == 5.0 + SETTLE_S
-    ask = only(it.due(PEERS, 5.0 + SETTLE_S))
+    assert next_at(it) == 5.0 + FIRST_SYNC_DELAY_S
+    ask = only(it.due(PEERS, 5.0 + FIRST_SYNC_DELAY_S))
     assert ask.reason is SyncReason.JOIN
     assert it.due(PEERS, 6.0) == {}
     assert not it.synchronised
@@ -292,15 +292,15 @@ def test_a_new_node_tries_other_members_until_one_responds() -> None:
     it = schedule()
     for peer in PEERS:
         it.peer_joined(peer, 11, 0.0)
-    now, waits, asked = SETTLE_S, [], set()
-    for _ in range(len(RETRY_S) + 2):
+    now, waits, asked = FIRST_SYNC_DELAY_S, [], set()
+    for _ in range(len(SYNC_RETRY_DELAYS_S) + 2):
         ask = only(it.due(PEERS, now))
         assert ask.reason is SyncReason.JOIN
         asked.add(ask.peer)
         it.failed(ask.peer, now)
         waits.append(round(next_at(it) - now, 6))
         now = next_at(it)
-    assert waits == [*RETRY_S, RETRY_S[-1], RETRY_S[-1]]
+    assert waits == [*SYNC_RETRY_DELAYS_S, SYNC_RETRY_DELAYS_S[-1], SYNC_RETRY_DELAYS_S[-1]]
     assert len(asked) > 1
 
 
@@ -323,7 +323,14 @@ def test_a_new_node_tries_all_members_before_it_repeats_one(seed: int) -> None:
 def test_the_interval_of_comparisons() -> None:
     """If a comparison finds a difference, the next one follows 2 s later. Otherwise the interval grows to 10 s."""
     it = joined()
-    for differs, interval in ((True, 2), (False, 4), (False, 8), (False, ROUND_S), (False, ROUND_S), (True, 2)):
+    for differs, interval in (
+        (True, 2),
+        (False, 4),
+        (False, 8),
+        (False, SYNC_INTERVAL_S),
+        (False, SYNC_INTERVAL_S),
+        (True, 2),
+    ):
         now = next_at(it)
         assert it.due([A], now) == {A: SyncReason.ROUND}
         it.done(A, differs, now)
@@ -336,7 +343,7 @@ def test_a_comparison_follows_a_failed_one() -> None:
     now = next_at(it)
     it.due([A], now)
     it.failed(A, now)
-    assert 0.9 * DIFFERENT_S <= next_at(it) - now <= 1.1 * DIFFERENT_S
+    assert 0.9 * SHORT_SYNC_INTERVAL_S <= next_at(it) - now <= 1.1 * SHORT_SYNC_INTERVAL_S
 
 
 def test_comparisons_stop_while_there_is_no_peer() -> None:
@@ -345,7 +352,7 @@ def test_comparisons_stop_while_there_is_no_peer() -> None:
     assert it.due([], next_at(it)) == {}
     assert it.next_deadline() == inf
     it.peer_joined(B, 2, 100.0)
-    assert it.due([B], 100.0 + SETTLE_S) == {B: SyncReason.ROUND}
+    assert it.due([B], 100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.ROUND}
 
 
 @pytest.mark.parametrize(("members", "seconds"), [(3, 0.5), (50, 0.5), (100, 1.0), (500, 5.0), (5000, 15.0)])
@@ -405,12 +412,12 @@ def test_a_failed_fetch_is_repeated_five_times() -> None:
     assert it.due([B], now) == {B: SyncReason.ROUND}  # this comparison never ends, so no other one starts
     it.gap(A, 3, now)
     now, waits = next_at(it), []
-    for _ in range(len(RETRY_S)):
+    for _ in range(len(SYNC_RETRY_DELAYS_S)):
         assert it.due([A], now) == {A: SyncReason.GAP}
         it.failed(A, now)
         waits.append(round(next_at(it) - now, 6))
         now = next_at(it)
-    assert waits == list(RETRY_S)
+    assert waits == list(SYNC_RETRY_DELAYS_S)
     assert it.due([A], now) == {A: SyncReason.GAP}
     it.failed(A, now)
     assert it.next_deadline() == inf
@@ -422,7 +429,7 @@ def test_news_of_a_peer_brings_a_retry_forward() -> None:
     it = joined([A, B])
     assert it.due([B], next_at(it)) == {B: SyncReason.ROUND}
     it.gap(A, 3, 100.0)
-    for _ in range(len(RETRY_S) - 1):
+    for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):
         assert it.due([A], 110.0) == {A: SyncReason.GAP}
         it.failed(A, 100.0)
     assert next_at(it) == 102.0
@@ -453,7 +460,7 @@ def test_each_peer_gets_one_request_at_a_time() -> None:
     it.due([A], 1.0)
     round_at = 1000.0
     assert it.due([A], round_at) == {}
-    assert next_at(it) == round_at + RETRY_S[0]
+    assert next_at(it) == round_at + SYNC_RETRY_DELAYS_S[0]
 
 
 def test_lost_broadcasts_bring_the_next_comparison_forward() -> None:
@@ -474,7 +481,7 @@ def test_a_node_compares_back_after_a_difference() -> None:
     it.peer_differs(B, now)
     it.peer_differs(B, now)
     at = next_at(it)
-    assert now <= at <= now + DIFFERENT_S
+    assert now <= at <= now + SHORT_SYNC_INTERVAL_S
     back = only(it.due([*PEERS, B], at))
     assert back == (B, SyncReason.ROUND)
     it.done(B, differs=True, now=at)
@@ -483,7 +490,7 @@ def test_a_node_compares_back_after_a_difference() -> None:
     assert next_at(it) == before
 
 
-@pytest.mark.parametrize(("took_s", "pause_s"), [(0.5, 4.5), (5.0, ROUND_S)])
+@pytest.mark.parametrize(("took_s", "pause_s"), [(0.5, 4.5), (5.0, SYNC_INTERVAL_S)])
 def test_a_long_comparison_is_followed_by_a_long_pause(took_s: float, pause_s: float) -> None:
     """After a comparison that took long, because thousands of filters had changed, the node rests up to 10 s."""
     it = joined()

@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 from app.directory.bloom import Bloom
-from app.directory.directory import MAX_OPEN_MISSES, MISS_WAIT_S, TTL_S, Directory, MissCause
+from app.directory.directory import FILTER_TTL_S, MAX_OPEN_MISSES, MISS_TIMEOUT_S, Directory, MissCause
 from app.directory.versions import Delta, FilterSnapshot, Version, origin_of
 from gossip.membership import Member, MemberState
 from tests.clusters.directory_cluster import member
@@ -114,9 +114,9 @@ def test_the_filter_of_a_failed_member_is_kept_for_the_ttl() -> None:
     directory = directory_of(A)
     directory.load(whole(A, 1), 100.0)
     directory.fail(replace(A, state=MemberState.FAILED))
-    directory.expire(100.0 + TTL_S - 1)
+    directory.expire(100.0 + FILTER_TTL_S - 1)
     assert origin_of("a") in directory.peers
-    directory.expire(100.0 + TTL_S)
+    directory.expire(100.0 + FILTER_TTL_S)
     assert origin_of("a") not in directory.peers
 
 
@@ -142,14 +142,14 @@ def test_lookups_ignore_a_filter_without_news() -> None:
     """If a living member sends no refresh for ten minutes, its filter is not used until the next refresh."""
     directory = directory_of(A)
     directory.load(whole(A, 1), 0.0)
-    directory.expire(TTL_S - 0.1)
+    directory.expire(FILTER_TTL_S - 0.1)
     assert directory.candidates(1) == [A]
 
-    directory.expire(TTL_S)
+    directory.expire(FILTER_TTL_S)
     assert directory.candidates(1) == []
     assert directory.index.live() == 0
 
-    directory.apply(told(A, 2, 7), TTL_S + 1)
+    directory.apply(told(A, 2, 7), FILTER_TTL_S + 1)
     assert directory.candidates(1) == [A]
     assert directory.index.live() == 1
 
@@ -158,8 +158,8 @@ def test_the_same_filter_from_another_node_is_no_news() -> None:
     """An expired filter is not used again when another node sends the same version of it."""
     directory = directory_of(A)
     directory.load(whole(A, 1), 0.0)
-    directory.expire(TTL_S)
-    assert directory.load(whole(A, 1), TTL_S + 1) is False
+    directory.expire(FILTER_TTL_S)
+    assert directory.load(whole(A, 1), FILTER_TTL_S + 1) is False
     assert directory.candidates(1) == []
 
 
@@ -231,11 +231,11 @@ def test_the_next_epoch_shows_the_cause_of_a_404() -> None:
 
 
 def test_a_404_without_a_new_epoch_is_a_false_positive() -> None:
-    """If no new filter follows a 404 within `MISS_WAIT_S`, the key was a false positive. Repeated 404s count once."""
+    """If no new filter follows a 404 in `MISS_TIMEOUT_S`, the key was a false positive. Repeated 404s count once."""
     directory = missed(1)
-    directory.missed(A, 1, MISS_WAIT_S - 1.0)
-    assert directory.miss_causes(MISS_WAIT_S - 1.0) == []
-    assert directory.miss_causes(MISS_WAIT_S) == [MissCause.FALSE_POSITIVE]
+    directory.missed(A, 1, MISS_TIMEOUT_S - 1.0)
+    assert directory.miss_causes(MISS_TIMEOUT_S - 1.0) == []
+    assert directory.miss_causes(MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
 
 
 def test_a_404_counts_only_if_the_filter_has_the_key() -> None:
@@ -244,13 +244,13 @@ def test_a_404_counts_only_if_the_filter_has_the_key() -> None:
     directory.missed(A, 3, 0.0)
     directory.missed(B, 1, 0.0)
     directory.drop(A)
-    assert directory.miss_causes(MISS_WAIT_S) == []
+    assert directory.miss_causes(MISS_TIMEOUT_S) == []
 
 
 def test_open_misses_are_bounded() -> None:
     """The number of 404s whose cause is not known yet is limited."""
     directory = missed(*range(MAX_OPEN_MISSES + 10))
-    assert len(directory.miss_causes(MISS_WAIT_S)) == MAX_OPEN_MISSES
+    assert len(directory.miss_causes(MISS_TIMEOUT_S)) == MAX_OPEN_MISSES
 
 
 def test_a_sample_prefers_the_own_zone() -> None:

@@ -9,18 +9,18 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.directory import DirectoryError
-from app.directory.announcer import FOLLOW_S, SUPPRESS_HOLDERS
+from app.directory.announcer import BATCH_DELAY_S, SUPPRESS_HOLDERS
 from app.directory.antientropy import (
     COMPARE,
-    DIFFERENT_S,
     FILTERS,
+    FIRST_SYNC_DELAY_S,
     KINDS,
     MAX_REQUESTS,
-    SETTLE_S,
+    SHORT_SYNC_INTERVAL_S,
     encode_compare,
     encode_wanted,
 )
-from app.directory.directory import TTL_S
+from app.directory.directory import FILTER_TTL_S
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import Delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
@@ -71,7 +71,7 @@ class Bench:
 
     def join(self, other: DirectoryProtocol) -> "Bench":
         """Get all filters from `other`, like a new node."""
-        self.after(SETTLE_S)
+        self.after(FIRST_SYNC_DELAY_S)
         (question,) = self.fetches()
         self.answer(question, other)
         return self
@@ -102,7 +102,7 @@ def test_nothing_is_broadcast_without_peers() -> None:
     assert bench.after(1000.0).broadcasts() == []
     newcomer = DirectoryProtocol(A, 7, random.Random(3), Metrics(), 0.0)
     newcomer.joined(HERE, 0.0)
-    newcomer.tick(SETTLE_S)
+    newcomer.tick(FIRST_SYNC_DELAY_S)
     (question,) = [effect for effect in newcomer.effects() if isinstance(effect, DirectoryRequest)]
     answer = b"".join(bench.protocol.answer(question.what, question.body, bench.now))
     list(newcomer.fetched(HERE, question.what, answer, 1.0))
@@ -142,14 +142,14 @@ def test_keys_with_many_holders_are_not_broadcast() -> None:
         bench.protocol.received(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
     bench.protocol.key_added(KEY, bench.now)
     bench.protocol.key_added(KEY + 1, bench.now)
-    assert [told.keys for told in bench.after(FOLLOW_S).broadcasts()] == [(KEY, KEY + 1)]
+    assert [told.keys for told in bench.after(BATCH_DELAY_S).broadcasts()] == [(KEY, KEY + 1)]
 
     bench = Bench(*peers)
     for peer in peers:
         bench.protocol.received(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
     bench.protocol.key_added(KEY, bench.now)
     bench.protocol.key_added(KEY + 1, bench.now)
-    (told,) = bench.after(FOLLOW_S).broadcasts()
+    (told,) = bench.after(BATCH_DELAY_S).broadcasts()
     assert (told.keys, told.since, told.revision) == ((KEY + 1,), 1, 2)
 
 
@@ -161,7 +161,7 @@ def test_a_new_node_gets_all_filters_from_one_member() -> None:
     list(seed.fetched(B, FILTERS, b"".join(other_feed("b", 2).answer(*everything(), 0.0)), 0.0))
 
     bench = Bench(A, B)
-    bench.after(SETTLE_S)
+    bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
     assert question.what == FILTERS
     bench.answer(question, seed)
@@ -173,7 +173,7 @@ def test_a_new_node_gets_all_filters_from_one_member() -> None:
 def test_filters_that_one_member_lacks_are_fetched_from_their_owners() -> None:
     """If the first response to a new node lacks a filter, the node requests it from the filter's owner."""
     bench = Bench(A, B)
-    bench.after(SETTLE_S)
+    bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
     seed = question.member
     missing = B if seed == A else A
@@ -255,7 +255,7 @@ def test_a_node_compares_back_if_the_other_has_newer_filters() -> None:
     assert list(bench.protocol.fetched(A, first.what, b"\x01\x01", bench.now)) == []
     peer.key_added(KEY, bench.now)
     bench.protocol.answer(COMPARE, encode_compare(peer._vector(), peer.own.origin), bench.now)
-    (back,) = bench.after(DIFFERENT_S).fetches()
+    (back,) = bench.after(SHORT_SYNC_INTERVAL_S).fetches()
     assert (back.member, back.what) == (A, COMPARE)
 
 
@@ -274,7 +274,7 @@ def test_a_node_whose_clock_was_set_back_gets_a_later_epoch() -> None:
     earlier.key_added(1, 0.0)
     peer = other_feed("a")
     peer.joined(HERE, 0.0)
-    peer.tick(SETTLE_S)
+    peer.tick(FIRST_SYNC_DELAY_S)
     list(peer.fetched(HERE, FILTERS, b"".join(earlier.answer(*everything(), 0.0)), 0.1))
 
     bench = Bench(A).join(peer)
@@ -287,7 +287,7 @@ def test_a_node_whose_clock_was_set_back_gets_a_later_epoch() -> None:
 def test_an_invalid_response_counts_as_a_failure(answer: bytes) -> None:
     """An invalid response counts as a failed request, which is repeated later."""
     bench = Bench(A)
-    bench.after(SETTLE_S)
+    bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
     with capture_logs() as logs:
         list(bench.protocol.fetched(question.member, question.what, answer, bench.now))
@@ -300,7 +300,7 @@ def test_an_invalid_response_counts_as_a_failure(answer: bytes) -> None:
 def test_a_failed_request_is_repeated() -> None:
     """If a member does not respond yet, the request is repeated."""
     bench = Bench(A)
-    bench.after(SETTLE_S)
+    bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
     bench.protocol.fetch_failed(question.member, bench.now)
     assert bench.counted() == {"rykte_directory_syncs failed": 1}
@@ -336,7 +336,7 @@ def test_members_can_start_and_stop_being_peers() -> None:
     """If a member's tags change, it can become a mirror, or stop being one."""
     bench = Bench(replace(A, tags={}))
     bench.protocol.joined(A, bench.now)
-    assert len(bench.after(SETTLE_S).fetches()) == 1
+    assert len(bench.after(FIRST_SYNC_DELAY_S).fetches()) == 1
     bench.protocol.joined(replace(A, tags={}), bench.now)
     assert not bench.protocol.directory.present
 
@@ -364,7 +364,7 @@ def test_late_broadcast_of_a_failed_member() -> None:
     late = peer.own.broadcast((2,), 1, 1)
     bench.protocol.failed(replace(A, state=MemberState.FAILED))
     bench.protocol.received(encode_delta(late), bench.now)
-    assert A not in [fetch.member for fetch in bench.after(TTL_S).fetches()]
+    assert A not in [fetch.member for fetch in bench.after(FILTER_TTL_S).fetches()]
     assert origin_of(A.name) not in bench.protocol.directory.peers
 
 
@@ -405,7 +405,7 @@ def test_a_removed_key_disappears_from_all_filters() -> None:
 
 
 def test_filters_without_news_expire() -> None:
-    """If no refresh of a filter arrives for `TTL_S`, the filter expires."""
+    """If no refresh of a filter arrives for `FILTER_TTL_S`, the filter expires."""
     bench = Bench(A).join(other_feed("a", KEY))
     while bench.now < 100.0 + 590:
         bench.after(bench.protocol.next_deadline() - bench.now)
@@ -422,7 +422,7 @@ def test_a_peer_whose_refresh_was_lost_is_asked() -> None:
     bench = Bench(A).join(peer)
     joined_at = bench.now
     asked: list[str] = []
-    while bench.now < joined_at + 1.5 * TTL_S:
+    while bench.now < joined_at + 1.5 * FILTER_TTL_S:
         for question in bench.after(1.0).fetches():
             asked.append(question.what)
             bench.answer(question, peer)
@@ -433,7 +433,7 @@ def test_a_peer_whose_refresh_was_lost_is_asked() -> None:
 def test_a_silent_peer_that_does_not_respond_is_given_up() -> None:
     """If the owner of a filter does not respond, the filter expires, and the owner is not asked repeatedly."""
     bench = Bench(A, B).join(other_feed("a", KEY))
-    expires_at = bench.now + TTL_S
+    expires_at = bench.now + FILTER_TTL_S
     asked: list[float] = []
     while bench.now < expires_at + 100.0:
         for question in bench.after(1.0).fetches():
@@ -447,7 +447,7 @@ def test_a_silent_peer_that_does_not_respond_is_given_up() -> None:
 def test_expired_filters_are_fetched_again_after_a_pause() -> None:
     """After a long stall of the node, expired filters are requested again."""
     peer = other_feed("a", KEY)
-    bench = Bench(A).join(peer).after(TTL_S + 50.0)
+    bench = Bench(A).join(peer).after(FILTER_TTL_S + 50.0)
     assert bench.protocol.directory.candidates(KEY) == []
     for _ in range(10):
         for question in bench.fetches():
@@ -503,7 +503,7 @@ def test_a_restart_empties_the_filter_of_a_member() -> None:
     assert bench.protocol.directory.index.count(KEY) == 0
     newer = DirectoryProtocol(again, 200, random.Random(3), Metrics(), 0.0)
     newer.key_added(KEY + 1, 0.0)
-    for question in bench.after(SETTLE_S + 1.0).fetches():
+    for question in bench.after(FIRST_SYNC_DELAY_S + 1.0).fetches():
         bench.answer(question, newer)
     assert (bench.protocol.directory.index.count(KEY), bench.protocol.directory.index.count(KEY + 1)) == (0, 1)
 

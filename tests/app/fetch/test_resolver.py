@@ -37,7 +37,7 @@ def test_known_peers_are_not_asked() -> None:
 
 
 @pytest.mark.parametrize(
-    ("behave", "trouble"),
+    ("behave", "failure"),
     [
         (fake_peers.status(503), SourceFailure.BUSY),
         (fake_peers.status(500), SourceFailure.WRONG),

@@ -9,7 +9,7 @@ import pytest
 
 from app.hosts.files import BACKUP_DIRECTORY, HOSTS_FILE, WATCH_FILE, HostsFiles
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.watch import PAUSE_S, POLL_S, Mark, change_times, watch
+from app.hosts.watch import HOSTS_POLL_INTERVAL_S, REWRITE_INTERVAL_S, Mark, change_times, watch
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'
@@ -146,13 +146,13 @@ def test_a_program_that_always_writes_again(written: Node) -> None:
     with pytest.raises(TestOver):
         written.watch(*[lambda: written.write("reg.test")] * 10)
     waited_s = sum(written.pauses_s[: written.runs[-1]])
-    assert len(written.runs) <= 2 + waited_s / PAUSE_S
+    assert len(written.runs) <= 2 + waited_s / REWRITE_INTERVAL_S
 
 
 def test_writes_nothing_after_remove(written: Node) -> None:
     """The watch ends when `mirror remove` has restored the files."""
     assert written.watch(HostsFiles(written.certs_dir).remove) is None
-    assert written.pauses_s == [POLL_S]
+    assert written.pauses_s == [HOSTS_POLL_INTERVAL_S]
     assert written.runs == [0]
     assert (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text() == GENERATED
 

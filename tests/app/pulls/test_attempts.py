@@ -42,7 +42,7 @@ class Scene(RelayBench):
             connection.sendall(head + body[: self.sent])
         return silent(peer, connection, request)
 
-    def speed(self, _registry: str) -> RegistryRate:
+    def rate(self, _registry: str) -> RegistryRate:
         return RegistryRate(EXPECTED_RATE)
 
     def expected_rate(self, _registry: str) -> float:

@@ -119,7 +119,7 @@ def test_a_layer_without_a_request(scene: PullScene) -> None:
         FallbackReason.UNSEEN,
         10 * MB,
     )
-    assert not scene.pulls.runs
+    assert not scene.pulls.samples
 
 
 def test_another_client_at_the_registry(scene: PullScene) -> None:
@@ -152,7 +152,7 @@ def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers:
         FallbackReason.SNAPSHOTTER,
     ]
     assert pull.seconds(scene.clock()) == pytest.approx(400, abs=1)
-    assert not scene.pulls.runs  # nothing was measured, so the registry's speed stays unknown
+    assert not scene.pulls.samples  # nothing was measured, so the registry's speed stays unknown
 
 
 def test_a_remote_snapshotter_fails(scene: PullScene) -> None:
@@ -271,12 +271,12 @@ def test_a_run(scene: PullScene) -> None:
     """A run lasts from the first request for a layer to the last byte, and knows what the files may not show yet."""
     scene.begin()
     scene.wait(1)
-    assert not scene.pulls.runs
+    assert not scene.pulls.samples
     for layer in (FIRST, SECOND):
         scene.request(layer)
     scene.grow(FIRST, 5 * MB)
     scene.wait(1)
-    run = scene.pulls.runs[REGISTRY]
+    run = scene.pulls.samples[REGISTRY]
     assert (run.received, run.unseen, run.is_over) == (5 * MB, 2 * PIECE_BYTES, False)
     for layer in (FIRST, SECOND):
         scene.commit(layer)

@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from app.peers.messages import MAX_PAUSE_S
-from app.rates.aggregator import REPORT_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
+from app.rates.aggregator import RATE_REPORT_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from tests.fake_clock import FakeClock
 
 MB = 1_000_000
@@ -16,16 +16,20 @@ class Board:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.speeds = RateAggregator(self.clock)
-        self._runs = 0
+        self._samples = 0
 
     def download(self, *speeds: float, seconds: float = 4.0, waiting: int = 0) -> RegistryRate:
         """Let one node for each speed download at the same time. Return the reply to a node that pulls later."""
-        self._runs += 1
-        steps = round(seconds / REPORT_S)
+        self._samples += 1
+        steps = round(seconds / RATE_REPORT_INTERVAL_S)
         for step in range(1, steps + 1):
-            self.clock.now += REPORT_S + 0.001
+            self.clock.now += RATE_REPORT_INTERVAL_S + 0.001
             for node, speed in enumerate(speeds):
-                figures = self._runs, int(speed * step * REPORT_S), int(1000 * step * REPORT_S)
+                figures = (
+                    self._samples,
+                    int(speed * step * RATE_REPORT_INTERVAL_S),
+                    int(1000 * step * RATE_REPORT_INTERVAL_S),
+                )
                 self.speeds.report(RateReport(f"n{node}", "r", *figures, is_downloading=step < steps))
             for node in range(waiting):
                 self.speeds.report(RateReport(f"child{node}", "r"))
@@ -36,18 +40,18 @@ class Board:
 
     def late(self, nodes: int, speed: Callable[[int], float], seconds: float) -> int:
         """Let nodes be late. `speed` returns what each of so many canaries gets. Return the number of canaries."""
-        run_s: dict[int, float] = {}
-        for _ in range(round(seconds / REPORT_S)):
-            self.clock.now += REPORT_S + 0.001
-            run_s = {node: each + REPORT_S for node, each in run_s.items()}
+        sample_s: dict[int, float] = {}
+        for _ in range(round(seconds / RATE_REPORT_INTERVAL_S)):
+            self.clock.now += RATE_REPORT_INTERVAL_S + 0.001
+            sample_s = {node: each + RATE_REPORT_INTERVAL_S for node, each in sample_s.items()}
             for node in range(nodes):
                 report = RateReport(f"late{node}", "r", follows_at=5 * MB)
-                if node in run_s:
-                    figures = 1, int(speed(len(run_s)) * run_s[node]), int(1000 * run_s[node])
+                if node in sample_s:
+                    figures = 1, int(speed(len(sample_s)) * sample_s[node]), int(1000 * sample_s[node])
                     report = RateReport(report.node, "r", *figures, is_downloading=True)
                 if self.speeds.report(report).is_canary:
-                    run_s.setdefault(node, 0.0)
-        return len(run_s)
+                    sample_s.setdefault(node, 0.0)
+        return len(sample_s)
 
 
 @pytest.fixture
@@ -137,7 +141,7 @@ def test_peak_rate() -> None:
 
 
 def test_a_refused_download_is_no_measurement(board: Board) -> None:
-    """A run that ends without bytes is forgotten."""
+    """A sample that ends without bytes is forgotten."""
     assert board.speeds.report(RateReport("n1", "r", 1, 3 * MB, 9000, is_downloading=True)).alone
     assert not board.speeds.report(RateReport("n1", "r", 1, 0, 9000)).alone
 

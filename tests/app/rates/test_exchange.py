@@ -37,13 +37,13 @@ class Cluster:
             raise PeerError("refused", member.name, "is dead")
         return self.nodes[member.name].answer("report", body, "")
 
-    def pull(self, name: str, run: RateSample | None = None) -> int:
+    def pull(self, name: str, sample: RateSample | None = None) -> int:
         """Let a node report twice. Return the speed that it knows then."""
         for _ in range(2):
             self.clock.now += 1
-            self.nodes[name].tell("r", run, 0, is_pulling=True)
+            self.nodes[name].tell("r", sample, 0, is_pulling=True)
             gevent.idle()
-        return self.nodes[name].speed("r").alone
+        return self.nodes[name].rate("r").alone
 
 
 class _View:
@@ -80,9 +80,9 @@ def test_the_aggregator_crashes(cluster: Cluster) -> None:
 
 def test_the_number_of_nodes_expires(cluster: Cluster) -> None:
     """A later pull does not take the nodes of an earlier rollout for its own company."""
-    assert cluster.nodes["c"].speed("r").nodes == 1
+    assert cluster.nodes["c"].rate("r").nodes == 1
     cluster.clock.now += 5
-    assert cluster.nodes["c"].speed("r").nodes == 0
+    assert cluster.nodes["c"].rate("r").nodes == 0
 
 
 def test_one_node_leaves_first(cluster: Cluster) -> None:
@@ -123,7 +123,9 @@ def test_no_report_without_news(cluster: Cluster) -> None:
     assert cluster.posts == before
 
 
-@pytest.mark.parametrize("body", [b"", b"{}", b'{"type": "SpeedReport", "node": "a", "registry": "r", "run_ms": -1}'])
+@pytest.mark.parametrize(
+    "body", [b"", b"{}", b'{"type": "SpeedReport", "node": "a", "registry": "r", "sample_ms": -1}']
+)
 def test_invalid_report(cluster: Cluster, body: bytes) -> None:
     """An invalid report is refused."""
     with pytest.raises(BadMessage):
@@ -135,7 +137,7 @@ def test_invented_registries(cluster: Cluster) -> None:
     for number in range(600):
         cluster.nodes["c"].tell(f"invented-{number}", None, 0, is_pulling=True)
         gevent.idle()
-    assert cluster.nodes["c"].speed("r").alone == SPEED
+    assert cluster.nodes["c"].rate("r").alone == SPEED
     cluster.nodes["a"].pass_on()
     del cluster.listed["a"]
     assert cluster.pull("b") == SPEED

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANSWER_S, MEMORY_S, OUTAGE_S, SILENCE_S, RegistryHealth
+from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, REFERRAL_TTL_S, RegistryHealth
 from app.upstream.result import CheckResult
 
 TAG, SIBLING, OTHER = map(parse_image_name, ("a.test/app:v1", "a.test/app:v2", "a.test/other:v1"))
@@ -46,20 +46,22 @@ def test_no_outage_soon_after_a_verdict(checks: list[tuple[float, Key, CheckResu
     health, now, verdict_at = failing(), 0.0, 0.0
     for pause_s, key, result in checks:
         began_at = now + pause_s
-        now = began_at + (SILENCE_S if result is SILENT else 0.0)
+        now = began_at + (CHECK_TIMEOUT_S if result is SILENT else 0.0)
         health.checked(key, result, began_at, now)
         if key == TAG and not result.is_failure and result is not CheckResult.UNKNOWN:
             verdict_at = now
-        assert not health.is_down(TAG, now) or now - verdict_at >= OUTAGE_S - 1e-6
+        assert not health.is_down(TAG, now) or now - verdict_at >= MIN_OUTAGE_S - 1e-6
 
 
 def test_one_slow_error() -> None:
     """An error that takes long to arrive is still a single error. Silence counts for its time."""
     for result in (FAILS, SILENT):
         health = failing()
-        health.checked(TAG, result, 5.0, 5.0 + SILENCE_S)
-        assert health.is_down(TAG, 5.0 + SILENCE_S) is (result is SILENT)
-        assert health.patience_s(TAG, 5.0 + SILENCE_S) == (ANSWER_S if result is SILENT else SILENCE_S)
+        health.checked(TAG, result, 5.0, 5.0 + CHECK_TIMEOUT_S)
+        assert health.is_down(TAG, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
+        assert health.patience_s(TAG, 5.0 + CHECK_TIMEOUT_S) == (
+            ANSWER_TIMEOUT_S if result is SILENT else CHECK_TIMEOUT_S
+        )
 
 
 def test_a_check_that_says_nothing() -> None:
@@ -98,8 +100,8 @@ def test_a_failed_pull_is_needed() -> None:
     assert health.is_down(MANIFEST, 20)
     assert not health.is_suspect(TAG, 20)
     health = failing(*range(5, 400, 2))
-    assert health.is_suspect(TAG, MEMORY_S - 1)
-    assert not health.is_suspect(TAG, MEMORY_S + 1)
+    assert health.is_suspect(TAG, REFERRAL_TTL_S - 1)
+    assert not health.is_suspect(TAG, REFERRAL_TTL_S + 1)
 
 
 def test_a_pull_that_comes_back() -> None:
@@ -107,7 +109,7 @@ def test_a_pull_that_comes_back() -> None:
     health = RegistryHealth()
     for tag in TAG, SIBLING, OTHER:
         health.referred(tag, 0.0)
-    assert not health.failed_pull(TAG, ANSWER_S - 0.1)
+    assert not health.failed_pull(TAG, ANSWER_TIMEOUT_S - 0.1)
     health.came_back(MANIFEST, DIGEST, 20.0)
     assert [bool(health.failed_pull(tag, 20.0)) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
 

@@ -6,7 +6,7 @@ import gevent
 import pytest
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANSWER_S, MEMORY_S, PAUSE_S
+from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, REFERRAL_TTL_S
 from app.upstream.result import CheckResult
 from tests.fake_upstream import FakeUpstream
 
@@ -27,7 +27,7 @@ def pull(upstream: FakeUpstream, *, gets_digest: bool) -> None:
     upstream.registries.referred(TAG)
     if gets_digest:
         upstream.registries.came_back(MANIFEST, DIGEST)
-    upstream.clock.now += ANSWER_S
+    upstream.clock.now += ANSWER_TIMEOUT_S
     gevent.idle()
 
 
@@ -109,7 +109,7 @@ def test_a_tag_that_was_never_stored_counts_only_for_a_time(upstream: FakeUpstre
     """A build or a cancelled pull stores no tag, so the mirror does not see its end."""
     upstream.result = CheckResult.UNKNOWN
     pull(upstream, gets_digest=True)
-    upstream.clock.now += MEMORY_S
+    upstream.clock.now += REFERRAL_TTL_S
     upstream.registries.can_deliver(MANIFEST)
     gevent.idle()
     assert not upstream.registries.can_deliver(MANIFEST)
@@ -124,7 +124,7 @@ def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(upstream: Fake
     assert not registries.can_deliver(Key("a.test", "app", Digest.of(b"other")))
     gevent.idle()
     assert not registries.can_deliver(MANIFEST)
-    upstream.clock.now += PAUSE_S
+    upstream.clock.now += CHECK_INTERVAL_S
     assert not registries.can_deliver(MANIFEST)
 
 
@@ -134,7 +134,7 @@ def test_invented_names_push_nothing_out(upstream: FakeUpstream, name: str) -> N
     upstream.registries.referred(TAG, is_held=True)
     for number in range(600):
         upstream.registries.referred(parse_image_name(name.format(number)))
-    upstream.clock.now += ANSWER_S
+    upstream.clock.now += ANSWER_TIMEOUT_S
     assert upstream.registries.has_failed_pull(TAG)
 
 
@@ -152,12 +152,12 @@ def test_invented_registries_are_not_checked_for_ever(upstream: FakeUpstream) ->
     upstream.registries.referred(TAG, is_held=True)
     for number in range(25):
         upstream.registries.referred(parse_image_name(f"r{number}.test/app:v1"))
-    upstream.clock.now += ANSWER_S
+    upstream.clock.now += ANSWER_TIMEOUT_S
     gevent.idle()
     assert len(upstream.checked) == 26
     upstream.result, upstream.checked = CheckResult.UNREACHABLE, []
     upstream.clock.now += 20
-    gevent.sleep(PAUSE_S)
+    gevent.sleep(CHECK_INTERVAL_S)
     gevent.idle()
     assert TAG in upstream.checked
     assert len(upstream.checked) <= 16
@@ -169,7 +169,7 @@ def test_a_slow_response_behind_a_login(upstream: FakeUpstream) -> None:
     pull(upstream, gets_digest=False)
     assert upstream.problems
     upstream.registries.came_back(MANIFEST, DIGEST)
-    gevent.sleep(PAUSE_S)
+    gevent.sleep(CHECK_INTERVAL_S)
     gevent.idle()
     assert not upstream.problems
 
@@ -180,5 +180,5 @@ def test_registries_that_work_push_no_failed_pull_out(upstream: FakeUpstream) ->
     for number in range(600):
         upstream.registries.referred(parse_image_name(f"r{number}.test/app:v1"))
         upstream.registries.came_back(Key(f"r{number}.test", "app", DIGEST), DIGEST)
-    upstream.clock.now += ANSWER_S
+    upstream.clock.now += ANSWER_TIMEOUT_S
     assert upstream.registries.has_failed_pull(TAG)
