@@ -10,7 +10,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin import overview
-from app.admin.collector import Cluster, CollectedReport, Collector, PostToPeer
+from app.admin.collector import Cluster, Collector, NodeReport, PostToPeer
 from app.admin.documents import (
     Document,
     ExaminationInfo,
@@ -144,7 +144,7 @@ class Api:
         """The rollout that a pull belongs to."""
         return self._find(overview.find_rollout, asked)
 
-    def _find(self, find: Callable[[Sequence[CollectedReport[StateReport]], str], T | None], asked: OnePull) -> T:
+    def _find(self, find: Callable[[Sequence[NodeReport[StateReport]], str], T | None], asked: OnePull) -> T:
         # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
         if found := find(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
             return found
@@ -207,7 +207,7 @@ def types_of(operation: Callable[[Api, Any], Document]) -> tuple[type[Parameters
     return parameters, response
 
 
-def _collect(collector: Collector[T], asked: Scope) -> list[CollectedReport[T]]:
+def _collect(collector: Collector[T], asked: Scope) -> list[NodeReport[T]]:
     _check_started(collector)
     return collector.collect(asked.wait) if asked.scope == "cluster" else [collector.own()]
 

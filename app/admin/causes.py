@@ -141,7 +141,7 @@ class _Inquiry:
         sampled = [its for its in by_sender.values() if _moving_s(its) >= _MIN_SAMPLE_S]
         if len(sampled) < 2 or _stalled_s(segments) or self._suppliers((0, pull.seconds), 0.5):
             return ""
-        if any(_peak_rate(segments, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
+        if any(_total_speed(segments, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
             return ""
         (best, other), node = self._fastest(None), join_names([pull.node])
         return (
@@ -227,14 +227,9 @@ class _Inquiry:
         """
         min_s, found = min_share * (period[1] - period[0]), []
         left = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
-        wanted = {
-            part.digest for part in self._pull.parts if part.fallback_reason != "first" and part.state != "present"
-        }
+        wanted = {part.digest for part in self._pull.parts if not _is_root(part) and part.state != "present"}
         parts = ((node, part) for node, its in left.items() for each in its for part in each.parts)
-        names = [
-            *_peers(self._pull),
-            *(node for node, part in parts if part.fallback_reason == "first" and part.digest in wanted),
-        ]
+        names = [*_peers(self._pull), *(node for node, part in parts if _is_root(part) and part.digest in wanted)]
         while names:
             for each in left.pop(names.pop(), ()):
                 found.append(each)
@@ -253,7 +248,7 @@ class _Inquiry:
         if inflow := [each for node in receivers for each in inflows[node]]:
             sent = f"{_senders(inflow)} sent {join_names(receivers)} {self._amount(inflow)}"
             return f". The image was still on its way: {sent}"
-        roots = {each.node for each in suppliers if any(part.fallback_reason == "first" for part in each.parts)}
+        roots = {each.node for each in suppliers if any(_is_root(part) for part in each.parts)}
         return f". Meanwhile, {join_names(list(roots or nodes))} waited for {'the registry' if roots else 'it too'}"
 
     def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[SegmentInfo]:
@@ -331,6 +326,10 @@ def _registry(pull: PullInfo) -> str:
     return pull.image.partition("/")[0]
 
 
+def _is_root(part: PartInfo) -> bool:
+    return part.fallback_reason == "first"
+
+
 def _reason(part: PartInfo) -> str:
     return f" ({part.fallback_text})" if part.fallback_text else ""
 
@@ -373,7 +372,7 @@ def _solid_speed(segments: Sequence[SegmentInfo]) -> float:
     return _speed(segments) if is_solid else 0.0
 
 
-def _peak_rate(segments: Sequence[SegmentInfo], during: Sequence[SegmentInfo]) -> float:
+def _total_speed(segments: Sequence[SegmentInfo], during: Sequence[SegmentInfo]) -> float:
     """Return the speed of all segments together, from the first to the last byte of those in `during`."""
     began_s, ended_s = min(each.began_s for each in during), max(each.ended_s for each in during)
     shares = (_speed([it]) * max(0.0, min(ended_s, it.ended_s) - max(began_s, it.began_s)) for it in segments)

@@ -70,7 +70,7 @@ class Cluster(Protocol):
 
 
 @dataclass(eq=False, slots=True)
-class CollectedReport(Generic[T]):
+class NodeReport(Generic[T]):
     """What is known about one node. If there is no `report`, `state` and `problem` say why."""
 
     member: Member
@@ -104,8 +104,8 @@ class Collector(Generic[T]):
     timeout_s: float = _REPORT_TIMEOUT_S
     _kept_bytes: int = field(default=0, init=False)  # may be too high, but never too low
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
-    _peers: dict[str, CollectedReport[T]] = field(default_factory=dict, init=False)
-    _queue: deque[CollectedReport[T]] = field(default_factory=deque, init=False)
+    _peers: dict[str, NodeReport[T]] = field(default_factory=dict, init=False)
+    _queue: deque[NodeReport[T]] = field(default_factory=deque, init=False)
     _workers: Group = field(default_factory=Group, init=False)
     _dropping: "Greenlet[..., None] | None" = field(default=None, init=False)
 
@@ -116,10 +116,10 @@ class Collector(Generic[T]):
             report = to_json(self.make(ask.max_finished, True))
         return b"" if _hash(report) == ask.known else report
 
-    def own(self) -> CollectedReport[T]:
-        return CollectedReport(self.cluster.local(), self.make(_MAX_LISTED_PULLS, False))
+    def own(self) -> NodeReport[T]:
+        return NodeReport(self.cluster.local(), self.make(_MAX_LISTED_PULLS, False))
 
-    def collect(self, wait_s: float) -> list[CollectedReport[T]]:
+    def collect(self, wait_s: float) -> list[NodeReport[T]]:
         """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones."""
         peers = self._update_peers()
         now = self.clock()
@@ -129,7 +129,7 @@ class Collector(Generic[T]):
                 each.asking.wait(now + wait_s - self.clock())
         return [self.own(), *peers]
 
-    def _ask_those_due(self, peers: list[CollectedReport[T]], now: float) -> None:
+    def _ask_those_due(self, peers: list[NodeReport[T]], now: float) -> None:
         """Queue a request for each peer whose turn has come. Busy ones come first, and more often."""
         busy = {each for each in peers if each.report is not None and self.is_busy(each.report)}
         for each in peers:
@@ -150,12 +150,12 @@ class Collector(Generic[T]):
         if self._dropping is not None:
             self._dropping.kill()
 
-    def _update_peers(self) -> list[CollectedReport[T]]:
+    def _update_peers(self) -> list[NodeReport[T]]:
         if self._dropping is not None:
             self._dropping.kill(block=False)
         self._dropping = gevent.spawn_later(_REPORT_TTL_S, self._drop)
         members = _other_mirrors(self.cluster.members(), self.cluster.local())
-        self._peers = {each.name: self._peers.get(each.name) or CollectedReport(each) for each in members}
+        self._peers = {each.name: self._peers.get(each.name) or NodeReport(each) for each in members}
         for member in members:
             entry = self._peers[member.name]
             entry.member = member
@@ -178,7 +178,7 @@ class Collector(Generic[T]):
                 if asking is not None:
                     asking.set()
 
-    def _ask(self, entry: CollectedReport[T]) -> None:
+    def _ask(self, entry: NodeReport[T]) -> None:
         ask = ReportRequest(entry.known, max(1, _MAX_LISTED_PULLS // (len(self._peers) + 1)))
         try:
             body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MAX_REPORT_BYTES, self.timeout_s)
@@ -206,7 +206,7 @@ class Collector(Generic[T]):
                 self._kept_bytes -= (largest := kept.pop()).memory_bytes
                 self._drop_report(largest)
 
-    def _drop_report(self, entry: CollectedReport[T]) -> None:
+    def _drop_report(self, entry: NodeReport[T]) -> None:
         entry.dropped_at = self.clock()
         _set_missing(entry, NodeState.WARNING, "its report is too large for this cluster: ask it directly")
 
@@ -216,7 +216,7 @@ def _memory_bytes(body: bytes) -> int:
     return len(body) * (1 if body.isascii() and b"\\u" not in body else 4) + 32 * count_values(body)
 
 
-def _set_missing(entry: CollectedReport[T], state: NodeState, problem: str | None) -> None:
+def _set_missing(entry: NodeReport[T], state: NodeState, problem: str | None) -> None:
     entry.report, entry.known, entry.state, entry.problem = None, "", state, problem
 
 

@@ -15,12 +15,12 @@ from typing import Annotated, Literal, Self, TypeAlias
 import msgspec
 
 #: The largest number that JavaScript holds exactly.
-MAX_SAFE_INTEGER = 2**53 - 1
+MAX_NUMBER = 2**53 - 1
 #: The header of a response that was too large. It has the number of entries that were left out of its lists.
 LEFT_OUT = "Rykte-Left-Out"
 
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_SAFE_INTEGER)]
-Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_SAFE_INTEGER)]
+Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
+Amount: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
 class Document(msgspec.Struct, frozen=True, gc=False):
@@ -64,9 +64,7 @@ class Traffic(Document, frozen=True):
     @classmethod
     def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int, zone_unknown: int = 0) -> Self:
         share = from_peers / (from_peers + from_registries) if from_peers or from_registries else None
-        counts = [
-            min(each, MAX_SAFE_INTEGER) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)
-        ]
+        counts = [min(each, MAX_NUMBER) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)]
         return cls(counts[0], counts[1], counts[2], counts[3], counts[4], share)
 
     @property

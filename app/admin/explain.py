@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 from gevent.pool import Pool
 from msgspec.structs import replace
 
-from app.admin.documents import MAX_SAFE_INTEGER, ExplainedPart, Explanation, Holder, cut_digests
+from app.admin.documents import MAX_NUMBER, ExplainedPart, Explanation, Holder, cut_digests
 from app.admin.status import NodeStatus, findings_of
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
@@ -166,9 +166,8 @@ class Explainer:
         if found is None:
             return None
         children = list(dict.fromkeys(found[1].children))[:_MAX_EXPLAINED_PARTS]
-        return Pool(_MAX_PARALLEL_PROBES).map(
-            lambda child: (child.digest, self._part(key, child, child is children[0])), children
-        )
+        pool = Pool(_MAX_PARALLEL_PROBES)
+        return pool.map(lambda child: (child.digest, self._part(key, child, child is children[0])), children)
 
     def _read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
         with suppress(StoreError):
@@ -197,7 +196,7 @@ class Explainer:
         holders = [node_name(member) for member in candidates[:_MAX_PART_PROBES]]
         kind: Literal["config", "layer"] = "config" if is_config else "layer"
         return ExplainedPart(
-            cut_digests(str(part.digest)), kind, min(part.size, MAX_SAFE_INTEGER), source, len(candidates), holders
+            cut_digests(str(part.digest)), kind, min(part.size, MAX_NUMBER), source, len(candidates), holders
         )
 
     def _has(self, member: Member, key: Key) -> bool:

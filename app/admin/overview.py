@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from app.admin.causes import cause, unsent
-from app.admin.collector import CollectedReport
+from app.admin.collector import NodeReport
 from app.admin.documents import (
-    MAX_SAFE_INTEGER,
+    MAX_NUMBER,
     ExaminationInfo,
     ExaminationList,
     FindingInfo,
@@ -45,7 +45,7 @@ _MAX_PROBLEMS = 8
 _MAX_BLAMES = 100
 
 
-def nodes_of(collected: Sequence[CollectedReport[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
+def nodes_of(collected: Sequence[NodeReport[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
     """`is_cluster`: the sums include the nodes that are gone."""
     reports = [each.report for each in collected if each.report is not None]
     ended = _ended_runs(collected, is_cluster)
@@ -69,11 +69,11 @@ def nodes_of(collected: Sequence[CollectedReport[StateReport]], now: float, *, i
     )
 
 
-def outages_of(collected: Sequence[CollectedReport[StateReport]]) -> list[Outage]:
+def outages_of(collected: Sequence[NodeReport[StateReport]]) -> list[Outage]:
     return Outage.merge((each.report.outages, each.report.unreachable) for each in collected if each.report)
 
 
-def failures_of(collected: Sequence[CollectedReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
+def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
     """Yield a sentence for each reason why the last pull of this image has failed on a node."""
     pulls = (pull for pull in _pulls(collected) if pull.image == image and pull.began_at + pull.seconds >= since_at)
     nodes: defaultdict[str, list[str]] = defaultdict(list)
@@ -86,7 +86,7 @@ def failures_of(collected: Sequence[CollectedReport[StateReport]], image: str, s
         yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
 
 
-def _ended_runs(collected: Sequence[CollectedReport[StateReport]], is_cluster: bool) -> dict[str, Totals]:
+def _ended_runs(collected: Sequence[NodeReport[StateReport]], is_cluster: bool) -> dict[str, Totals]:
     """Return the latest sums of each run that does not report them itself, by its name in the gossip."""
     own, reporting = node_name(collected[0].member), {each.member.name for each in collected if each.report}
     found: dict[str, Totals] = {}
@@ -96,7 +96,7 @@ def _ended_runs(collected: Sequence[CollectedReport[StateReport]], is_cluster: b
     return found
 
 
-def _incomplete(collected: Sequence[CollectedReport[StateReport]], ended: Iterable[Totals]) -> set[str]:
+def _incomplete(collected: Sequence[NodeReport[StateReport]], ended: Iterable[Totals]) -> set[str]:
     """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes.
 
     A node whose mirror is gone is one of them until the gossip forgets it. Then it is no longer part of the cluster.
@@ -115,9 +115,7 @@ def _incomplete(collected: Sequence[CollectedReport[StateReport]], ended: Iterab
     return found
 
 
-def _findings_by_node(
-    collected: Sequence[CollectedReport[StateReport]],
-) -> dict[CollectedReport[StateReport], list[FindingInfo]]:
+def _findings_by_node(collected: Sequence[NodeReport[StateReport]]) -> dict[NodeReport[StateReport], list[FindingInfo]]:
     """Give each finding to the nodes that it is about. A node gets a fault once, however many others report it.
 
     A finding about no listed node stays with its reporter. A notice about others is dropped, since their state says
@@ -125,8 +123,8 @@ def _findings_by_node(
     """
     named = {node_name(entry.member): entry for entry in collected}
     reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
-    found: defaultdict[CollectedReport[StateReport], list[FindingInfo]] = defaultdict(list)
-    blames: Counter[CollectedReport[StateReport]] = Counter()
+    found: defaultdict[NodeReport[StateReport], list[FindingInfo]] = defaultdict(list)
+    blames: Counter[NodeReport[StateReport]] = Counter()
     for reporter, each in in_turns(sorted(reported, key=lambda pair: bool(pair[1].about))):
         if each.about and each.severity == Severity.NOTICE:
             continue
@@ -141,7 +139,7 @@ def _findings_by_node(
     return found
 
 
-def _node(entry: CollectedReport[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
+def _node(entry: NodeReport[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
     member, report = entry.member, entry.report
     if report is None:
         traffic = Traffic.sum(earlier) if earlier else None
@@ -171,11 +169,11 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
                 at = sample.at - sample.at % TRAFFIC_INTERVAL_S
                 peers[at] += sample.from_peers
                 registries[at] += sample.from_registries
-    return [Sample(at, min(peers[at], MAX_SAFE_INTEGER), min(registries[at], MAX_SAFE_INTEGER)) for at in sorted(peers)]
+    return [Sample(at, min(peers[at], MAX_NUMBER), min(registries[at], MAX_NUMBER)) for at in sorted(peers)]
 
 
-def examinations_of(collected: Sequence[CollectedReport[ExaminationInfo]]) -> ExaminationList:
-    def examination(entry: CollectedReport[ExaminationInfo]) -> ExaminationInfo:
+def examinations_of(collected: Sequence[NodeReport[ExaminationInfo]]) -> ExaminationList:
+    def examination(entry: NodeReport[ExaminationInfo]) -> ExaminationInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
         found = entry.report or ExaminationInfo([], [UncheckedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
@@ -185,7 +183,7 @@ def examinations_of(collected: Sequence[CollectedReport[ExaminationInfo]]) -> Ex
     return ExaminationList(sorted(map(examination, collected), key=lambda each: each.node or ""))
 
 
-def pulls_of(collected: Sequence[CollectedReport[StateReport]], now: float, limit: int) -> PullList:
+def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
     running = sorted((pull for pull in _pulls(collected) if pull.state == "running"), key=lambda pull: pull.began_at)
     finished = (pull for pull in _pulls(collected) if pull.state != "running")
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
@@ -193,13 +191,13 @@ def pulls_of(collected: Sequence[CollectedReport[StateReport]], now: float, limi
     return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))
 
 
-def find_pull(collected: Sequence[CollectedReport[StateReport]], pull_id: str) -> PullInfo | None:
+def find_pull(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> PullInfo | None:
     """Return a pull with its cause."""
     pulls = list(_pulls(collected))
     return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
 
 
-def find_rollout(collected: Sequence[CollectedReport[StateReport]], pull_id: str) -> RolloutInfo | None:
+def find_rollout(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> RolloutInfo | None:
     """Return the rollout that a pull belongs to."""
     pulls = list(_pulls(collected))
     if not (found := rollout_of(pull_id, pulls)):
@@ -213,7 +211,7 @@ def find_rollout(collected: Sequence[CollectedReport[StateReport]], pull_id: str
     return describe_rollout(found, pulls, unwatched | (senders & only_later))
 
 
-def _pulls(collected: Sequence[CollectedReport[StateReport]]) -> Iterator[PullInfo]:
+def _pulls(collected: Sequence[NodeReport[StateReport]]) -> Iterator[PullInfo]:
     for entry in collected:
         if entry.report is not None:
             node = node_name(entry.member)  # no node speaks for another
@@ -233,9 +231,7 @@ class _Copies:
     incomplete: int = 0
 
 
-def images_of(
-    collected: Sequence[CollectedReport[ImagesReport]], search: str, only_last: bool, limit: int
-) -> ImageList:
+def images_of(collected: Sequence[NodeReport[ImagesReport]], search: str, only_last: bool, limit: int) -> ImageList:
     """`search` is a part of a name or digest, or a name as people type it. `only_last`: those with one copy."""
     texts = {search.strip().lower()}
     with suppress(InvalidName):
@@ -253,7 +249,7 @@ def images_of(
     return ImageList(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
 
 
-def _count_copies(collected: Sequence[CollectedReport[ImagesReport]]) -> dict[tuple[str, str], _Copies]:
+def _count_copies(collected: Sequence[NodeReport[ImagesReport]]) -> dict[tuple[str, str], _Copies]:
     """Return the images by their digest and that of their manifest, since a copy for another platform is no use."""
     found: defaultdict[tuple[str, str], _Copies] = defaultdict(_Copies)
     for entry in in_turns(collected, 20):
@@ -273,5 +269,5 @@ def _count_copies(collected: Sequence[CollectedReport[ImagesReport]]) -> dict[tu
     return found
 
 
-def _unknown(collected: Sequence[CollectedReport[StateReport]] | Sequence[CollectedReport[ImagesReport]]) -> int:
+def _unknown(collected: Sequence[NodeReport[StateReport]] | Sequence[NodeReport[ImagesReport]]) -> int:
     return sum(each.report is None for each in collected)

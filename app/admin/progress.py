@@ -71,7 +71,7 @@ def _speed(pull: Pull, seconds: float) -> float:
 
 def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, speed: float) -> float | None:
     has_speed = speed and any(part.kind == "layer" and part.bytes_per_s for part in parts)
-    return min(round(missing / speed, 1), documents.MAX_SAFE_INTEGER) if has_speed and pull.outcome is None else None
+    return min(round(missing / speed, 1), documents.MAX_NUMBER) if has_speed and pull.outcome is None else None
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
@@ -124,7 +124,7 @@ def _since(pull: Pull, at: float) -> float:
 
 def _count(number: float) -> int:
     """Return a number that readers of the document accept. Manifests and clients can claim any size."""
-    return round(min(number, documents.MAX_SAFE_INTEGER))
+    return round(min(number, documents.MAX_NUMBER))
 
 
 def _state(pull: Pull, part: Part) -> Literal["waiting", "running", "complete", "present", "failed"]:

@@ -20,7 +20,7 @@ from msgspec.structs import astuple, replace
 from app import __version__
 from app.admin.bounds import fit_entries, fit_pulls
 from app.admin.collector import MAX_REPORT_BYTES
-from app.admin.documents import MAX_SAFE_INTEGER, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
+from app.admin.documents import MAX_NUMBER, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
 from app.admin.progress import describe
 from app.admin.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
 from app.admin.status import NodeStatus, findings_of
@@ -91,7 +91,7 @@ class Reports:
 
     node: NodeStatus
     pulls: Pulls
-    pull_histories: PullHistories
+    histories: PullHistories
     clock: Callable[[], float] = time.monotonic  # that of `pulls`
     wall_clock: Callable[[], float] = time.time
     _history: deque[Sample] = field(
@@ -123,7 +123,7 @@ class Reports:
         self._task.stop()
         self._saving.stop()
         was_running, self._is_running = self._is_running, False
-        if was_running and self.pull_histories.cluster.alive:
+        if was_running and self.histories.cluster.alive:
             self.save(is_stopping=True)
 
     def save(self, *, is_stopping: bool = False) -> float:
@@ -134,13 +134,10 @@ class Reports:
         details = Details(self._whole_history(), done + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
         is_pulling = any(each.missing for each in self.pulls.running)
-        self.pull_histories.write(
-            self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull()
-        )
-        self.pull_histories.send(is_stopping=is_stopping)
-        return (
-            TRAFFIC_INTERVAL_S - self.wall_clock() % TRAFFIC_INTERVAL_S
-        )  # together with `sample`, which saves a wake-up
+        self.histories.write(self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull())
+        self.histories.send(is_stopping=is_stopping)
+        # The same moment as in `sample`, which saves a wake-up.
+        return TRAFFIC_INTERVAL_S - self.wall_clock() % TRAFFIC_INTERVAL_S
 
     def _found_pull(self) -> float:
         """Return when containerd stored the last blob that it pulled before this run, or 0."""
@@ -187,12 +184,12 @@ class Reports:
             findings=findings_of(self.node.diagnosis()),
             running=[pull for pull in pulls if pull.state == "running"],
             finished=[pull for pull in pulls if pull.state != "running"],
-            earlier=self.pull_histories.earlier(),
+            earlier=self.histories.earlier(),
             found_pull_at=self._found_pull(),
         )
 
     def _whole_history(self) -> list[Sample]:
-        samples = {*self._history, *(each for run in self.pull_histories.earlier_details() for each in run.history)}
+        samples = {*self._history, *(each for run in self.histories.earlier_details() for each in run.history)}
         since = self.wall_clock() - TRAFFIC_TTL_S
         latest = sorted((each for each in samples if each.at > since), key=astuple)
         return latest[-TRAFFIC_TTL_S // TRAFFIC_INTERVAL_S :]
@@ -200,7 +197,7 @@ class Reports:
     def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:
         own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
         earlier: dict[str, PullInfo] = {}
-        for run in self.pull_histories.earlier_details():
+        for run in self.histories.earlier_details():
             for pull in run.finished[:_SAVED_PULLS]:
                 earlier.setdefault(pull.id, pull)
         return list(islice(chain(own, earlier.values()), maximum))
@@ -244,6 +241,4 @@ class Reports:
         manifest_digest, parts = self._parts[digest]
         sizes, contents = {part.digest: part.size for part in parts}, self._store.contents
         is_complete = all(each in contents for each in (manifest_digest, *sizes))
-        return HeldImage(
-            names, str(digest), str(manifest_digest), min(sum(sizes.values()), MAX_SAFE_INTEGER), is_complete
-        )
+        return HeldImage(names, str(digest), str(manifest_digest), min(sum(sizes.values()), MAX_NUMBER), is_complete)

@@ -10,7 +10,7 @@ from gevent.event import Event
 
 from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
-from app.bootstrap.schedule import MAX_LONE_SEARCH_INTERVAL_S, SearchSchedule
+from app.bootstrap.schedule import MAX_LONE_INTERVAL_S, SearchSchedule
 from gossip.errors import GossipError
 from gossip.membership import Member, Membership
 
@@ -39,7 +39,7 @@ class Bootstrap:
         self._logged = ""
         self._problem = ""
         self._connected = Event()
-        self._task = BackgroundTask("bootstrap", self._search, retry_s=MAX_LONE_SEARCH_INTERVAL_S)
+        self._task = BackgroundTask("bootstrap", self._search, retry_s=MAX_LONE_INTERVAL_S)
 
     def start(self) -> None:
         self._began = self.clock()

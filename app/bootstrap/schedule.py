@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterator
 from app.net.address import Address
 
 #: Pauses between the searches of a lone node. Each is twice as long as the one before, up to the longest.
-MIN_LONE_SEARCH_INTERVAL_S = 0.5
-MAX_LONE_SEARCH_INTERVAL_S = 15.0
+MIN_LONE_INTERVAL_S = 0.5
+MAX_LONE_INTERVAL_S = 15.0
 #: Pause between the searches of a node that knows other members.
 SEARCH_INTERVAL_S = 60.0
 #: Random share of a pause, so that nodes that start together don't stay in step.
@@ -53,10 +53,7 @@ class SearchSchedule:
         self._failures = self._failures + 1 if failed else 0
         if not (failed and alone) or self._failures >= FAILURES_UNTIL_SETTLED:
             self.settled = True
-        wait_s = (
-            min(MIN_LONE_SEARCH_INTERVAL_S * 2.0 ** min(self._lonely_rounds, 16), MAX_LONE_SEARCH_INTERVAL_S)
-            if alone
-            else SEARCH_INTERVAL_S
-        )
+        lone_s = min(MIN_LONE_INTERVAL_S * 2.0 ** min(self._lonely_rounds, 16), MAX_LONE_INTERVAL_S)
+        wait_s = lone_s if alone else SEARCH_INTERVAL_S
         self._lonely_rounds = self._lonely_rounds + 1 if alone else 0
         return wait_s * self._rng.uniform(1.0 - JITTER, 1.0 + JITTER)

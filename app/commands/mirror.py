@@ -12,7 +12,7 @@ import click
 from app.config.option import parse_all
 from app.config.values import duration, private_registry
 from app.hosts import watch as watcher
-from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, DirectoryResult, HostsFiles
+from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, HostsChange, HostsFiles
 from app.hosts.plan import (
     DEFAULT,
     DEFAULT_DIAL_TIMEOUT,
@@ -260,7 +260,7 @@ def _notes(wanted: Mirrors, *, covers_all: bool) -> Iterator[str]:
         yield "containerd 1.x would ignore these files for an IPv6 literal: give --containerd 1"
 
 
-def _report(certs_dir: Path, change: Callable[[], Sequence[DirectoryResult]]) -> Sequence[DirectoryResult]:
+def _report(certs_dir: Path, change: Callable[[], Sequence[HostsChange]]) -> Sequence[HostsChange]:
     try:
         outcomes = change()
     except MirrorError as error:

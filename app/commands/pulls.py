@@ -311,9 +311,8 @@ def _story(pull: PullInfo) -> Iterator[Block]:
 
 
 def _reasons(pull: PullInfo) -> Iterator[Block]:
-    for why, layers in Counter(
-        each.fallback_text for each in pull.parts if each.kind == "layer" and each.fallback_text
-    ).items():
+    reasons = Counter(each.fallback_text for each in pull.parts if each.kind == "layer" and each.fallback_text)
+    for why, layers in reasons.items():
         yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} left to the registry: {why}.", REGISTRY))
 
 

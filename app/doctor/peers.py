@@ -72,9 +72,8 @@ def judge(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
     if len(down) == len(checks) > 1:
         down = []
     if failed := sorted({*down, *node.failed}):
-        yield Finding(
-            "peer-failed", f"the mirror of {join_names(failed)} has failed", tuple(failed[:MAX_EXAMINED_PEERS])
-        )
+        about = tuple(failed[:MAX_EXAMINED_PEERS])
+        yield Finding("peer-failed", f"the mirror of {join_names(failed)} has failed", about)
     checks = [each for each in checks if each.peer.node not in down]
     yield from _connections(checks)
     if deaf := [each.node for each in node.peers if not each.answers_datagrams]:

@@ -64,7 +64,7 @@ _SECRET_MODE = 0o640
 #: Only for root: the original may hold credentials.
 _BACKUP_DIRECTORY_MODE = 0o700
 _STATE_MODE = 0o600
-#: `DirectoryResult.done` after an error of the file system.
+#: `HostsChange.done` after an error of the file system.
 _FAILED = "failed"
 
 
@@ -105,7 +105,7 @@ def certificate_files(directory: Path) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class DirectoryResult:
+class HostsChange:
     """What was done to one directory. `kept` is why its file was left as it is."""
 
     directory: str
@@ -195,16 +195,13 @@ class _Directory:
         self._files.place(self.path, wanted)
         return "written"
 
-    def restore(self) -> DirectoryResult | None:
+    def restore(self) -> HostsChange | None:
         """Restore the original and remove the backup. Returns None if there was nothing to restore."""
         if self.state is None:  # one of the directories was removed, or `add` crashed before it created them
             self._forget()
             kept = f"{self.path} has lost its backup: run `rykte mirror add` as before, and then this command again"
-            return (
-                DirectoryResult(self.name, "kept", kept)
-                if self.is_orphan and not self.path.parent.is_symlink()
-                else None
-            )
+            is_kept = self.is_orphan and not self.path.parent.is_symlink()
+            return HostsChange(self.name, "kept", kept) if is_kept else None
         self._files.discard(self._files.temporary(self.path))
         if self.is_foreign:
             kept = f"{self.path} was edited since rykte wrote it"
@@ -212,7 +209,7 @@ class _Directory:
                 self._forget()
             else:
                 kept += f"; what was there before is still in {self._backup_path}"
-            return DirectoryResult(self.name, "kept", kept)
+            return HostsChange(self.name, "kept", kept)
         if self.original is None:
             self._files.discard(self.path)
         elif not self._is_restored:
@@ -220,7 +217,7 @@ class _Directory:
         if self.state.made_directory:
             self._files.discard_directory(self.path.parent)
         self._forget()
-        return DirectoryResult(self.name, "removed" if self.original is None else "restored")
+        return HostsChange(self.name, "removed" if self.original is None else "restored")
 
     def _read_state(self) -> _State | None:
         found = self._files.snapshot(self._state_path)
@@ -269,7 +266,7 @@ class HostsFiles:
         replace: bool = False,
         private: Iterable[Registry] = (),
         with_checks: bool = False,
-    ) -> list[DirectoryResult]:
+    ) -> list[HostsChange]:
         """Put the mirrors first for these registries. With `replace`, remove them from all others.
 
         `_default` means every registry. If a registry has a directory of its own, containerd ignores `_default` for it,
@@ -296,7 +293,7 @@ class HostsFiles:
                 outcomes += self._add_checks(mirrors)
         return _checked(outcomes, all)
 
-    def remove(self) -> list[DirectoryResult]:
+    def remove(self) -> list[HostsChange]:
         """Restore what was there before, in all directories that we wrote to. Raises if that failed for any."""
         try:
             if not stat.S_ISDIR(self._certs_dir.stat().st_mode):  # since Python 3.14, `is_dir` hides all errors
@@ -314,7 +311,7 @@ class HostsFiles:
             self._files.discard_directory(self._certs_dir / BACKUP_DIRECTORY)
         return _checked(outcomes, any)
 
-    def _add_checks(self, mirrors: Mirrors) -> list[DirectoryResult]:
+    def _add_checks(self, mirrors: Mirrors) -> list[HostsChange]:
         """Write the files for checks. They follow from all other files, so they come last."""
         routes = partial(read_routes, self._certs_dir, lambda token: token == mirrors.token)
         hosts = [host for name, it in routes().items() if not is_check_registry(name) for host in it.hosts]
@@ -326,7 +323,7 @@ class HostsFiles:
         header = {ROUTES_HEADER: encode_routes(routes())}
         return outcomes + self._attempt(ROUTES_REGISTRY, partial(self._put_check, mirrors, {"header": header}))
 
-    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> DirectoryResult:
+    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> HostsChange:
         """Write a file for checks. It keeps no other settings, and replaces an edited one too."""
         directory = self._open(name)
         if directory.is_orphan:
@@ -334,7 +331,7 @@ class HostsFiles:
         content = (HEAD + check_settings(mirrors.urls[0], options)).encode()
         # The options may come from files that only root may read.
         wanted = FileSnapshot(content, _SECRET_MODE if options else _FILE_MODE, os.geteuid(), os.getegid())
-        return DirectoryResult(name, directory.write(wanted, mirrors, by_default=False))
+        return HostsChange(name, directory.write(wanted, mirrors, by_default=False))
 
     def _unnamed(self, named: Collection[str], *, replace: bool) -> dict[str, Registry]:
         """Return the registries for which containerd ignores `_default`, by the name of their directory.
@@ -399,21 +396,21 @@ class HostsFiles:
             found.state, found.original, found.is_made = None, current, False
         return found
 
-    def _attempt(self, name: str, act: Callable[[str], DirectoryResult | None]) -> list[DirectoryResult]:
+    def _attempt(self, name: str, act: Callable[[str], HostsChange | None]) -> list[HostsChange]:
         """Return the outcome of `act`, if it has one. An error becomes an outcome, so that the caller can continue."""
         try:
             outcome = act(name)
         except MirrorError as error:
-            outcome = DirectoryResult(name, "kept", str(error))
+            outcome = HostsChange(name, "kept", str(error))
         except OSError as error:
-            outcome = DirectoryResult(name, _FAILED, _reason(error))
+            outcome = HostsChange(name, _FAILED, _reason(error))
         return [] if outcome is None else [outcome]
 
-    def _put(self, registry: Registry, mirrors: Mirrors, name: str, *, by_default: bool) -> DirectoryResult:
+    def _put(self, registry: Registry, mirrors: Mirrors, name: str, *, by_default: bool) -> HostsChange:
         directory = self._open(name)
         if directory.is_foreign:
             reason = "was edited since rykte wrote it: to let rykte write it again, remove it first"
-            return DirectoryResult(name, "kept", f"{directory.path} {reason}")
+            return HostsChange(name, "kept", f"{directory.path} {reason}")
         if directory.is_orphan:
             self._recover(directory, registry, mirrors)
         try:
@@ -428,7 +425,7 @@ class HostsFiles:
         mode = _FILE_MODE if source is None else source.mode
         uid, gid = (os.geteuid(), os.getegid()) if source is None or has_secrets else (source.uid, source.gid)
         wanted = FileSnapshot(content, mode & _SECRET_MODE if has_secrets else mode, uid, gid)
-        return DirectoryResult(name, directory.write(wanted, mirrors, by_default=by_default))
+        return HostsChange(name, directory.write(wanted, mirrors, by_default=by_default))
 
     def _recover(self, directory: _Directory, registry: Registry, mirrors: Mirrors) -> None:
         """Find the original of a file that has lost its backup: none if we'd write the same without one."""
@@ -480,14 +477,14 @@ class HostsFiles:
                     return root / name
         return None
 
-    def _restore_all(self, is_chosen: Callable[[str], bool], more: Collection[str] = ()) -> list[DirectoryResult]:
+    def _restore_all(self, is_chosen: Callable[[str], bool], more: Collection[str] = ()) -> list[HostsChange]:
         root = self._certs_dir / BACKUP_DIRECTORY
         names = sorted(
             {name for name in self._files.names(root) if is_chosen(name) and (root / name).is_dir()} | {*more}
         )
         return [outcome for name in names for outcome in self._attempt(name, self._restore)]
 
-    def _restore(self, name: str) -> DirectoryResult | None:
+    def _restore(self, name: str) -> HostsChange | None:
         return _Directory(self._certs_dir, name, self._files).restore()
 
     def _name(self, registry: Registry) -> str:
@@ -520,7 +517,7 @@ def _reason(error: OSError) -> str:
     )
 
 
-def _checked(outcomes: list[DirectoryResult], enough: Callable[[Iterable[bool]], bool]) -> list[DirectoryResult]:
+def _checked(outcomes: list[HostsChange], enough: Callable[[Iterable[bool]], bool]) -> list[HostsChange]:
     """Return the outcomes. Raises `MirrorError` if one of them failed (`enough` is `any`), or if all did (`all`)."""
     failures = [each.kept or "" for each in outcomes if each.done == _FAILED]
     if failures and enough(each.done == _FAILED for each in outcomes):

@@ -33,11 +33,8 @@ def fetch(
 ) -> tuple[int, bytes]:
     """Send a request. Return the response's status and body. Raises `NoResponse`, also for more than `limit` bytes."""
     deadline = gevent.Timeout(deadline_s, NoResponse(f"did not respond within {deadline_s:g} s"))
-    how: dict[str, Any] = {
-        "headers": headers,
-        "timeout": (_HTTP_CONNECT_TIMEOUT_S, _HTTP_READ_TIMEOUT_S),
-        "stream": True,
-    }
+    timeout = _HTTP_CONNECT_TIMEOUT_S, _HTTP_READ_TIMEOUT_S
+    how: dict[str, Any] = {"headers": headers, "timeout": timeout, "stream": True}
     how["proxies"] = {"no_proxy": "*"}  # `trust_env = False` would ignore REQUESTS_CA_BUNDLE too
     try:
         with deadline, session.request(method, url, data=body, **how) as response:

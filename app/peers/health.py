@@ -104,10 +104,8 @@ class PeerHealth:
         failures = self._records.get(name, _UNKNOWN).failures
         if self._clock() >= failures.until:
             return PeerState.HEALTHY
-        is_silent = (
-            failures.is_unreachable or failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S
-        ) and not self.is_delivering(name)
-        return PeerState.UNRESPONSIVE if is_silent else PeerState.FAILING
+        is_lost = failures.is_unreachable or failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S
+        return PeerState.UNRESPONSIVE if is_lost and not self.is_delivering(name) else PeerState.FAILING
 
     def silent_s(self, name: str) -> float:
         """Return for how long the peer was awaited in vain since its last body, or could not be connected to."""

@@ -269,10 +269,8 @@ class Pulls:
             if pull.registry != key.registry:
                 continue
             if digest in (pull.manifest, pull.index):
-                is_refused = (
-                    pull.awaits_manifest and not pull.held and self._clock() - pull.active_at > PULL_IDLE_TIMEOUT_S
-                )
-                if not (pull.parts[digest].is_complete or is_refused):
+                is_idle = not pull.held and self._clock() - pull.active_at > PULL_IDLE_TIMEOUT_S
+                if not (pull.parts[digest].is_complete or (pull.awaits_manifest and is_idle)):
                     return pull
                 self._end(pull)  # containerd has deleted the manifest, or never got it, so this is another attempt
             elif digest in self._children(pull) and digest not in pull.parts:

@@ -2,8 +2,7 @@
 
 **An expected rate counts only as far as it has been seen lately.**
 
-- While several nodes download from the registry, or have just done so, the expected rate is what the fastest of them
-  gets.
+- While several nodes download from the registry, or have just done so, it is what the fastest of them gets.
 - Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a rate only costs traffic,
   but too low a rate breaks the promise of the deadline.
 - A wrong guess would cost a copy for each node. So one late node tries the registry first, the *canary*. Another one
@@ -26,7 +25,7 @@ from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 #: The expected rate while nothing is known. A holder that is much slower than this makes the node try the registry.
 _DEFAULT_RATE = 10_000_000
 #: A node that pulls reports at this interval, or less often if there are very many; see `Backpressure`.
-RATE_REPORT_INTERVAL_S = 0.4
+RATE_INTERVAL_S = 0.4
 #: A sample of this size shows that the registry is at least that fast. Smaller ones count only if there is no other.
 _MIN_SOLID_BYTES = 4 * PIECE_BYTES
 #: Only a *steady* sample, which takes this long, shows that it is no faster: a short one is mostly round trips.
@@ -117,8 +116,7 @@ class _Puller:
     """A node that counts as pulling `until` then."""
 
     until: float
-    #: The speed of its steady sample from the registry, or 0. And the highest sum of all these speeds during that
-    #: sample.
+    #: The speed of its steady sample from the registry, or 0. And the highest sum of all these speeds meanwhile.
     speed: float = 0.0
     together: float = 0.0
 
@@ -206,7 +204,7 @@ class RateAggregator:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._registries: LimitedDict[str, _Registry] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.alone > 0)
-        self._pauses = Backpressure()
+        self._backpressure = Backpressure()
 
     def report(self, report: RateReport) -> RegistryRate:
         """Record a node's report, and return what is known now."""
@@ -214,10 +212,8 @@ class RateAggregator:
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
             known.samples["", 0] = True, report.known.alone
-        pause_s = max(RATE_REPORT_INTERVAL_S, self._pauses.next_s(now))
-        if (
-            now >= known.counted_at + RATE_REPORT_INTERVAL_S
-        ):  # not for each report, since there may be thousands of nodes
+        pause_s = max(RATE_INTERVAL_S, self._backpressure.next_s(now))
+        if now >= known.counted_at + RATE_INTERVAL_S:  # not for each report of thousands of nodes
             known.count(now)
         self._make_room()
         known.record(report, now + 2 * pause_s)

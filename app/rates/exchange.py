@@ -22,7 +22,7 @@ from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
 from app.peers.tags import started_at_ms
 from app.rates.aggregator import (
     MAX_RATED_REGISTRIES,
-    RATE_REPORT_INTERVAL_S,
+    RATE_INTERVAL_S,
     PeakRate,
     RateAggregator,
     RateReport,
@@ -34,6 +34,7 @@ from gossip.membership import Member, Membership, MemberState
 log = structlog.get_logger()
 
 RATES_PREFIX = "/_rykte/v1/rates"
+_REPORT_PATH = f"{RATES_PREFIX}/report"
 #: Time limit for the aggregator's response. After a failure, the report goes to the next member.
 _AGGREGATOR_TIMEOUT_S = 0.5
 #: If this many members don't respond to a report, the cause is probably this node's network. It then decides alone.
@@ -46,11 +47,11 @@ _MAX_PASSED_ON = 16  # registries whose rates it tells them
 class _Learned:
     """The latest reply about a registry, and the aggregator that sent it."""
 
-    speed: RegistryRate
+    rate: RegistryRate
     aggregator: str = ""
     #: When the next report may be sent. Infinite while one is on its way.
     due_at: float = 0.0
-    #: Until then, `speed` is true. Later, only `speed.alone` is.
+    #: Until then, `rate` is true. Later, only `rate.alone` is.
     counted_until: float = 0.0
     #: The number of the latest sample whose end was reported.
     told: int = -1
@@ -69,13 +70,13 @@ class RateExchange:
         self._clock = clock
         self._aggregator = RateAggregator(clock)
         self._peak_rate = PeakRate()
-        self._learned: LimitedDict[str, _Learned] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.speed.alone > 0)
+        self._learned: LimitedDict[str, _Learned] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.rate.alone > 0)
         self._greenlets = Group()
 
     def rate(self, registry: str) -> RegistryRate:
         """Return what this node knows about the registry."""
         learned = self._learned.get(registry) or _Learned(RegistryRate())
-        return learned.speed if self._clock() < learned.counted_until else RegistryRate(learned.speed.alone)
+        return learned.rate if self._clock() < learned.counted_until else RegistryRate(learned.rate.alone)
 
     def expected_rate(self, registry: str) -> float:
         """Return this node's own expected rate."""
@@ -104,13 +105,11 @@ class RateExchange:
             return
         report = RateReport(self._membership.local().name, registry, is_over=not is_pulling)
         # At the very beginning of a sample, its unseen bytes would suggest any speed.
-        if sample is not None and (sample.is_over or sample.seen_at - sample.began_at >= RATE_REPORT_INTERVAL_S):
+        if sample is not None and (sample.is_over or sample.seen_at - sample.began_at >= RATE_INTERVAL_S):
             learned.told = sample.number if sample.is_over else learned.told
             sample_ms = max(1, int(1000 * (sample.seen_at - sample.began_at)))
-            figures = sample.number + 1, sample.received + sample.unseen, sample_ms
-            report = RateReport(
-                report.node, registry, *figures, not sample.is_over, report.is_over, unseen=sample.unseen
-            )
+            figures = sample.number + 1, sample.received + sample.unseen, sample_ms, not sample.is_over
+            report = RateReport(report.node, registry, *figures, report.is_over, unseen=sample.unseen)
         report, learned.follows_at, learned.due_at = replace(report, follows_at=learned.follows_at), 0, inf
         self._greenlets.spawn(self._report, report, learned)
 
@@ -134,10 +133,10 @@ class RateExchange:
         pause_s = 0.0
         try:
             for member in self._oldest(_MAX_TRIED_AGGREGATORS) or [self._membership.local()]:
-                known = None if learned.aggregator in ("", member.name) else learned.speed
-                if (speed := self._send(member, replace(report, known=known))) is not None:
-                    learned.speed, learned.aggregator, learned.is_alone = speed, member.name, False
-                    pause_s = min(max(RATE_REPORT_INTERVAL_S, speed.pause_ms / 1000), MAX_PAUSE_S)
+                known = None if learned.aggregator in ("", member.name) else learned.rate
+                if (rate := self._send(member, replace(report, known=known))) is not None:
+                    learned.rate, learned.aggregator, learned.is_alone = rate, member.name, False
+                    pause_s = min(max(RATE_INTERVAL_S, rate.pause_ms / 1000), MAX_PAUSE_S)
                     learned.counted_until = self._clock() + 2 * pause_s
                     return
             learned.is_alone = True
@@ -148,14 +147,12 @@ class RateExchange:
         if member.name == self._membership.local().name:
             return self._aggregator.report(report)
         try:
-            reply = self._peers.post(
-                member, f"{RATES_PREFIX}/report", report.to_json(), MAX_BYTES, _AGGREGATOR_TIMEOUT_S
-            )
-            speed: RegistryRate = parse_message(reply, RegistryRate)
+            reply = self._peers.post(member, _REPORT_PATH, report.to_json(), MAX_BYTES, _AGGREGATOR_TIMEOUT_S)
+            rate: RegistryRate = parse_message(reply, RegistryRate)
         except (PeerError, BadMessage) as error:
             log.debug("aggregator does not respond", peer=member.name, reason=str(error))
             return None
-        return speed
+        return rate
 
     def _oldest(self, count: int) -> list[Member]:
         alive = (each for each in self._membership.members() if each.state is MemberState.ALIVE)

@@ -203,6 +203,5 @@ def _leave_at_end(service: Service, worker: GeventWorker, registry: Listener | N
             gevent.sleep(_POLL_INTERVAL_S)
     service.leave()
     if registry is not None:
-        registry.drain(
-            max(0.0, min(service.drain_s, worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S))
-        )
+        left_s = worker.cfg.graceful_timeout - _POLL_INTERVAL_S - 2 * STOP_RESERVE_S
+        registry.drain(max(0.0, min(service.drain_s, left_s)))

@@ -15,7 +15,7 @@ from app.oci.key import Digest, Key, host_of
 #: The time of a tag that the registry has never confirmed, as far as anybody knows.
 _NEVER = 0.0
 #: Maximum number of confirmations in memory. The store shows the others.
-_MAX_CONFIRMATIONS = 4096
+_MAX_KEPT = 4096
 
 
 @dataclass(eq=False)
@@ -24,10 +24,8 @@ class Confirmations:
 
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
-    _latest: LimitedDict[tuple[Key, Digest], float] = field(
-        default_factory=lambda: LimitedDict(_MAX_CONFIRMATIONS), init=False
-    )
-    _seen: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_CONFIRMATIONS), init=False)
+    _latest: LimitedDict[tuple[Key, Digest], float] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
+    _seen: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
 
     def seen(self, digest: Digest) -> None:
         """Record that a pull through the mirror names this manifest.

@@ -27,7 +27,7 @@ CHECK_TIMEOUT_S = 15.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
 #: Maximum number of entries in each table.
-_MAX_REFERRALS = 256
+_MAX_ENTRIES = 256
 
 
 @dataclass(slots=True)
@@ -65,34 +65,29 @@ class _Streak:
 
     def lasts_until(self, now: float) -> bool:
         """Return whether it still counts. Nobody knows what the registry has done in a long pause of the checks."""
-        return now - self.last_at < (
-            2 * OUTAGE_CHECK_INTERVAL_S + CHECK_TIMEOUT_S if self.is_outage else 2 * CHECK_INTERVAL_S
-        )
+        ttl_s = 2 * OUTAGE_CHECK_INTERVAL_S + CHECK_TIMEOUT_S if self.is_outage else 2 * CHECK_INTERVAL_S
+        return now - self.last_at < ttl_s
 
 
 class RegistryHealth:
     """See the module's description."""
 
     def __init__(self) -> None:
-        self.referrals: LimitedDict[Key, Referral] = LimitedDict(
-            _MAX_REFERRALS, lambda each: each.is_held or each.is_answered
-        )
+        self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES, lambda it: it.is_held or it.is_answered)
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
-        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_REFERRALS)
+        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
         #: The names that have got no digest since a failed attempt, with the result of its check.
-        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_REFERRALS)
+        self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
         self.responded_at = -inf
-        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(
-            _MAX_REFERRALS
-        )  # None stands for the whole registry
+        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_ENTRIES)  # None: the whole registry
         #: It has given an image, to this node or another. A pod can name any number of registries that have not.
         self.is_proven = False
 
     @property
-    def need(self) -> int:
+    def priority(self) -> int:
         """How much a full table needs this entry: most if a tag that a node has is still without a digest."""
         awaits_held = any(each.is_held and not each.is_answered for each in self.referrals.values())
         return 2 if awaits_held else int(self.is_proven)
@@ -129,7 +124,7 @@ class RegistryHealth:
             del self.referrals[manifest]
         for tag, each in self.referrals.items():
             may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_TIMEOUT_S)
-            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_REFERRALS:
+            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_ENTRIES:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
@@ -183,7 +178,7 @@ class RegistryHealth:
         """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
         return any(each and each.is_outage for each in (self._streak(key, now), self._streak(None, now)))
 
-    def patience_s(self, tag: Key, now: float) -> float:
+    def check_timeout_s(self, tag: Key, now: float) -> float:
         """Return the time limit for a request's check. It is short if the registry is known to hang."""
         streak = self._streak(tag, now) or self._streak(None, now)
         return ANSWER_TIMEOUT_S if streak and streak.is_slow and self.is_down(tag, now) else CHECK_TIMEOUT_S

@@ -59,7 +59,7 @@ class Registries:
     rng: Random
     has_image_from: Callable[[str], bool] = lambda _registry: False
     _health: LimitedDict[str, RegistryHealth] = field(
-        default_factory=lambda: LimitedDict(_MAX_REGISTRIES, lambda each: each.need), init=False
+        default_factory=lambda: LimitedDict(_MAX_REGISTRIES, lambda each: each.priority), init=False
     )
     _watchers: dict[RegistryHealth, "gevent.Greenlet[..., None]"] = field(default_factory=dict, init=False)
     #: For `can_deliver`: the latest result about some content, and until when it counts.
@@ -128,7 +128,7 @@ class Registries:
     def gives_no_digest(self, tag: Key) -> bool:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
         health = self._of(tag)
-        result = self._check(health, tag, health.patience_s(tag, self.clock()))
+        result = self._check(health, tag, health.check_timeout_s(tag, self.clock()))
         return result is not CheckResult.WORKS and self.has_failed_pull(tag)  # the attempt may only have been slow
 
     def is_suspect(self, tag: Key) -> bool:
@@ -142,7 +142,7 @@ class Registries:
             return False
         while (left_s := ends - self.clock()) >= ANSWER_TIMEOUT_S:
             was_down = health.is_down(tag, self.clock())
-            result = self._check(health, tag, min(left_s, health.patience_s(tag, self.clock())))
+            result = self._check(health, tag, min(left_s, health.check_timeout_s(tag, self.clock())))
             if not (result.is_failure and self.is_suspect(tag)):  # the pull that looked failed may have been slow
                 return False
             if was_down:
@@ -195,9 +195,8 @@ class Registries:
         began_at = self.clock()
         result = self.check(key, timeout_s)
         was_down = health.is_down(None, began_at)
-        if (
-            result is not CheckResult.SILENT or timeout_s == CHECK_TIMEOUT_S
-        ):  # a short silence must not keep an outage alive
+        # A short silence must not keep an outage alive.
+        if result is not CheckResult.SILENT or timeout_s == CHECK_TIMEOUT_S:
             health.checked(key, result, began_at, self.clock())
         if health.is_down(None, self.clock()) and not was_down:
             log.warning("registry is down", registry=key.registry, key=str(key))
@@ -238,13 +237,13 @@ class Registries:
 
     def _again_at(self, health: RegistryHealth, tag: Key) -> float:
         now = self.clock()
-        rivals = sum(each is not health and each.need >= health.need for each in self._watchers)
+        rivals = sum(each is not health and each.priority >= health.priority for each in self._watchers)
         if now - health.unanswered_at(now) >= REFERRAL_TTL_S or rivals >= _MAX_FOLLOWED:
             return inf
+        if not health.is_down(tag, now):
+            return now + CHECK_INTERVAL_S
         # All nodes see an outage at the same moment, and must not keep asking in step.
-        return now + (
-            self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S if health.is_down(tag, now) else CHECK_INTERVAL_S
-        )
+        return now + self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S
 
     def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
         """Find out why a pull has got no digest, and record that for the operator."""

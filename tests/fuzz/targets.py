@@ -20,7 +20,7 @@ from app.access.access import PLATFORM, Access, Gate, containerd_token, http_key
 from app.access.key_file import parse_keys
 from app.admin import overview, reports
 from app.admin.bounds import read_document
-from app.admin.collector import CollectedReport, ReportRequest
+from app.admin.collector import NodeReport, ReportRequest
 from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
 from app.content.values import Descriptor
@@ -360,7 +360,7 @@ def report(data: bytes) -> None:
         told: Document = read_document(data, reports.ImagesReport if b'"platform"' in data else reports.StateReport)
     except (ValueError, RecursionError):
         return
-    collected: list[CollectedReport[Any]] = [CollectedReport(each, told) for each in members]
+    collected: list[NodeReport[Any]] = [NodeReport(each, told) for each in members]
     responses: list[Document]
     if isinstance(told, reports.ImagesReport):
         responses = [overview.images_of(collected, "", False, 10)]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from app.admin.documents import MAX_SAFE_INTEGER, Document, to_json
+from app.admin.documents import MAX_NUMBER, Document, to_json
 from tests.fuzz.targets import REPORTS, report
 
 VALUES = (
@@ -14,8 +14,8 @@ VALUES = (
     True,
     -1,
     0,
-    MAX_SAFE_INTEGER,
-    MAX_SAFE_INTEGER + 1,
+    MAX_NUMBER,
+    MAX_NUMBER + 1,
     10**400,
     1e308,
     5e-324,

@@ -191,9 +191,7 @@ class ContainerdStore(ContentStore):
     def _look_up_image(self, name: str) -> None:
         """Look up an image after an event. Events are processed in order, so that a later deletion is not undone."""
         if not self._is_watched:
-            self._list_by(
-                _LISTING_DELAY_S
-            )  # only a listing shows the image's new layers, or that its blobs are deleted
+            self._list_by(_LISTING_DELAY_S)  # only a listing shows new layers, or deleted blobs
         try:
             image = self._api.image(name)
         except NotFound:

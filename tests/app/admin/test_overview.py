@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import MAX_SAFE_INTEGER, Sample, Traffic
+from app.admin.documents import MAX_NUMBER, Sample, Traffic
 from app.admin.status import findings_of
 from app.doctor.diagnosis import Diagnosis, Finding
 from gossip.membership import Member, MemberState
@@ -64,11 +64,11 @@ def test_a_lying_node(fleet_of: FleetOf) -> None:
     change(
         fleet,
         1,
-        traffic=Traffic.of(MAX_SAFE_INTEGER, MAX_SAFE_INTEGER, MAX_SAFE_INTEGER, MAX_SAFE_INTEGER),
+        traffic=Traffic.of(MAX_NUMBER, MAX_NUMBER, MAX_NUMBER, MAX_NUMBER),
         running=[fake_pull("node-0", WEB, 0.5)],
     )
     fleet.mirrors[1].images = [held_image(WEB)] * 2
-    assert get(fleet, "nodes", scope="cluster")["traffic"]["from_peers"] == MAX_SAFE_INTEGER
+    assert get(fleet, "nodes", scope="cluster")["traffic"]["from_peers"] == MAX_NUMBER
     assert [each["node"] for each in get(fleet, "pulls", scope="cluster")["running"]] == ["node-1"]
     assert get(fleet, "images", scope="cluster")["images"][0]["copies"] == 1
 

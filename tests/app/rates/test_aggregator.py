@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from app.peers.messages import MAX_PAUSE_S
-from app.rates.aggregator import RATE_REPORT_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
+from app.rates.aggregator import RATE_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from tests.fake_clock import FakeClock
 
 MB = 1_000_000
@@ -21,14 +21,14 @@ class Board:
     def download(self, *speeds: float, seconds: float = 4.0, waiting: int = 0) -> RegistryRate:
         """Let one node for each speed download at the same time. Return the reply to a node that pulls later."""
         self._samples += 1
-        steps = round(seconds / RATE_REPORT_INTERVAL_S)
+        steps = round(seconds / RATE_INTERVAL_S)
         for step in range(1, steps + 1):
-            self.clock.now += RATE_REPORT_INTERVAL_S + 0.001
+            self.clock.now += RATE_INTERVAL_S + 0.001
             for node, speed in enumerate(speeds):
                 figures = (
                     self._samples,
-                    int(speed * step * RATE_REPORT_INTERVAL_S),
-                    int(1000 * step * RATE_REPORT_INTERVAL_S),
+                    int(speed * step * RATE_INTERVAL_S),
+                    int(1000 * step * RATE_INTERVAL_S),
                 )
                 self.speeds.report(RateReport(f"n{node}", "r", *figures, is_downloading=step < steps))
             for node in range(waiting):
@@ -41,9 +41,9 @@ class Board:
     def late(self, nodes: int, speed: Callable[[int], float], seconds: float) -> int:
         """Let nodes be late. `speed` returns what each of so many canaries gets. Return the number of canaries."""
         sample_s: dict[int, float] = {}
-        for _ in range(round(seconds / RATE_REPORT_INTERVAL_S)):
-            self.clock.now += RATE_REPORT_INTERVAL_S + 0.001
-            sample_s = {node: each + RATE_REPORT_INTERVAL_S for node, each in sample_s.items()}
+        for _ in range(round(seconds / RATE_INTERVAL_S)):
+            self.clock.now += RATE_INTERVAL_S + 0.001
+            sample_s = {node: each + RATE_INTERVAL_S for node, each in sample_s.items()}
             for node in range(nodes):
                 report = RateReport(f"late{node}", "r", follows_at=5 * MB)
                 if node in sample_s:

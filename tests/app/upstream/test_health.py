@@ -59,7 +59,7 @@ def test_one_slow_error() -> None:
         health = failing()
         health.checked(TAG, result, 5.0, 5.0 + CHECK_TIMEOUT_S)
         assert health.is_down(TAG, 5.0 + CHECK_TIMEOUT_S) is (result is SILENT)
-        assert health.patience_s(TAG, 5.0 + CHECK_TIMEOUT_S) == (
+        assert health.check_timeout_s(TAG, 5.0 + CHECK_TIMEOUT_S) == (
             ANSWER_TIMEOUT_S if result is SILENT else CHECK_TIMEOUT_S
         )
 
