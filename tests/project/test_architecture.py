@@ -61,6 +61,13 @@ def test_every_test_has_a_docstring():
     assert silent == []
 
 
+def test_named_cases_exist():
+    """If a rule's comment names the test that needs it, there is such a test."""
+    tests = {name for path in ROOT.glob("tests/**/test_*.py") for name in re.findall(r"def (\w+)", path.read_text())}
+    named = {name for path in PRODUCT for name in re.findall(r"`(test_\w+)[`\[]", path.read_text())}
+    assert named - tests == set()
+
+
 def test_no_sleep_in_unit_tests():
     """Only tests with real programs may wait for time to pass."""
     with_real_parts = {ROOT / "tests/real", ROOT / "tests/e2e", ROOT / "tests/golden"}
