@@ -34,7 +34,7 @@ TAG_AGE = "Rykte-Tag-Age"
 #: In a mirror's request to its parent in a herd: the parent may also serve a download in progress.
 PLACED = "Rykte-Placed"
 #: In a mirror's request: the mirror has no better source, so even a busy node must send the content; see `Uploads`.
-INSIST = "Rykte-Insist"
+FORCE = "Rykte-Force"
 #: In the response to a mirror: the number of large bodies that the responding node is sending to mirrors.
 LOAD = "Rykte-Load"
 #: The hash of the body (RFC 9530), in requests and responses of the directory.

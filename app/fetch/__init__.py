@@ -3,11 +3,11 @@
 | File | What it does |
 | --- | --- |
 | `plan.py` | all decisions for one request: which peer is next, and when the registry is (pure) |
+| `rounds.py`, `wait.py`, `steps.py` | its two machines, for holders and for a parent; its events and actions (pure) |
 | `order.py` | which layers containerd should get first (pure) |
 | `settings.py` | the limits of these decisions, and of the bodies |
 | `fetch.py` | does what the plan says, from the request to the last byte |
 | `source.py` | the face to `app/registry`: turns a request into a `Fetch`, and its end into a response |
-| `attempts.py` | applies the deadline of `app/pulls`, and cancels the requests of a late pull |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
 | `bodies.py` | moves and hashes bytes |
 | `recent.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |

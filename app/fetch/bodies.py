@@ -28,8 +28,8 @@ from gevent.socket import socket
 from app.content.walk import media_type_of
 from app.fetch import settings
 from app.fetch.fetch import Fetch, Take
-from app.fetch.plan import Leave
 from app.fetch.recent import RecentDownloads
+from app.fetch.steps import Leave
 from app.peers.connection import PeerStream
 from app.peers.errors import PeerError
 from app.source import VERIFIED_BYTES, Body, Interrupted, SourceGone, Span
@@ -66,11 +66,11 @@ class ByteBudget:
 class Bodies:
     """Chooses the kind of each body, and limits the memory of all."""
 
-    history: RecentDownloads
+    recent: RecentDownloads
     #: 1 if nodes limit their uploads: a body that gives its slot back may get no other.
     max_parallel: int = settings.MAX_PARALLEL
-    buffers_bytes: int = settings.BUFFERS_BYTES
-    buffering_s: float = settings.BUFFERING_S
+    buffers_bytes: int = settings.MAX_BUFFERED_BYTES
+    buffering_s: float = settings.BUFFERING_TIMEOUT_S
 
     def __post_init__(self) -> None:
         #: Manifests have their own memory, so that layers can't keep them out.
@@ -114,10 +114,10 @@ class Bodies:
             # Bytes from a parent go to containerd at once, because children of this node may wait for them.
             is_buffered = not fetch.is_shared and self.blobs.take(size)
             return self._buffered(fetch) if is_buffered else CopiedBody(_hashed(fetch))
-        if self.history.is_doubtful(digest):
+        if self.recent.may_be_corrupt(digest):
             if _verified(fetch, keeps=False) is None:
                 return None
-            self.history.right(digest, fetch.peer)
+            self.recent.right(digest, fetch.peer)
             fetch.select(span)
             if not fetch.advance():
                 return None
@@ -300,8 +300,8 @@ class SplicedBody:
         fetch.waited_s = 0.0
         with closing(Pipe(slice_bytes(scheduler.bodies))) as pipe:
             while fetch.left:
-                if may_stripe and worthwhile(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
-                    may_stripe, holders = False, fetch.plan.healthy_holders()[: self.bodies.max_parallel]
+                if may_stripe and needs_stripes(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
+                    may_stripe, holders = False, fetch.plan.rounds.healthy_holders()[: self.bodies.max_parallel]
                     if len(holders) > 1 and self.bodies.stripes.take(_memory_for(holders)):
                         return holders
                 limit = min(pipe.size, slice_bytes(scheduler.bodies))
@@ -320,7 +320,7 @@ class SplicedBody:
         """Send the rest. Each stripe has its own plan, and waits in memory for its turn. Raises `Interrupted`."""
         fetch, size = self.fetch, settings.STRIPE_BYTES
         fetch.services.metrics.relay_striped.inc()
-        stripes, stop = _Stripes(fetch, holders, fetch.plan.healthy_holders()), fetch.offset + fetch.left
+        stripes, stop = _Stripes(fetch, holders, fetch.plan.rounds.healthy_holders()), fetch.offset + fetch.left
         fetch.close()
         # No list, since a peer can claim any size.
         spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
@@ -379,7 +379,7 @@ class _Stripes:
 
     def _choose(self) -> Member:
         """Return the first idle holder that is not much slower than the fastest one, or else the fastest one."""
-        took_s, max_s = self._took_s, settings.MUCH_SLOWER * min(self._took_s.values(), default=inf)
+        took_s, max_s = self._took_s, settings.MAX_STRIPE_SLOWDOWN * min(self._took_s.values(), default=inf)
         idle = (each for each in self._holders if not self._sending[each.name] and took_s.get(each.name, 0.0) < max_s)
         return next(idle, min(self._holders, key=lambda each: took_s.get(each.name, inf)))
 
@@ -393,10 +393,14 @@ def slice_bytes(running: int) -> int:
     return (1024 if running <= 3 else 512 if running <= 32 else 256) * 1024
 
 
-def worthwhile(sent: int, left: int, elapsed_s: float, waited_s: float) -> bool:
+def needs_stripes(sent: int, left: int, elapsed_s: float, waited_s: float) -> bool:
     """Return whether to continue from several holders: the peer is slow, and the client waits for it.
 
     `sent` and `left` are in bytes. `waited_s` is the part of `elapsed_s` that was spent waiting for the peer.
     """
-    slow = sent < settings.FAST_BYTES_PER_S * elapsed_s and waited_s > settings.WAITING_SHARE * elapsed_s
-    return slow and left >= settings.SAMPLE_BYTES and (sent >= settings.SAMPLE_BYTES or elapsed_s >= settings.SAMPLE_S)
+    slow = sent < settings.FAST_BYTES_PER_S * elapsed_s and waited_s > settings.MIN_WAITING_SHARE * elapsed_s
+    return (
+        slow
+        and left >= settings.SAMPLE_BYTES
+        and (sent >= settings.SAMPLE_BYTES or elapsed_s >= settings.SAMPLE_TIMEOUT_S)
+    )

@@ -13,40 +13,15 @@ from random import Random
 import gevent
 import structlog
 
-from app.access.access import INSIST, PLACED
+from app.access.access import FORCE, PLACED
 from app.content.store import ContentStore
 from app.content.values import Descriptor
-from app.fetch import settings
+from app.fetch import settings, steps
 from app.fetch.order import Rank, rank_of
-from app.fetch.plan import (
-    Action,
-    Advised,
-    Again,
-    Ask,
-    Candidate,
-    ContentRequest,
-    Copy,
-    Defer,
-    Done,
-    EmptyResponses,
-    Failed,
-    Leave,
-    Open,
-    Opened,
-    Pause,
-    Plan,
-    PlanEvent,
-    Replace,
-    Search,
-    Searched,
-    SendEmpty,
-    SendHead,
-    Slow,
-    SourceFailure,
-    WaitEnd,
-)
+from app.fetch.plan import Plan
 from app.fetch.rechecks import Rechecks
-from app.fetch.resolver import Resolver, trouble_of
+from app.fetch.resolver import Resolver, failure_of
+from app.fetch.steps import Action, Candidate, EmptyResponses, PlanEvent, SourceFailure, WaitEnd
 from app.herd.share import Share
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
@@ -106,12 +81,12 @@ class _Transfer:
     missing: int = 0
 
     def renew(self) -> None:
-        minimum = 1 if self.source.parent else settings.PROGRESS_BYTES
-        self.allowed_s, self.missing = self.source.longest_pause_s, min(minimum, self.stream.left)
+        minimum = 1 if self.source.parent else settings.MIN_PROGRESS_BYTES
+        self.allowed_s, self.missing = self.source.max_pause_s, min(minimum, self.stream.left)
 
 
 class Fetch:
-    """One request, and the `Situation` of its plan. Call `advance` and `select`, `move` all bytes, and `close`.
+    """One request, and the `FetchContext` of its plan. Call `advance` and `select`, `move` all bytes, and `close`.
 
     `attempt` is None if the request belongs to none, and `share` if the content can't come from a parent.
     """
@@ -128,6 +103,7 @@ class Fetch:
         self.is_manifest = query.kind is Kind.MANIFEST
         #: Each source begins at the first byte, so that it is clear who sent wrong bytes. They are not counted as sent.
         self.restarts = False
+        self.has_head = False
         self.span: Span | None = None
         self.offset = self._reached = query.start or 0
         self.bytes_by_peer: Counter[str] = Counter()
@@ -141,11 +117,11 @@ class Fetch:
         # containerd knows the size from the manifest, but writes a longer body to the disk too, until the disk is full.
         self._expected = (ingest and ingest.total) or size
         is_lookup = not (query.is_download or query.client.is_containerd)
-        need = ContentRequest(
+        request = steps.ContentRequest(
             size, self.is_manifest, part.is_layer and size > 0, is_lookup, bool(share), services.resolver.zone
         )
         excluded = self._health.excluded(digest) if isinstance(digest, Digest) else ()
-        self.plan = Plan(need, self, self._health, services.rng, excluded)
+        self.plan = Plan(request, self, self._health, services.rng, excluded)
 
     # -- the loop --
 
@@ -154,52 +130,54 @@ class Fetch:
 
         Without a `span`, also return True as soon as the content is found.
         """
-        if isinstance(self.plan.action, SendHead) and self.plan.has_head:
-            self._tell(Done())
-        while not isinstance(action := self.plan.action, Copy | SendHead | SendEmpty | Leave):
-            if isinstance(action, Open) and self.span is None and self.descriptor is not None:
+        if isinstance(self.plan.action, steps.SendHead) and self.has_head:
+            self._tell(steps.Done())
+        while not isinstance(action := self.plan.action, steps.Copy | steps.SendHead | steps.SendEmpty | steps.Leave):
+            if isinstance(action, steps.Open) and self.span is None and self.descriptor is not None:
                 self.peer = action.source.name
                 return True
             if (event := self._do(action)) is not None:
                 self._tell(event)
-        return isinstance(action, Copy)
+        return isinstance(action, steps.Copy)
 
-    def _do(self, action: Defer | Search | Open | Ask | Pause | Replace) -> PlanEvent | None:
+    def _do(self, action: Action) -> PlanEvent | None:
         share = self._share
         match action:
-            case Search(known):
+            case steps.Search(known):
                 self.part.has_had_turn = True
                 searched, hit = self.services.resolver.search(self.query, known, self._last_holder())
                 if hit is not None and self.descriptor is None:
                     self._found(hit)
                 return searched
-            case Open():
+            case steps.Open():
                 return self._open(action)
-            case Ask(hold_s, avoid, holder, failed) if share is not None:
+            case steps.Ask(hold_s, avoid, holder, failed) if share is not None:
                 self._resolved("miss")
-                return Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
-            case Replace(lost) if share is not None:
+                return steps.Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
+            case steps.ChangeRoot(lost) if share is not None:
                 if share.replace_root(lost) != lost and self._is_news(root := Candidate(lost)):
                     self._record_loss(self._node_of(root) or lost, self.offset, "replaced")
-                gevent.sleep(settings.FIRST_PAUSE_S)
-            case Defer(seconds) | Pause(seconds):
+                gevent.sleep(settings.MIN_REFUSAL_DELAY_S)
+            case steps.Pause(seconds):
                 gevent.sleep(seconds)
-        return Done()
+        return steps.Done()
 
     def _last_holder(self) -> Member | None:
         attempt = self._attempt
-        return attempt.holder if attempt is not None and self.now < attempt.holder_at + settings.SLOW_S else None
+        return (
+            attempt.holder if attempt is not None and self.now < attempt.holder_at + settings.HOLDER_TIMEOUT_S else None
+        )
 
     def _tell(self, event: PlanEvent) -> None:
         """Pass an event to the plan, and record what it has decided."""
         self.plan.step(event)
-        if self._transfer is not None and self.plan.source is None:
+        if self._transfer is not None and self.plan.rounds.source is None:
             problem = f"sends too slowly, {self._transfer.stream.left} bytes are missing"
             self._lose(self._transfer.source, PeerError("stalled", self.peer, problem))
         self._record(self.plan.action)
 
     def _record(self, action: Action) -> None:
-        if not isinstance(action, Leave):
+        if not isinstance(action, steps.Leave):
             return
         self._resolved("miss")
         if (share := self._share) is None:
@@ -220,7 +198,7 @@ class Fetch:
 
     # -- opening a source --
 
-    def _open(self, action: Open) -> PlanEvent | None:
+    def _open(self, action: steps.Open) -> PlanEvent | None:
         """Request the content. Return None if only its descriptor was needed, and is known now."""
         source, began = action.source, time.monotonic()
         try:
@@ -242,7 +220,7 @@ class Fetch:
             self._begin(self._transfer, action.limit_s)
         except PeerError as error:
             return self._failed(source, error)
-        return Opened()
+        return steps.Opened()
 
     def _parent(self, name: str, asked_at: float) -> Member:
         if self._share is None or (member := self._share.member(name)) is None:
@@ -250,14 +228,14 @@ class Fetch:
             raise NoConnection("refused", name, "is no live member")
         return member
 
-    def _request(self, action: Open) -> tuple[str, dict[str, str]]:
+    def _request(self, action: steps.Open) -> tuple[str, dict[str, str]]:
         path, headers = request_of(self.query)
         if self.span is not None and self.descriptor is not None:
             headers |= range_header(self.offset, self.span.stop, self.descriptor.size)
         elif self.offset:
             headers["Range"] = f"bytes={self.offset}-"
         headers |= {PLACED: "1"} if action.source.parent else {}
-        return path, headers | ({INSIST: "1"} if action.insists else {})
+        return path, headers | ({FORCE: "1"} if action.is_forced else {})
 
     def _begin(self, transfer: _Transfer, limit_s: float) -> None:
         """Check the head of a response, and wait for its first bytes. Raises `PeerError`."""
@@ -334,24 +312,24 @@ class Fetch:
     @property
     def is_shared(self) -> bool:
         """Whether the bytes come from a parent."""
-        return self.plan.source is not None and self.plan.source.parent is not None
+        return self.plan.rounds.source is not None and self.plan.rounds.source.parent is not None
 
     def select(self, span: Span) -> None:
         """Choose the bytes to download. An open body that has others is requested again."""
         transfer, self.span = self._transfer, span
         fits = transfer is not None and span == Span(self.offset, self.offset + transfer.stream.length)
         self.offset = self._reached = span.start
-        if not fits and isinstance(self.plan.action, Copy):
+        if not fits and isinstance(self.plan.action, steps.Copy):
             self._close_transfer()
-            self._tell(Again())
+            self._tell(steps.RangeChanged())
 
     def stripe(self, span: Span, holders: Sequence[Member]) -> "Fetch":
         """Return a request for some bytes of the same body, which asks these holders in their order."""
         other = Fetch(self.services, self.query, self._attempt, self.part, None)
         other.descriptor, other.bytes_by_peer, other._searching_at = self.descriptor, self.bytes_by_peer, None
-        other.plan.has_head = True
+        other.has_head = True
         other.select(span)
-        other._tell(Searched(holders))
+        other._tell(steps.Searched(holders))
         return other
 
     def move(self, take: Take) -> int | None:
@@ -359,7 +337,7 @@ class Fetch:
 
         Bytes that it has moved are never requested again, unless the request `restarts`.
         """
-        if self._transfer is None or not isinstance(self.plan.action, Copy):
+        if self._transfer is None or not isinstance(self.plan.action, steps.Copy):
             return 0 if self.advance() else None
         transfer = self._transfer
         must_leave = self._share is not None and self.is_shared and self._share.must_leave(transfer.source.name)
@@ -370,7 +348,7 @@ class Fetch:
             return 0
         if count is None:
             transfer.renew()
-            self._tell(Slow(self._gained()))
+            self._tell(steps.Slow(self._gained()))
             return 0
         self.offset += count
         if not self.restarts:
@@ -434,18 +412,16 @@ class Fetch:
             self._health.gave_wrong_bytes(name, self.descriptor.digest)
         self.services.rechecks.request(self.descriptor.digest, names)
 
-    def _failed(self, source: Candidate, error: PeerError) -> Failed:
-        failure, transfer = trouble_of(error), self._transfer
+    def _failed(self, source: Candidate, error: PeerError) -> steps.Failed:
+        failure, transfer = failure_of(error), self._transfer
         has_head = transfer is not None and not isinstance(error, Declined) and error.reason != "changed"
         if error.reason == "corrupt":
             self.blame([source.name])
-        elif (
-            has_head and failure is SourceFailure.CLOSED and source.parent is None
-        ):  # a parent's download may be cancelled
-            self._health.broke_off(source.name)
+        elif has_head and failure is SourceFailure.CLOSED and source.parent is None:
+            self._health.broke_off(source.name)  # not for a parent, whose download may be cancelled
         elif transfer is not None and failure is SourceFailure.WRONG:
             self._health.failed(source.name)
-        event = Failed(failure, has_head, self._gained())
+        event = steps.Failed(failure, has_head, self._gained())
         if failure not in (SourceFailure.ABSENT, SourceFailure.BUSY) and (has_head or self._is_news(source)):
             self._lose(source, error)
         self._close_transfer()
@@ -470,7 +446,7 @@ class Fetch:
         """Close the open body, if any, and record the failover."""
         transfer, offset, node = self._transfer, self.offset, self._node_of(source)
         is_pause = source.parent is not None and error.reason == "stalled"
-        is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.MIN_BYTES
+        is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.MIN_USEFUL_BYTES
         self._close_transfer()
         if self.restarts:
             self.offset = 0
@@ -490,7 +466,7 @@ class Fetch:
         if self._attempt is not None and transfer.source.parent is None and is_complete:
             self._attempt.holder, self._attempt.holder_at = transfer.stream.member, self.now
 
-    # -- the `Situation` --
+    # -- the `FetchContext` --
 
     @property
     def now(self) -> float:
@@ -500,34 +476,30 @@ class Fetch:
     def total(self) -> int:
         return self._expected if self.descriptor is None else self.descriptor.size
 
-    @property
-    def empty(self) -> EmptyResponses:
+    def track_empty(self) -> EmptyResponses:
         position, empties = (self.query.key.reference, 0 if self.restarts else self.offset), self.services.empties
         empty = empties[position] = empties.get(position, EmptyResponses())
         return empty
 
-    @property
-    def has_left(self) -> bool:
-        return self.query.client.has_left()
+    def check_client(self) -> bool:
+        return not self.query.client.has_left()
 
     @property
     def needs_slot(self) -> bool:
         """A pull that has long got no byte needs it too: all slots may wait for layers that the root gets last."""
-        is_starved = self.silent_s > settings.GIVE_UP_S - settings.LAST_CHANCE_S
+        is_starved = self.idle_s > settings.IDLE_PULL_TIMEOUT_S - settings.SLOT_TIMEOUT_S
         return self.query.client.shares_slots and self._share is not None and (is_starved or self._share.needs_slot)
 
-    @property
-    def rank(self) -> Rank:
+    def rank_layer(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:
             return Rank.DUE
         return rank_of(self.part, self._pull, self._share.other_pulls, set(self.services.store.ingests()), self.now)
 
     @property
-    def silent_s(self) -> float:
+    def idle_s(self) -> float:
         return 0.0 if self._pull is None else self._pull.silent_s
 
-    @property
-    def registry_works(self) -> bool:
+    def check_registry(self) -> bool:
         return self.services.registries.can_deliver(self._key)
 
     @property

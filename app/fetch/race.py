@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
-from app.fetch.settings import SLOW_S
+from app.fetch.settings import HOLDER_TIMEOUT_S
 from app.peers.probe import Answer, Full, Hit, Miss, ProbeFailure
 from gossip.membership import Member
 
@@ -29,7 +29,7 @@ class RaceRules:
 
     resolve_timeout_s: float = 0.02
     retries: int = 3
-    deadline_s: float = SLOW_S
+    deadline_s: float = HOLDER_TIMEOUT_S
     width: int = 3
 
 

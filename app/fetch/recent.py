@@ -11,7 +11,7 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 
 #: Longer than the kubelet's longest pause between two attempts of a pull, which is 5 minutes.
-_REMEMBERED_S = 600.0
+_DOWNLOAD_TTL_S = 600.0
 _MAX_DOWNLOADS = 4096
 
 
@@ -31,12 +31,12 @@ class RecentDownloads:
         """Record that this peer's bytes for the digest were verified and are right."""
         self._right[digest, peer] = self._clock()
 
-    def is_doubtful(self, digest: Digest) -> bool:
+    def may_be_corrupt(self, digest: Digest) -> bool:
         """Return whether the last download used a peer whose bytes nobody has verified. They may have been wrong."""
         now = self._clock()
-        when, peers = self._sent.get(digest, (-_REMEMBERED_S, frozenset()))
-        return now - when < _REMEMBERED_S and any(
-            now - self._right.get((digest, peer), -_REMEMBERED_S) >= _REMEMBERED_S for peer in peers
+        when, peers = self._sent.get(digest, (-_DOWNLOAD_TTL_S, frozenset()))
+        return now - when < _DOWNLOAD_TTL_S and any(
+            now - self._right.get((digest, peer), -_DOWNLOAD_TTL_S) >= _DOWNLOAD_TTL_S for peer in peers
         )
 
     def awaits(self, digest: Digest) -> bool:

@@ -23,9 +23,9 @@ log = structlog.get_logger()
 #: The message is `POST <RECHECK_PREFIX>/recheck`. Its body is the digest, and the response has none.
 RECHECK_PREFIX = "/_rykte/v1/content"
 #: Seconds between two looks at a download that has all bytes. containerd commits it, or deletes it within a second.
-_LOOK_S = 0.1
+_COMMIT_POLL_INTERVAL_S = 0.1
 #: Maximum number of looks: a minute, since containerd first writes a large layer to a disk that may be slow.
-_MAX_LOOKS = 600
+_MAX_POLLS = 600
 #: Maximum number of watched downloads and running messages. Further ones are dropped: the next node will notice.
 _MAX_WATCHED = 256
 
@@ -35,7 +35,7 @@ class Rechecks:
     """Finds the relayed layers that containerd rejects, and tells their holders. No method blocks."""
 
     store: ContentStore
-    history: RecentDownloads
+    recent: RecentDownloads
     membership: Membership
     peers: Peers
 
@@ -56,7 +56,7 @@ class Rechecks:
 
         `was_downloading` is `is_downloading` from before the last byte was sent: containerd may have deleted it since.
         """
-        self.history.sent_unverified(digest, holders)
+        self.recent.sent_unverified(digest, holders)
         # Without a download in the store, the client is not containerd, or its verdict can't be seen.
         if (was_downloading or self.is_downloading(digest)) and not self._greenlets.full():
             self._greenlets.spawn(self._watch, digest, frozenset(holders))
@@ -66,15 +66,15 @@ class Rechecks:
         self._greenlets.kill()
 
     def _watch(self, digest: Digest, holders: frozenset[str]) -> None:
-        for _ in range(_MAX_LOOKS):
-            gevent.sleep(_LOOK_S)
+        for _ in range(_MAX_POLLS):
+            gevent.sleep(_COMMIT_POLL_INTERVAL_S)
             has_ended = not self.is_downloading(digest)  # first, because a commit turns the download into the blob
-            if not self.history.awaits(digest) or self.store.reader.state(digest) is not None:
+            if not self.recent.awaits(digest) or self.store.reader.state(digest) is not None:
                 return
             if has_ended:
                 break
         log.warning("containerd did not accept a layer from peers", digest=str(digest), peers=sorted(holders))
-        self.history.rejected(digest)
+        self.recent.rejected(digest)
         for name in holders:  # their other layers may be wrong too
             self.peers.health.may_have_given_wrong_bytes(name)
         self._send(digest, holders)

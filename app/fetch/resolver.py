@@ -15,9 +15,9 @@ from gevent.pool import Pool
 from gevent.queue import Empty, Queue
 
 from app.directory.service import DirectoryService
-from app.fetch.plan import Searched, SourceFailure
 from app.fetch.race import Lost, Race, RaceRules, Won
-from app.fetch.settings import MAX_PROBES, MAX_RANKED, SLOW_S
+from app.fetch.settings import HOLDER_TIMEOUT_S, MAX_PROBES, MAX_RANKED
+from app.fetch.steps import Searched, SourceFailure
 from app.oci.key import Digest, Key, Tag
 from app.peers.client import Peers
 from app.peers.errors import Declined, NoConnection, PeerError
@@ -48,7 +48,7 @@ CONFIRM_BYTES = 160 * 1024
 _RESULTS: dict[type[Answer], str] = {Hit: "hit", Miss: "miss", Full: "full", ProbeFailure: "error"}
 
 
-def trouble_of(error: PeerError | None) -> SourceFailure:
+def failure_of(error: PeerError | None) -> SourceFailure:
     """Return what an error means for the plan. None stands for an invalid response."""
     match error:
         case NoConnection():
@@ -97,7 +97,7 @@ class Resolver:
         skipped = [each for each in ranked if each not in asked]
         began, verdict = self.clock(), self._race(query, asked)
         if isinstance(verdict, Lost):
-            failed = [(member, _trouble_in(answer)) for member, answer in verdict.rest]
+            failed = [(member, _failure_in(answer)) for member, answer in verdict.rest]
             return Searched((), [*failed, *((each, SourceFailure.SLOW) for each in skipped)]), None
         hit = verdict.hit
         if verdict.conflict:
@@ -187,10 +187,10 @@ class Resolver:
         (path, headers), stop = request_of(query), min(descriptor.size, CONFIRM_BYTES)
         headers |= range_header(0, stop, descriptor.size)
         try:
-            with closing(self.peers.get(member, path, headers, SLOW_S)) as stream:
+            with closing(self.peers.get(member, path, headers, HOLDER_TIMEOUT_S)) as stream:
                 if stream.head.status != 503:
                     check_announced(member.name, descriptor, 0, stop, stream.head)
-                    stream.read(PROOF_BYTES if query.kind is Kind.MANIFEST else 1, self.clock() + SLOW_S)
+                    stream.read(PROOF_BYTES if query.kind is Kind.MANIFEST else 1, self.clock() + HOLDER_TIMEOUT_S)
         except PeerError as error:
             log.info(
                 "peer has the blob but did not deliver it", peer=member.name, key=str(query.key), reason=str(error)
@@ -199,7 +199,7 @@ class Resolver:
         return True
 
 
-def _trouble_in(answer: Full | ProbeFailure | None) -> SourceFailure:
+def _failure_in(answer: Full | ProbeFailure | None) -> SourceFailure:
     if answer is None:
         return SourceFailure.SLOW
-    return SourceFailure.BUSY if isinstance(answer, Full) else trouble_of(answer.error)
+    return SourceFailure.BUSY if isinstance(answer, Full) else failure_of(answer.error)

@@ -1,4 +1,4 @@
-"""The limits of a request for content of the peers. Durations are in seconds. `plan.py` has the rules that use them."""
+"""The limits of a request for content of the peers. Durations are in seconds."""
 
 from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_HOLD_S, PROGRESS_TTL_S
 from app.peers.messages import MAX_PAUSE_S
@@ -9,34 +9,43 @@ _KIB, _MIB = 1024, 1024 * 1024
 # -- when another source is chosen --
 
 #: A holder is *slow* if its response to a probe or its first bytes take longer than this, or if it then sends less than
-#: `PROGRESS_BYTES` in this time. A healthy one may need 0.1 s to check a layer, and 0.25 s to find no free upload slot.
+#: `MIN_PROGRESS_BYTES` in this time. A healthy one may need 0.1 s to check a layer, and 0.25 s to find no free upload
+#: slot.
 #: Only the time in which this node waits for the holder counts, since the client may be slow too.
-SLOW_S, PROGRESS_BYTES = 1.0, 128 * _KIB
+HOLDER_TIMEOUT_S = 1.0
+#: A holder must send this much in each `HOLDER_TIMEOUT_S`: about 1 Mbit/s.
+MIN_PROGRESS_BYTES = 128 * _KIB
 #: A parent is slow if it pauses for this many times the registry's longest pause so far. The result is at least
 #: `PROGRESS_TTL_S`, and at most `NODE_STALL_TIMEOUT_S` of the herd's settings.
-PAUSES = 3.0
-#: A source drops out if it breaks off this often in a row, each time after less than `MIN_BYTES`.
-MAX_BREAKS, MIN_BYTES = 2, _MIB
-#: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_SOURCE_S`.
+PARENT_GAP_FACTOR = 3.0
+#: A source drops out if it breaks off this often in a row, each time after less than `MIN_USEFUL_BYTES`.
+MAX_BREAKS = 2
+#: A body that ends early was worth its request if it has brought this much. containerd writes as much at once.
+MIN_USEFUL_BYTES = _MIB
+#: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_HOLDER_TIMEOUT_S`.
 MAX_HOLDERS = 16
-#: The longest random pause between two rounds of requests to the same holders. It doubles while they refuse at once.
-ROUND_S, MAX_ROUND_S = 0.1, 1.0
+#: The longest random pause after the first round of requests to the holders.
+MIN_ROUND_DELAY_S = 0.1
+#: That pause doubles up to this time while they refuse at once.
+MAX_ROUND_DELAY_S = 1.0
 
 # -- when no source is left --
 
 #: A holder drops out if it has sent nothing for this long. The deadline usually ends the request much earlier.
-LAST_SOURCE_S = 20.0
+LAST_HOLDER_TIMEOUT_S = 20.0
 #: A holder that can't be connected to stays for this long, unless a check shows earlier that the registry delivers.
-CHECK_S = 3.0
+LOST_HOLDER_TIMEOUT_S = 3.0
 #: A parent that does not respond for this long is *out of reach*. The coordinator names it only while it reports, so
 #: the cause is probably the way from this node.
-OUT_OF_REACH_S = 2 * PROGRESS_TTL_S
-#: Time limit for a wait for a parent if there is a reason for doubt: a source has dropped out, a parent refuses, or the
+LOST_PARENT_TIMEOUT_S = 2 * PROGRESS_TTL_S
+#: Time limit for a wait for a parent that is unlikely to succeed: a source has dropped out, a parent refuses, or the
 #: content is no known layer.
-DOUBT_S = 20.0
+SHORT_WAIT_TIMEOUT_S = 20.0
 #: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
-#: private one. After the second number, the request stops asking the coordinator about a busy holder.
-MAX_MANIFEST_REFUSALS, MAX_BUSY_REFUSALS = 4, 7
+#: private one.
+MAX_MANIFEST_REFUSALS = 4
+#: After this many refusals, the request stops asking the coordinator about a busy holder.
+MAX_BUSY_REFUSALS = 7
 
 # -- what containerd does --
 
@@ -46,13 +55,13 @@ MAX_MANIFEST_REFUSALS, MAX_BUSY_REFUSALS = 4, 7
 MAX_EMPTY = 2
 #: containerd 2.4 goes to the registry if the head of a response takes 30 s. So a request for a layer gets the head
 #: after this time, and goes on waiting for the body.
-HEAD_S = 15.0
+EARLY_HEAD_DELAY_S = 15.0
 #: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
 #: minutes (`image_pull_progress_timeout`). The limit is high, because all download slots of a child may wait for
 #: layers that the root downloads later.
-GIVE_UP_S = 180.0
+IDLE_PULL_TIMEOUT_S = 180.0
 #: A request that should end, but can't get another empty response, waits this long: a parent may have its layer.
-LAST_CHANCE_S = 5.0
+SLOT_TIMEOUT_S = 5.0
 
 # -- the order of the layers; see `order.py` --
 
@@ -75,11 +84,11 @@ QUEUE_INTERVAL_S = 0.02
 
 #: While containerd needs one of its download slots for something from the registry, a waiting request gets an empty
 #: response after this time. That frees its slot.
-SHORT_HOLD_S = 0.1
+MIN_HOLD_S = 0.1
 #: The pause before a parent that has refused a request is asked again. It is short, because a parent refuses new
-#: content until containerd has recorded its repository. It doubles, up to `MAX_HOLD_S`, if the parent refuses an
-#: insisting node.
-FIRST_PAUSE_S = 0.02
+#: content until containerd has recorded its repository. It doubles, up to `MAX_HOLD_S`, if the parent refuses a
+#: forced request.
+MIN_REFUSAL_DELAY_S = 0.02
 
 # -- probes --
 
@@ -93,26 +102,31 @@ MAX_RANKED = 24
 # -- bodies --
 
 #: A small blob that is not here after this time is hashed while it is sent, so that containerd gets a head in time.
-BUFFERING_S = 10.0
+BUFFERING_TIMEOUT_S = 10.0
 #: Memory for small blobs. If it is used up, they are hashed while they are sent. There is as much again for bodies from
 #: several holders, which otherwise come from one, and for manifests, which otherwise are not found.
-BUFFERS_BYTES = 32 * _MIB
+MAX_BUFFERED_BYTES = 32 * _MIB
 #: A body may come from this many holders at once. A fourth gains little.
 MAX_PARALLEL = 3
 #: Above this speed, one holder is enough. Its bytes stay in the kernel, which costs less than stripes in memory.
 FAST_BYTES_PER_S = 80_000_000
-#: The speed is known after this many bytes or seconds. More holders are used only if at least `SAMPLE_BYTES` are left,
-#: and more than `WAITING_SHARE` of the time was spent waiting for the peer, not for the client.
-SAMPLE_BYTES, SAMPLE_S, WAITING_SHARE = 8 * _MIB, 0.5, 0.5
+#: The speed is known after this many bytes of a body. More holders are used only if at least as many are left.
+SAMPLE_BYTES = 8 * _MIB
+#: On a slow link, the speed is known after this time.
+SAMPLE_TIMEOUT_S = 0.5
+#: More holders are used only if this share of the time was spent waiting for the peer, not for the client.
+MIN_WAITING_SHARE = 0.5
 #: Size of a stripe. A slow link needs about 100 ms for it, which is much longer than the round trip of its request.
 STRIPE_BYTES = 2 * _MIB
 #: Maximum number of stripes in memory for each holder: one is being downloaded, and one waits to be sent.
 STRIPES_PER_HOLDER = 2
 #: While a holder needs this many times as long for a stripe as the fastest one, it gets no further stripes.
-MUCH_SLOWER = 4
+MAX_STRIPE_SLOWDOWN = 4
 
-assert max(HEAD_S + MAX_PAUSE_S, DOUBT_S + MAX_HOLD_S) + COORDINATOR_TIMEOUT_S < 30, (
+assert max(EARLY_HEAD_DELAY_S + MAX_PAUSE_S, SHORT_WAIT_TIMEOUT_S + MAX_HOLD_S) + COORDINATOR_TIMEOUT_S < 30, (
     "containerd 2.4 needs a head in 30 s"
 )
-assert GIVE_UP_S + MAX_PAUSE_S + LAST_CHANCE_S < 300, "containerd cancels a pull after five minutes without a byte"
-assert SHORT_HOLD_S < MAX_HOLD_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"
+assert IDLE_PULL_TIMEOUT_S + MAX_PAUSE_S + SLOT_TIMEOUT_S < 300, (
+    "containerd cancels a pull after five minutes without a byte"
+)
+assert MIN_HOLD_S < MAX_HOLD_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"

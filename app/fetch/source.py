@@ -14,7 +14,7 @@ from gevent.socket import socket
 from app.content.values import Descriptor
 from app.fetch.bodies import Bodies
 from app.fetch.fetch import Fetch, FetchServices
-from app.fetch.plan import Leave, SendEmpty, SendHead
+from app.fetch.steps import Leave, SendEmpty, SendHead
 from app.herd.herd import Herd
 from app.oci.admission import Admission
 from app.oci.key import Digest, Tag
@@ -78,11 +78,11 @@ class Relay:
 
     def find(self) -> Content | None:
         part = self.fetch.part
-        why, part.pending_fallback = part.pending_fallback, None
+        reason, part.pending_fallback = part.pending_fallback, None
         if self.attempt is not None and self.source.attempts.recheck_expiry(self.attempt):
-            why = FallbackReason.DEADLINE
-        if why is not None and not self.fetch.registry_has_failed:
-            self._leave(why, tells_herd=True)
+            reason = FallbackReason.DEADLINE
+        if reason is not None and not self.fetch.registry_has_failed:
+            self._leave(reason, tells_herd=True)
             return None
         try:
             with self._held():
@@ -117,7 +117,7 @@ class Relay:
         return None
 
     def _peers(self) -> Collection[str]:
-        is_found = self.fetch.peer and not (self.fetch.plan.has_head or isinstance(self.fetch.plan.action, SendEmpty))
+        is_found = self.fetch.peer and not (self.fetch.has_head or isinstance(self.fetch.plan.action, SendEmpty))
         return self.fetch.bytes_by_peer or ((self.fetch.peer,) if is_found else ())
 
     def _open(self, span: Span) -> Body:
@@ -153,7 +153,7 @@ class Relay:
     def send_to(self, client: socket) -> None:
         """See `Body`."""
         fetch = self.fetch
-        fetch.plan.has_head = True
+        fetch.has_head = True
         try:
             with self._held():
                 if self._body is None and isinstance(fetch.plan.action, SendHead):
@@ -167,7 +167,7 @@ class Relay:
         except Interrupted:
             # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
-            if must_leave and self.query.client.is_containerd and not fetch.has_left:
+            if must_leave and self.query.client.is_containerd and fetch.check_client():
                 fetch.part.pending_fallback = self._fallback_reason
             raise
         if self.attempt is not None and not self.query.client.is_containerd:
@@ -194,7 +194,7 @@ class Relay:
         action = self.fetch.plan.action
         return action.fallback_reason if isinstance(action, Leave) else FallbackReason.PEERS_FAILED
 
-    def _leave(self, why: FallbackReason, *, tells_herd: bool = False) -> None:
+    def _leave(self, reason: FallbackReason, *, tells_herd: bool = False) -> None:
         """Record that the client gets a 404. `tells_herd`: no plan has done so, and other nodes may copy the download.
 
         A small layer is complete about as soon as it is reported, and the reports would take a third of the CPU time of
@@ -202,7 +202,7 @@ class Relay:
         """
         self.close()
         part = self.fetch.part
-        part.origin, part.left_at, part.fallback_reason = Origin.REGISTRY, self.source.attempts.clock(), why
+        part.origin, part.left_at, part.fallback_reason = Origin.REGISTRY, self.source.attempts.clock(), reason
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
             share.take_over()

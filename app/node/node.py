@@ -107,7 +107,7 @@ class Node:
         self.drain_s = DRAIN_TIMEOUT_S
         self.metrics = Metrics()
         self._admission = config.admission()
-        self._history = RecentDownloads(time.monotonic)
+        self._recent = RecentDownloads(time.monotonic)
         self._retention: LayerRetention | None = None
         self._try_pull: Callable[[str, float], str] = lambda _name, _timeout_s: ""  # a layout can't pull
         self._build_store()
@@ -264,7 +264,7 @@ class Node:
             self._retention.renamed(digests)
 
     def _arrived(self, digest: Digest) -> None:
-        self._history.arrived(digest)
+        self._recent.arrived(digest)
         self._services.arrived(digest)
         self.pulls.arrived(digest)
         if self._retention is not None:
@@ -278,7 +278,7 @@ class Node:
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
         doubts_members = config.key_file is not None and not config.encrypts_gossip
         self.peers = Peers(config.node_name, self._access, doubts_members=doubts_members)
-        self._rechecks = Rechecks(self.store, self._history, self.membership, self.peers)
+        self._rechecks = Rechecks(self.store, self._recent, self.membership, self.peers)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone
         )
@@ -371,7 +371,7 @@ class Node:
             rng=self._rng,
         )
         max_parallel = 1 if config.upload_rate else MAX_PARALLEL
-        bodies = Bodies(self._history, max_parallel)
+        bodies = Bodies(self._recent, max_parallel)
         return PeerSource(self._services, self._attempts, self._herd, bodies, self._admission)
 
     def _requested(self, query: Query) -> None:

@@ -107,7 +107,7 @@ class PeerHealth:
         is_lost = failures.is_unreachable or failures.awaited_s >= UNRESPONSIVE_TIMEOUT_S
         return PeerState.UNRESPONSIVE if is_lost and not self.is_delivering(name) else PeerState.FAILING
 
-    def silent_s(self, name: str) -> float:
+    def unresponsive_s(self, name: str) -> float:
         """Return for how long the peer was awaited in vain since its last body, or could not be connected to."""
         failures = self._records.get(name, _UNKNOWN).failures
         return max(failures.awaited_s, self._clock() - failures.refused_at)
@@ -203,7 +203,7 @@ class PeerHealth:
             failures.back_off_s = min(max(2 * failures.back_off_s, _MIN_BACK_OFF_S), _MAX_BACK_OFF_S)
         failures.until = now + failures.back_off_s
 
-    def stayed_silent(self, name: str) -> None:
+    def timed_out(self, name: str) -> None:
         """Record that a request has given the peer up after `UNRESPONSIVE_TIMEOUT_S`, partly spent on other peers."""
         self.failed(name)
         failures = self._record(name).failures

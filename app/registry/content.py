@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl
 import structlog
 from werkzeug.http import parse_etags
 
-from app.access.access import FORWARDED_BY, INSIST, LOAD, PLACED, PLATFORM, TAG_AGE, variable
+from app.access.access import FORCE, FORWARDED_BY, LOAD, PLACED, PLATFORM, TAG_AGE, variable
 from app.oci.key import Key, Tag
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
@@ -30,7 +30,7 @@ from app.upstream.rule import TagRoute, TagRule
 #: WSGI's environment (PEP 3333).
 Environ: TypeAlias = Mapping[str, Any]
 
-_FORWARDED_BY, _PLATFORM, _PLACED, _INSIST = map(variable, (FORWARDED_BY, PLATFORM, PLACED, INSIST))
+_FORWARDED_BY, _PLATFORM, _PLACED, _FORCE = map(variable, (FORWARDED_BY, PLATFORM, PLACED, FORCE))
 _NODE_NAME_SHOWN = 128
 _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
 #: With this range, a snapshotter that pulls lazily (stargz, SOCI) chooses the host of a layer. It then reads the layer
@@ -154,10 +154,10 @@ class ContentHandler:
             headers.append((LOAD, str(self.uploads.running)))
         if span is None:
             return OciResponse(status, headers)
-        insists = _INSIST in environ or "HTTP_RANGE" in environ  # a range usually continues a download
+        is_forced = _FORCE in environ or "HTTP_RANGE" in environ  # a range usually continues a download
         size = content.descriptor.size
         try:
-            body = self.uploads.open(partial(content.open, span), size, peer=query.forwarded_by, insists=insists)
+            body = self.uploads.open(partial(content.open, span), size, peer=query.forwarded_by, is_forced=is_forced)
         except NoSlot:
             record.refusal = "sending too much already (--upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None

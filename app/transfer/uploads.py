@@ -47,8 +47,8 @@ class Uploads:
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
-    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they insist. The coordinator
-    #: may know another node that has the content, or that is just downloading it.
+    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they force it. The
+    #: coordinator may know another node that has the content, or that is just downloading it.
     can_share: Callable[[str], bool] = lambda _peer: False
     #: Returns how many running bodies wait for their file to grow.
     caught_up: Callable[[], int] = lambda: 0
@@ -59,15 +59,15 @@ class Uploads:
         self._free: Semaphore | DummySemaphore = Semaphore(slots) if self.bytes_per_s else DummySemaphore()
         self._paced: set[socket] = set()
 
-    def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, insists: bool = False) -> Body:
+    def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, is_forced: bool = False) -> Body:
         """Return a body for content of `size` bytes. The body counts as running until it is closed.
 
-        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `insists`: the
+        Waits for a slot, but not long. Raises `NoSlot`. `peer` is None for a client on this node. `is_forced`: the
         peer has no better source.
         """
         if peer is None or size <= SMALL_BYTES:
             return open_body()
-        if not insists and self.running >= BUSY_BODIES and self.running > self.caught_up() and self.can_share(peer):
+        if not is_forced and self.running >= BUSY_BODIES and self.running > self.caught_up() and self.can_share(peer):
             raise NoSlot
         has_slot = size > WITHOUT_SLOT_BYTES
         if has_slot and not self._free.acquire(timeout=self.wait_s):

@@ -76,12 +76,12 @@ class RelayBench(PullScene):
         super().__init__()
         self.holders, self.directory, self.registries = holders, FixedDirectory(members(holders)), FakeRegistries()
         self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
-        self.health, self.history, membership = (
+        self.health, self.recent, membership = (
             self.peers.health,
             RecentDownloads(self.clock),
             self.directory.membership,
         )
-        self.rechecks = Rechecks(self.store, self.history, membership, self.peers)
+        self.rechecks = Rechecks(self.store, self.recent, membership, self.peers)
         shared = {"peers": self.peers, "metrics": self.metrics, "rng": InOrder()}
         rules = RaceRules(resolve_timeout_s=LONG, deadline_s=LONG, width=1)
         self.resolver = Resolver(directory=self.directory, rules=rules, clock=time.monotonic, **shared)
@@ -92,7 +92,7 @@ class RelayBench(PullScene):
         self.attempts = Attempts(self.pulls, exchange, self.registries.can_deliver, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
         herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
-        self.bodies = Bodies(self.history, **({"buffering_s": LONG} | options))
+        self.bodies = Bodies(self.recent, **({"buffering_s": LONG} | options))
         self.source = PeerSource(services, self.attempts, herd, self.bodies, Admission(private=("private.test/",)))
 
     def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:

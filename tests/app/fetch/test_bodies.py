@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from app.content.values import Ingest
-from app.fetch.bodies import ByteBudget, slice_bytes, worthwhile
-from app.fetch.settings import SAMPLE_S
+from app.fetch.bodies import ByteBudget, needs_stripes, slice_bytes
+from app.fetch.settings import SAMPLE_TIMEOUT_S
 from app.oci.key import Digest
 from app.source import VERIFIED_BYTES, Interrupted, SourceGone, Span
 from tests import fake_peers
@@ -130,14 +130,14 @@ def test_no_holder_sends_the_content(behave: Behaviour) -> None:
 
 
 def test_busy_holder() -> None:
-    """A holder that responds with 503 is asked again until it sends the body. This node then insists."""
+    """A holder that responds with 503 is asked again until it sends the body. This node then forces it."""
 
     def behave(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         return (good(SMALL) if len(peer.requests) > 3 else fake_peers.status(503))(peer, connection, request)
 
     with relay(behave) as bench:
         assert receive(bench.open(SMALL)) == (SMALL, None)
-        assert ["rykte-insist" in each.headers for each in bench.holders[0].requests][:4] == [False, True, True, True]
+        assert ["rykte-force" in each.headers for each in bench.holders[0].requests][:4] == [False, True, True, True]
 
 
 @pytest.mark.parametrize("works", [True, False])
@@ -145,7 +145,7 @@ def test_silent_holder_is_asked_in_an_outage(works: bool) -> None:
     """A holder that counts as silent is asked only if the registry has failed."""
     with relay(good(SMALL)) as bench:
         bench.registries.works = works
-        bench.health.stayed_silent("peer-0")
+        bench.health.timed_out("peer-0")
         assert (bench.source.find(query_for(SMALL)) is None) is works
 
 
@@ -263,7 +263,7 @@ def _hesitant(peer: FakePeer, connection: socket.socket, request: Request) -> bo
     """Send the whole content with a pause that makes this holder count as slow, and ranges at once."""
     head, body = Served(HUGE, digest=_HUGE_DIGEST).answer(request)
     connection.sendall(head + body[:MIB])
-    peer.stopping.wait(0 if request.span or not body else SAMPLE_S + 0.1)
+    peer.stopping.wait(0 if request.span or not body else SAMPLE_TIMEOUT_S + 0.1)
     connection.sendall(body[MIB:])
     return True
 
@@ -290,7 +290,7 @@ def _claims_terabytes(peer: FakePeer, connection: socket.socket, request: Reques
     connection.sendall(fake_peers.write_head(200, {"Content-Length": 2**42}))
     for _ in range(2 * (request.method == "GET")):
         connection.sendall(bytes(MIB))
-        peer.stopping.wait(SAMPLE_S + 0.1)
+        peer.stopping.wait(SAMPLE_TIMEOUT_S + 0.1)
     return request.method == "HEAD"
 
 
@@ -333,7 +333,7 @@ def test_client_stops_reading_stripes() -> None:
 )
 def test_worthwhile(sent_mb: int, left_mb: int, elapsed_s: float, waited_s: float, expected: bool) -> None:
     """Several holders are used only for large bodies, if the peer is slow and the client is not."""
-    assert worthwhile(sent_mb * MIB, left_mb * MIB, elapsed_s, waited_s) is expected
+    assert needs_stripes(sent_mb * MIB, left_mb * MIB, elapsed_s, waited_s) is expected
 
 
 def test_slices() -> None:

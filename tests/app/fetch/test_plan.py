@@ -11,14 +11,15 @@ from hypothesis import strategies as st
 
 from app.fetch import settings
 from app.fetch.order import Rank
-from app.fetch.plan import (
+from app.fetch.plan import Plan
+from app.fetch.steps import (
     Action,
     Advised,
     Ask,
     Candidate,
+    ChangeRoot,
     ContentRequest,
     Copy,
-    Defer,
     Done,
     EmptyResponses,
     Failed,
@@ -26,9 +27,7 @@ from app.fetch.plan import (
     Open,
     Opened,
     Pause,
-    Plan,
     PlanEvent,
-    Replace,
     Search,
     Searched,
     SendEmpty,
@@ -59,7 +58,7 @@ _RANKS = st.sampled_from([Rank.DUE, Rank.EARLY, Rank.VERY_EARLY])
 
 @dataclass
 class World:
-    """The `Situation`. It carries out the actions. The image gets its last byte at `last_byte_at`."""
+    """The `FetchContext`. It carries out the actions. The image gets its last byte at `last_byte_at`."""
 
     holders: Mapping[str, Peer] = field(default_factory=dict)
     #: What a peer does from `heals_at` on.
@@ -88,18 +87,30 @@ class World:
         return self.is_slot_needed(self.now)
 
     @property
-    def silent_s(self) -> float:
+    def idle_s(self) -> float:
         return max(0.0, self.now - self.last_byte_at)
 
-    def request(self, need: ContentRequest = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
+    def check_registry(self) -> bool:
+        return self.registry_works
+
+    def check_client(self) -> bool:
+        return not self.has_left
+
+    def track_empty(self) -> EmptyResponses:
+        return self.empty
+
+    def rank_layer(self) -> Rank:
+        return self.rank
+
+    def request(self, content: ContentRequest = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
         """Return the last action, or the peer that sends the rest. `head_at` is when there was an early head."""
-        plan, self.head_at = Plan(need, self, self.health, Random(1), excluded), None
+        plan, self.head_at, self.has_head = Plan(content, self, self.health, Random(1), excluded), None, False
         while self.now < 1000:
             self.actions.append(action := plan.action)
             if isinstance(action, SendEmpty | Leave):
                 return action
-            if isinstance(action, Copy) and self._peer(plan.source) == SENDS:
-                return plan.source.name
+            if isinstance(action, Copy) and self._peer(plan.rounds.source) == SENDS:
+                return plan.rounds.source.name
             plan.step(self._do(plan, action))
         pytest.fail("the request has not ended")
 
@@ -111,14 +122,14 @@ class World:
             case Open(source, limit_s):
                 return self._open(source, limit_s)
             case Copy():
-                return self._copy(plan.source)
+                return self._copy(plan.rounds.source)
             case Ask():
                 self.now += 0.05
                 return Advised(next(self.advice))
             case Pause(seconds):
                 self.now += seconds
             case SendHead():
-                self.head_at, plan.has_head = self.now, True
+                self.head_at, self.has_head = self.now, True
         return Done()
 
     def _peer(self, source: Candidate) -> Peer:
@@ -135,17 +146,17 @@ class World:
         peer = self._peer(source)
         if peer == BREAKS:
             return Failed(SourceFailure.CLOSED, has_head=True, gained=1000)
-        self.now += source.longest_pause_s
+        self.now += source.max_pause_s
         if peer == CRAWLS:
             self.health.delivered(source.name)
             return Slow(50_000)
-        self.health.failed(source.name, source.longest_pause_s)
+        self.health.failed(source.name, source.max_pause_s)
         return Slow()
 
-    def count_empty(self, need: ContentRequest) -> int:
+    def count_empty(self, content: ContentRequest) -> int:
         """Repeat a request as containerd does, until it gets a 404. Return the number of responses without a byte."""
         count = 0
-        while isinstance(self.request(need), SendEmpty):
+        while isinstance(self.request(content), SendEmpty):
             count += 1
         return count + (self.head_at is not None)
 
@@ -175,7 +186,7 @@ def test_the_next_holder_takes_over(first: Peer) -> None:
     """Whatever is wrong with a holder, the next one follows after one time limit at most, without a coordinator."""
     world = World({"a": first, "b": SENDS})
     assert (world.request(), world.opened, world.all(Ask)) == ("b", ["a", "b"], [])
-    assert world.now < settings.SLOW_S + 0.1
+    assert world.now < settings.HOLDER_TIMEOUT_S + 0.1
 
 
 @pytest.mark.parametrize(
@@ -186,9 +197,9 @@ def test_the_next_holder_takes_over(first: Peer) -> None:
         (SourceFailure.CLOSED, FAILED, 0),
         (BREAKS, FAILED, 0),
         (SourceFailure.UNREACHABLE, FAILED, 0.6),
-        (SourceFailure.SLOW, FAILED, settings.LAST_SOURCE_S),
-        (STALLS, FAILED, settings.LAST_SOURCE_S),
-        (SourceFailure.BUSY, FAILED, settings.LAST_SOURCE_S),
+        (SourceFailure.SLOW, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
+        (STALLS, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
+        (SourceFailure.BUSY, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
     ],
 )
 def test_the_only_holder(holder: Peer, end: Leave, after_s: float) -> None:
@@ -199,12 +210,12 @@ def test_the_only_holder(holder: Peer, end: Leave, after_s: float) -> None:
 
 
 @pytest.mark.parametrize("holder", [SourceFailure.SLOW, SourceFailure.BUSY, STALLS])
-@pytest.mark.parametrize("need", [ALONE, LAYER])
-def test_the_only_holder_comes_back(holder: Peer, need: ContentRequest) -> None:
+@pytest.mark.parametrize("content", [ALONE, LAYER])
+def test_the_only_holder_comes_back(holder: Peer, content: ContentRequest) -> None:
     """The request waits for its last source. A coordinator hears of it, and so sends nobody to the registry."""
     world = World({"a": holder}, heals_at=10)
-    assert world.request(need) == "a"
-    assert {ask.holder for ask in world.all(Ask)} == ({"a"} if need.may_share else set())
+    assert world.request(content) == "a"
+    assert {ask.holder for ask in world.all(Ask)} == ({"a"} if content.may_share else set())
     assert (world.opened == ["a"]) is (holder == STALLS)
 
 
@@ -222,7 +233,8 @@ def test_back_to_the_slow_holder() -> None:
 
 
 @pytest.mark.parametrize(
-    ("works", "has_failed", "after_s"), [(False, False, settings.CHECK_S), (False, True, settings.LAST_SOURCE_S)]
+    ("works", "has_failed", "after_s"),
+    [(False, False, settings.LOST_HOLDER_TIMEOUT_S), (False, True, settings.LAST_HOLDER_TIMEOUT_S)],
 )
 def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, after_s: float) -> None:
     """A holder that can't be connected to is awaited while the registry is checked, and longer if that has failed."""
@@ -233,7 +245,7 @@ def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, af
 
 @pytest.mark.parametrize("holder", [SourceFailure.SLOW, STALLS, SourceFailure.UNREACHABLE])
 @pytest.mark.parametrize("names", ["a", "abc"])
-def test_a_silent_holder_delays_only_one_request(holder: Peer, names: str) -> None:
+def test_a_stalled_holder_delays_only_one_request(holder: Peer, names: str) -> None:
     """The next request does not wait again, unless the registry has failed."""
     world = World(dict.fromkeys(names, holder))
     world.request(ALONE)
@@ -256,19 +268,19 @@ def test_busy_holder_that_delivers() -> None:
     world = World({"a": SourceFailure.BUSY}, heals_at=100)
     world.health.is_delivering = lambda _name: True
     assert world.request(ALONE) == "a"
-    assert settings.HEAD_S < world.head_at < 30
+    assert settings.EARLY_HEAD_DELAY_S < world.head_at < 30
     assert len(world.opened) < 300
 
 
-@pytest.mark.parametrize(("advice", "insists"), [(AskAgain(), False), (None, True)])
-def test_a_busy_holder_may_refuse(advice: Advice | None, insists: bool) -> None:
-    """The coordinator decides which node a busy holder must accept. Only without one, a node insists by itself."""
+@pytest.mark.parametrize(("advice", "is_forced"), [(AskAgain(), False), (None, True)])
+def test_a_busy_holder_may_refuse(advice: Advice | None, is_forced: bool) -> None:
+    """The coordinator decides which node a busy holder must accept. Only without one, a node forces it by itself."""
     world = World({"a": SourceFailure.BUSY}, heals_at=10, advice=repeat(advice))
-    assert (world.request(), world.all(Open)[-1].insists) == ("a", insists)
+    assert (world.request(), world.all(Open)[-1].is_forced) == ("a", is_forced)
 
 
-def test_a_parent_replaces_a_silent_holder() -> None:
-    """While the only holder is silent, a node that is still downloading may send the content."""
+def test_a_parent_replaces_a_stalled_holder() -> None:
+    """While the only holder stalls, a node that is still downloading may send the content."""
     world = World({"a": STALLS}, parent=SENDS, advice=repeat(UseParent("b")))
     assert world.request() == "b"
     assert [(ask.holder, ask.avoid) for ask in world.all(Ask)] == [("a", ("a",))]
@@ -291,7 +303,7 @@ def test_holder_in_another_zone(advice: Advice | None, sender: str) -> None:
 
 
 def test_excluded_peers() -> None:
-    """A peer that has sent wrong bytes is not asked, even if a coordinator insists. A message names only some."""
+    """A peer that has sent wrong bytes is not asked, even if a coordinator names it. A message names only some."""
     excluded = tuple(f"n{number}" for number in range(12))
     world = World({"n0": SENDS}, advice=repeat(UseParent("n0")))
     assert (world.request(excluded=excluded), world.opened) == (GIVEN_UP, [])
@@ -302,12 +314,12 @@ _PEERS = st.sampled_from(_BAD)
 
 
 @given(st.lists(_PEERS, max_size=8), st.integers(0, 8), st.sampled_from([ALONE, LAYER, MANIFEST]))
-def test_a_good_holder_is_found(bad: list[Peer], place: int, need: ContentRequest) -> None:
+def test_a_good_holder_is_found(bad: list[Peer], place: int, content: ContentRequest) -> None:
     """If one holder is healthy, the content comes from it, whatever the others do."""
     peers = [*bad[:place], SENDS, *bad[place:]]
     world = World({f"n{number}": peer for number, peer in enumerate(peers)})
-    assert world.request(need) == f"n{peers.index(SENDS)}"
-    assert world.now < len(peers) * settings.SLOW_S + 0.1
+    assert world.request(content) == f"n{peers.index(SENDS)}"
+    assert world.now < len(peers) * settings.HOLDER_TIMEOUT_S + 0.1
 
 
 # -- the wait for a parent --
@@ -331,7 +343,7 @@ def test_between_two_requests() -> None:
     """While the coordinator has no parent, the node looks for a holder that the coordinator does not know."""
     world = World(advice=iter([AskAgain(pause_ms=6000), RootLost("n2"), UseRegistry()]))
     world.request()
-    assert [type(action) for action in world.actions] == [Search, Ask, Pause, Search, Ask, Replace, Ask, Leave]
+    assert [type(action) for action in world.actions] == [Search, Ask, Pause, Search, Ask, ChangeRoot, Ask, Leave]
     assert world.all(Pause) == [Pause(6)]
 
 
@@ -345,16 +357,16 @@ def test_other_layers_arrive() -> None:
     """A request gets its head in time, and waits while its image gets bytes."""
     world = World(advice=repeat(AskAgain(pause_ms=2**62)), last_byte_at=500)
     assert world.request() == GIVEN_UP
-    assert settings.HEAD_S < world.head_at < 30
-    assert 0 <= world.now - 500 - settings.GIVE_UP_S < 11
+    assert settings.EARLY_HEAD_DELAY_S < world.head_at < 30
+    assert 0 <= world.now - 500 - settings.IDLE_PULL_TIMEOUT_S < 11
 
 
-@pytest.mark.parametrize(("need", "excluded"), [(MANIFEST, ()), (UNKNOWN, ()), (LAYER, ("n2",))])
-def test_doubt(need: ContentRequest, excluded: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(("content", "excluded"), [(MANIFEST, ()), (UNKNOWN, ()), (LAYER, ("n2",))])
+def test_short_wait(content: ContentRequest, excluded: tuple[str, ...]) -> None:
     """A wait ends early if the content is no known layer, or if a source has dropped out."""
     world = World(last_byte_at=500)
-    assert world.request(need, excluded) == GIVEN_UP
-    assert world.now == pytest.approx(settings.DOUBT_S, abs=MAX_HOLD_S)
+    assert world.request(content, excluded) == GIVEN_UP
+    assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_HOLD_S)
 
 
 @pytest.mark.parametrize(("needed_s", "pause_ms", "has_head"), [(60, 0, False), (60, 9000, False), (4, 0, True)])
@@ -365,7 +377,7 @@ def test_containerd_needs_its_slot(needed_s: int, pause_ms: int, has_head: bool)
     assert world.now < 1
     assert world.request() == GIVEN_UP
     assert (world.head_at is not None) is has_head
-    assert has_head or world.now < settings.LAST_CHANCE_S + 3
+    assert has_head or world.now < settings.SLOT_TIMEOUT_S + 3
 
 
 @pytest.mark.parametrize("needed_at", [20.0, 20.5, 21.0, 21.5])
@@ -378,11 +390,11 @@ def test_early_head_counts_once(needed_at: float) -> None:
     assert [world.request(), world.request()] == [SendEmpty(SIZE), GIVEN_UP]
 
 
-@pytest.mark.parametrize(("need", "action"), [(MANIFEST, SendEmpty(SIZE)), (UNKNOWN, GIVEN_UP)])
-def test_size_from_the_coordinator(need: ContentRequest, action: Action) -> None:
+@pytest.mark.parametrize(("content", "action"), [(MANIFEST, SendEmpty(SIZE)), (UNKNOWN, GIVEN_UP)])
+def test_size_from_the_coordinator(content: ContentRequest, action: Action) -> None:
     """A blob of an unknown image gets no empty response, since an earlier process may have sent some."""
     world = World(advice=repeat(AskAgain(total=SIZE)), is_slot_needed=always)
-    assert world.request(need) == action
+    assert world.request(content) == action
     assert world.now < 10
 
 
@@ -397,7 +409,7 @@ def test_requeued_layer_frees_its_slot() -> None:
     """A layer is requeued as soon as its rank is known. It can still free its slot twice."""
     world = World(rank=Rank.UNKNOWN)
     plan = Plan(LAYER, world, world.health, Random(1), ())
-    assert isinstance(plan.action, Defer)
+    assert isinstance(plan.action, Pause)
     world.rank = Rank.EARLY
     plan.step(Done())
     assert plan.action == SendEmpty(SIZE)
@@ -405,24 +417,24 @@ def test_requeued_layer_frees_its_slot() -> None:
     assert [world.request() for _ in range(3)] == [SendEmpty(SIZE), SendEmpty(SIZE), GIVEN_UP]
 
 
-@pytest.mark.parametrize(("need", "offset"), [(LAYER, 5), (replace(UNKNOWN, size=SIZE), 0)], ids=["rest", "config"])
-def test_request_keeps_its_slot(need: ContentRequest, offset: int) -> None:
+@pytest.mark.parametrize(("content", "offset"), [(LAYER, 5), (replace(UNKNOWN, size=SIZE), 0)], ids=["rest", "config"])
+def test_request_keeps_its_slot(content: ContentRequest, offset: int) -> None:
     """A request gets no empty response if that would not let containerd request another layer."""
-    assert World(rank=Rank.EARLY, offset=offset).request(need) == GIVEN_UP
+    assert World(rank=Rank.EARLY, offset=offset).request(content) == GIVEN_UP
 
 
 @pytest.mark.parametrize(
-    ("need", "parent", "opened"),
+    ("content", "parent", "opened"),
     [
         (MANIFEST, SourceFailure.ABSENT, settings.MAX_MANIFEST_REFUSALS + 1),
         (LAYER, SourceFailure.WRONG, 1),
         (LAYER, STALLS, 2),
     ],
 )
-def test_hopeless_parent(need: ContentRequest, parent: Peer, opened: int) -> None:
+def test_hopeless_parent(content: ContentRequest, parent: Peer, opened: int) -> None:
     """If a parent keeps refusing a manifest, has another size, or sends nothing, the wait soon ends."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
-    assert (world.request(need), len(world.opened)) == (GIVEN_UP, opened)
+    assert (world.request(content), len(world.opened)) == (GIVEN_UP, opened)
 
 
 @pytest.mark.parametrize("parent", [SourceFailure.UNREACHABLE, SourceFailure.SLOW])
@@ -430,7 +442,7 @@ def test_parent_is_out_of_reach(parent: Peer) -> None:
     """If only this node gets no response from a parent, it soon goes to the registry. The next layer goes sooner."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
     assert world.request() == replace(GIVEN_UP, lost="n2")
-    assert settings.OUT_OF_REACH_S < world.now < settings.OUT_OF_REACH_S + 3
+    assert settings.LOST_PARENT_TIMEOUT_S < world.now < settings.LOST_PARENT_TIMEOUT_S + 3
     world.actions.clear()
     assert (world.request(), world.opened) == (replace(GIVEN_UP, lost="n2"), ["n2"])
 
@@ -438,21 +450,21 @@ def test_parent_is_out_of_reach(parent: Peer) -> None:
 @pytest.mark.parametrize(("max_gap_ms", "pause_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
 def test_time_limit_for_a_parent(max_gap_ms: int, pause_s: float) -> None:
     """A parent may pause longer if the registry does, but a dead parent is always noticed."""
-    assert Candidate("n2", parent=UseParent("n2", max_gap_ms=max_gap_ms)).longest_pause_s == pause_s
+    assert Candidate("n2", parent=UseParent("n2", max_gap_ms=max_gap_ms)).max_pause_s == pause_s
 
 
 def test_parent_may_refuse() -> None:
-    """Refusals that the coordinator has allowed don't make a parent hopeless. After them, the node insists."""
+    """Refusals that the coordinator has allowed don't make a parent hopeless. After them, the node forces it."""
     world = World(advice=chain([UseParent("n2", may_refuse=True)] * 20, [UseParent("n2"), UseRegistry()]))
     assert world.request(MANIFEST) == Leave(FallbackReason.FIRST, WaitEnd.UPSTREAM)
-    assert [action.insists for action in world.all(Open)] == [False] * 20 + [True]
+    assert [action.is_forced for action in world.all(Open)] == [False] * 20 + [True]
 
 
 def test_parent_refuses_a_layer() -> None:
     """If a parent keeps refusing a layer, the wait ends. After a few refusals, it is only avoided for a moment."""
     world = World(advice=repeat(UseParent("n2")), last_byte_at=500)
     assert world.request() == GIVEN_UP
-    assert world.now == pytest.approx(settings.DOUBT_S, abs=1)
+    assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=1)
     world = World(advice=chain([UseParent("n2")], repeat(AskAgain())), last_byte_at=500)
     assert world.request() == GIVEN_UP
     assert world.now > 500
@@ -484,7 +496,7 @@ _ADVICE = (
     st.tuples(_RANKS, st.booleans(), st.booleans()),
 )
 def test_each_request_ends(
-    holders: list[Peer], parent: Peer, advice: list[Advice], need: ContentRequest, flags: tuple[Rank, bool, bool]
+    holders: list[Peer], parent: Peer, advice: list[Advice], content: ContentRequest, flags: tuple[Rank, bool, bool]
 ) -> None:
     """Whatever peers and coordinators do, content that nobody delivers goes to the registry before containerd gives up.
 
@@ -494,5 +506,5 @@ def test_each_request_ends(
     world = World({f"n{number}": peer for number, peer in enumerate(holders)}, parent=parent, advice=cycle(advice))
     world.rank, world.is_slot_needed = rank, lambda _now: needs_slot
     world.registry_works, world.registry_has_failed = works, not works
-    assert world.count_empty(need) < 4
+    assert world.count_empty(content) < 4
     assert world.now < 290

@@ -11,60 +11,60 @@ DIGEST, OTHER = Digest.of(b"layer"), Digest.of(b"other")
 
 @pytest.fixture
 def clock() -> FakeClock:
-    """The clock of the history."""
+    """The clock of the downloads."""
     return FakeClock()
 
 
 def test_requested_again(clock: FakeClock) -> None:
     """Content is doubtful if it was sent without verification before."""
-    history = RecentDownloads(clock)
-    assert not history.is_doubtful(DIGEST)
-    history.sent_unverified(DIGEST, {"a", "b"})
-    assert history.is_doubtful(DIGEST)
-    assert not history.is_doubtful(OTHER)
+    recent = RecentDownloads(clock)
+    assert not recent.may_be_corrupt(DIGEST)
+    recent.sent_unverified(DIGEST, {"a", "b"})
+    assert recent.may_be_corrupt(DIGEST)
+    assert not recent.may_be_corrupt(OTHER)
 
 
 def test_looked_at_since(clock: FakeClock) -> None:
     """Content is doubtful if its last download came from a peer whose bytes have not been verified."""
-    history = RecentDownloads(clock)
-    history.sent_unverified(DIGEST, {"a", "b"})
-    history.right(DIGEST, "a")
-    assert history.is_doubtful(DIGEST)
-    history.sent_unverified(DIGEST, {"a"})
-    assert not history.is_doubtful(DIGEST)
-    history.sent_unverified(DIGEST, {"c"})
-    assert history.is_doubtful(DIGEST)
+    recent = RecentDownloads(clock)
+    recent.sent_unverified(DIGEST, {"a", "b"})
+    recent.right(DIGEST, "a")
+    assert recent.may_be_corrupt(DIGEST)
+    recent.sent_unverified(DIGEST, {"a"})
+    assert not recent.may_be_corrupt(DIGEST)
+    recent.sent_unverified(DIGEST, {"c"})
+    assert recent.may_be_corrupt(DIGEST)
 
 
 def test_arrived(clock: FakeClock) -> None:
     """Content that containerd has stored is not doubtful, even if the same peers send it again later."""
-    history = RecentDownloads(clock)
-    history.sent_unverified(DIGEST, {"a"})
-    history.arrived(DIGEST)
-    assert not history.is_doubtful(DIGEST)
-    history.sent_unverified(DIGEST, {"a"})
-    assert not history.is_doubtful(DIGEST)
+    recent = RecentDownloads(clock)
+    recent.sent_unverified(DIGEST, {"a"})
+    recent.arrived(DIGEST)
+    assert not recent.may_be_corrupt(DIGEST)
+    recent.sent_unverified(DIGEST, {"a"})
+    assert not recent.may_be_corrupt(DIGEST)
 
 
 def test_forgotten(clock: FakeClock) -> None:
     """Records of downloads and of verified bytes are used for ten minutes."""
-    history = RecentDownloads(clock)
-    history.sent_unverified(DIGEST, {"a"})
+    recent = RecentDownloads(clock)
+    recent.sent_unverified(DIGEST, {"a"})
     clock.now += 599.0
-    assert history.is_doubtful(DIGEST)
+    assert recent.may_be_corrupt(DIGEST)
     clock.now += 1.0
-    assert not history.is_doubtful(DIGEST)
-    history.right(DIGEST, "a")
+    assert not recent.may_be_corrupt(DIGEST)
+    recent.right(DIGEST, "a")
     clock.now += 600.0
-    history.sent_unverified(DIGEST, {"a"})
-    assert history.is_doubtful(DIGEST)
+    recent.sent_unverified(DIGEST, {"a"})
+    assert recent.may_be_corrupt(DIGEST)
 
 
 def test_bounded(clock: FakeClock) -> None:
     """The oldest records are deleted first."""
-    history = RecentDownloads(clock, maximum=2)
+    recent = RecentDownloads(clock, maximum=2)
     digests = [Digest.of(bytes([number])) for number in range(3)]
     for digest in digests:
-        history.sent_unverified(digest, {"a"})
-        history.right(digest, "b")
-    assert [history.is_doubtful(digest) for digest in digests] == [False, True, True]
+        recent.sent_unverified(digest, {"a"})
+        recent.right(digest, "b")
+    assert [recent.may_be_corrupt(digest) for digest in digests] == [False, True, True]

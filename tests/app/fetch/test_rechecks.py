@@ -37,12 +37,12 @@ def test_containerd_rejects_a_layer(start: int) -> None:
     """If containerd deletes a complete download, the holder is told, and not trusted although it was right earlier."""
     with relay(LIAR) as bench:
         (holder,) = bench.holders
-        bench.history.right(DIGEST, holder.member.name)
+        bench.recent.right(DIGEST, holder.member.name)
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", start, len(CONTENT))
         receive(bench.open(CONTENT, span=Span(start, len(CONTENT))))
         del bench.store.downloads[DIGEST]
         wait(lambda: told(holder) == [("/_rykte/v1/content/recheck", str(DIGEST).encode())])
-        assert bench.history.is_doubtful(DIGEST)
+        assert bench.recent.may_be_corrupt(DIGEST)
 
 
 class _Deleting(Counter[str]):
@@ -82,7 +82,7 @@ def test_nothing_is_rejected(end: str) -> None:
         if end == "committed":
             bench.store.put_blob(CONTENT)
         if end == "committed and discarded":
-            bench.history.arrived(DIGEST)
+            bench.recent.arrived(DIGEST)
         bench.store.downloads = {DIGEST: bench.store.downloads[DIGEST]} if end == "still running" else {}
         wait(lambda: any(body == str(later).encode() for _, body in told(holder)))
         assert len(told(holder)) == 1

@@ -7,9 +7,9 @@ import pytest
 from gevent import socket
 from gevent.pool import Pool
 
-from app.fetch.plan import Searched, SourceFailure
 from app.fetch.race import RaceRules
 from app.fetch.resolver import CONFIRM_BYTES
+from app.fetch.steps import Searched, SourceFailure
 from app.local.body import HELD_BYTES
 from app.oci.key import Digest
 from tests import fake_peers

@@ -93,7 +93,7 @@ def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
     assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.UNRESPONSIVE, 60)
     clock.now += 121
     health.failed("a", 1.0)
-    assert (health.state("a"), health.silent_s("a")) == (PeerState.FAILING, 1)
+    assert (health.state("a"), health.unresponsive_s("a")) == (PeerState.FAILING, 1)
 
 
 @pytest.mark.parametrize("is_delivering", [False, True])

@@ -212,7 +212,7 @@ def test_load_header() -> None:
 
 
 def test_coordinator_decides_if_many_bodies_run() -> None:
-    """If many bodies run, a peer is refused unless it insists, or all bodies wait for their files to grow.
+    """If many bodies run, a peer is refused unless it forces the request, or all bodies wait for their files to grow.
 
     Parts of content are never refused, and neither are nodes that ask no coordinators.
     """
@@ -227,7 +227,7 @@ def test_coordinator_decides_if_many_bodies_run() -> None:
 
     running = start(registry.uploads, LARGE, BUSY_BODIES)
     assert status() == status(**{"Rykte-Placed": "1"}) == 503
-    assert status(**{"Rykte-Insist": "1"}) == status(**{"Rykte-Forwarded-By": "old"}) == 200
+    assert status(**{"Rykte-Force": "1"}) == status(**{"Rykte-Forwarded-By": "old"}) == 200
     assert status(Range="bytes=5-9") == 206
     caught_up = BUSY_BODIES
     assert status() == 200
