@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that the tests use, and gets axe-core and a containerd 2.x beside Debian's 1.6.
+# Installs the Debian packages that the tests use, and gets a containerd 2.x beside Debian's 1.6.
 # Can be run again, and is quick if everything is installed. It starts, enables and changes no service.
 # usage: parts.sh [DEBIAN_PACKAGE...]    additional packages to install
 #
@@ -7,7 +7,7 @@
 # RYKTE_TEST_CONTAINERD2     a containerd 2.x binary to use instead of the downloaded one
 set -euo pipefail
 
-packages=(chromium chromium-driver docker-registry iproute2 iptables libarchive-tools prometheus serf skopeo systemd umoci util-linux "$@")
+packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus serf skopeo systemd umoci util-linux "$@")
 [ -n "${RYKTE_TEST_CONTAINERD16:-}" ] || packages+=(containerd)
 containerd2=${RYKTE_TEST_CONTAINERD2:-${RYKTE_CACHE:-$HOME/.cache/rykte}/programs/containerd-2/bin/containerd}
 export DEBIAN_FRONTEND=noninteractive
@@ -74,5 +74,4 @@ print_versions() {
 
 install_packages
 [ -n "${RYKTE_TEST_CONTAINERD2:-}" ] || "$(dirname "${BASH_SOURCE[0]}")/programs.sh" containerd-2
-"$(dirname "${BASH_SOURCE[0]}")/programs.sh" axe-core
 print_versions
