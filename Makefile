@@ -10,7 +10,8 @@ export PIP_RETRIES := 8
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
+# Only one pip at a time may change the environment.
+PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 DURATION ?= 180
 SECTION := @tests/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
@@ -21,8 +22,10 @@ PYTEST := $(BIN)/python -m pytest -q
 JOBS ?= $(shell echo $$((3 * $$(nproc))))
 SIDE_BY_SIDE = @$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target --keep-going
 # Runs a list of test paths, each in its own process. With ARGS, one process runs all of them, since ARGS may select a single test.
-SUITE = $(if $(ARGS),$(PYTEST) $(1) $(2) $(ARGS),$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(1)))
+SUITE = $(if $(ARGS),$(PYTEST) $(1) $(2) $(ARGS),$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(1:tests/app=$(APP))))
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
+# tests/app runs in three processes, divided by the first letters of its folders.
+APP := app-a-c app-d-h app-i-z
 SIMULATION := $(wildcard tests/clusters/test_*.py)
 PULLS := tests/real/test_pull.py tests/real/test_check.py
 LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
@@ -32,7 +35,8 @@ PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/app $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
+LONGEST := tests/e2e/test_cluster.py $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets) \
+  $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
 OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
 # The newest Python for which all dependencies have wheels.
@@ -43,8 +47,8 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
-.PHONY: $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
+.PHONY: help root parts setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
+.PHONY: $(APP) $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
 .PHONY: profiles $(PROFILES) demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
 .DEFAULT_GOAL := help
@@ -61,11 +65,20 @@ demo: setup ## the same with real containerds that share one download; ARGS='--n
 screenshots: setup ## take the picture of the page in docs/images from a real run
 	@$(BIN)/python -m demo.screenshots $(ARGS)
 
-setup: $(VENV)/.test ## install everything that the tests need
+# A target that needs root has this or `setup` as its first prerequisite, and so stops before it installs anything.
+root:
+ifneq ($(shell id -u),0)
+	$(error `make $(MAKECMDGOALS)` needs root. These work without: make run, lint, unit, simulation and docs)
+endif
+
+setup: root $(VENV)/.test parts ## install everything that the tests need
+
+parts: root | $(BIN)/python
 	@tests/setup/parts.sh
 
-test: setup $(VENV)/.chart $(VENV)/.docs ## run lint, unit, simulation, chart, docs, workflows, and pulls with real containerds
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT) $(SIMULATION) lint docs workflows)
+test: root ## run lint, unit, simulation, chart, docs, workflows, and pulls with real containerds
+	@$(MAKE) --no-print-directory --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
+	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT:tests/app=$(APP)) $(SIMULATION) lint docs workflows)
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" tests/setup/lint.sh
@@ -83,10 +96,16 @@ seeds: $(VENV)/.test ## run 1,000 seeds of the simulation of pulls
 	$(BIN)/python -m tests.clusters.pulls --count 1000 $(ARGS)
 
 lab: setup ## run all other tests with real containerds, a registry and Serf agents
+	@tests/setup/programs.sh axe-core
 	$(call SUITE,$(LAB) $(if $(ARGS),$(PULLS)))
 
 $(UNIT) $(SIMULATION): $(VENV)/.test
 	$(SECTION) "$@" $(PYTEST) -m "not helm" $@
+
+$(APP): app-%: $(VENV)/.test
+	$(SECTION) "tests/app/[$*]*" $(PYTEST) tests/app/[$*]*
+
+$(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short: root
 
 $(PULLS) $(LAB):
 	$(SECTION) "$@" $(PYTEST) $@
@@ -151,7 +170,7 @@ soak: setup ## pull, kill and restart on five nodes for ten minutes; ARGS='--min
 image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=name:tag, REFRESH=1
 	@image/build.sh $(ARCH)
 
-workflows: setup ## check the GitHub workflows
+workflows: ## check the GitHub workflows
 	$(call WITH,actionlint) $(SECTION:@%=%) "actionlint" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 	$(call WITH,zizmor) $(SECTION:@%=%) "zizmor" zizmor --quiet --offline --strict-collection .github
 
@@ -176,6 +195,8 @@ ifdef TAG
 endif
 
 bench: setup ## repeat the measurements in docs/reference/figures.md
+	@tests/setup/parts.sh catatonit containernetworking-plugins
+	@tests/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 	@for script in $(BENCH); do $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$script" || exit 1; done
 	@$(MAKE) --no-print-directory bench-data
 
@@ -214,6 +235,7 @@ lock: $(VENV)/.test ## write the dependencies of setup.cfg to the lock files; UP
 	printf 'markdown-it-py~=4.0\nzensical==0.1.6\n' | $(LOCK) $(UPGRADE) -c requirements/test.txt - -o requirements/docs.txt
 	echo 'setuptools>=77' | $(LOCK) $(UPGRADE) - -o requirements/build.txt
 	echo 'matplotlib~=3.10' | $(LOCK) $(UPGRADE) -c requirements/test.txt - -o requirements/plots.txt
+	echo 'py-rattler~=0.30.0' | $(LOCK) $(UPGRADE) - -o requirements/conda.txt
 	echo 'atheris~=3.0.0' | $(LOCK) $(UPGRADE) - -o requirements/fuzz.txt
 
 vendor: ## copy the page's library and font from npm, in the versions that tests/setup/programs.sh names
@@ -233,9 +255,9 @@ clean: ## delete the virtual environment and all caches in this directory
 $(BIN)/python:
 	@PYTHON=$(PYTHON) tests/setup/venv.sh $(VENV)
 
-.cache/python-%/bin/python: | setup
-	$(call WITH,micromamba) micromamba create --no-rc --quiet --yes --root-prefix $(CACHE)/micromamba \
-	  --prefix $(CURDIR)/.cache/python-$* --channel conda-forge python=$*
+.cache/python-%/bin/python:
+	$(call WITH,micromamba) micromamba create --quiet --yes --root-prefix $(CACHE)/programs/conda \
+	  --prefix $(CURDIR)/.cache/python-$* --override-channels --channel conda-forge python=$*
 
 $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/python
 	@echo "installing what Rykte needs into $(VENV)"
@@ -243,13 +265,14 @@ $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/pyt
 	@$(PIP) install --no-deps --no-build-isolation -e .
 	@touch $@
 
+# The tests import only a small part of these packages, so pip need not compile them.
 $(VENV)/.test: requirements/test.txt $(VENV)/.run
 	@echo "installing what the tests need into $(VENV)"
-	@$(PIP) install --require-hashes -r requirements/test.txt
+	@$(PIP) install --no-compile --require-hashes -r requirements/test.txt
 	@touch $@
 
 # Packages that only some targets need: .chart, .docs, .plots and .fuzz. They are not part of .test, because they are large.
 $(VENV)/.%: requirements/%.txt $(VENV)/.test
 	@echo "installing $< into $(VENV)"
-	@$(PIP) install --require-hashes -r $<
+	@$(PIP) install --no-compile --require-hashes -r $<
 	@touch $@

@@ -16,6 +16,9 @@ from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
 from tests.images import TestImage
 
+#: All fake stores share these, since no test reads them, and new ones take milliseconds.
+_UNREAD_METRICS = Metrics()
+
 
 class MemoryBlob:
     """Content without a file. `fileno` is None, as if the bytes had to be requested from a daemon."""
@@ -83,7 +86,7 @@ class FakeStore(ContentStore):
 
     def __init__(self, *, has_files: bool = True) -> None:
         self._memory = MemoryContents(has_files=has_files)
-        super().__init__(self._memory, Metrics())
+        super().__init__(self._memory, _UNREAD_METRICS)
         self.problem = None
         self.downloads: dict[Digest, Ingest] = {}
 

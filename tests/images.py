@@ -9,6 +9,7 @@ import json
 import tarfile
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -32,7 +33,7 @@ class TestBlob:
     content: bytes
     media_type: str
 
-    @property
+    @cached_property
     def digest(self) -> Digest:
         return Digest.of(self.content)
 

@@ -23,6 +23,8 @@ from gevent import Greenlet
 _SHARED_THREADS = ("gevent/threadpool.py", "gevent/_threading.py", "grpc/", "pytest_timeout.py")
 # gRPC's own greenlet, which all channels share. It may outlive the last one. An open channel is found by its socket.
 _SHARED_GREENLET = ": spawn_greenlets>"
+# gevent closes descriptors only in a later turn of its loop. A few turns cost much less than a garbage collection.
+_TURNS_BEFORE_GC = 3
 
 
 class GreenletRegister:
@@ -65,8 +67,12 @@ class Census:
 
     def what_is_new(self, register: GreenletRegister, timeout_s: float) -> list[str]:
         """Return a line for each leak: new since this census, and still there after `timeout_s`."""
-        gevent.sleep(0)  # gevent closes descriptors in the next turn of the hub
+        gevent.sleep(0)
         found = self._compare(register)
+        for _ in range(_TURNS_BEFORE_GC):
+            if found:
+                gevent.sleep(0.001)
+                found = self._compare(register)
         if found:
             gc.collect()  # sockets and greenlets that are only left in a reference cycle are no leaks
             found = self._compare(register)

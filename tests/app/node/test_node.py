@@ -274,7 +274,11 @@ def test_sharing_needs_containerds_files(tmp_path: Path, monkeypatch: pytest.Mon
     """A node tells the others that it shares downloads only while it can read containerd's files."""
     monkeypatch.setattr("app.node.node._LISTING_TIMEOUT_S", 0.0)
     monkeypatch.setattr("app.herd.herd.ANNOUNCE_INTERVAL_S", 0.01)
-    options = {"open": "true", "containerd_socket": str(tmp_path / "no.sock"), "gossip_addr": f"{fresh_host()}:1"}
+    options = {
+        "open": "true",
+        "containerd_socket": str(tmp_path / "no.sock"),
+        "gossip_addr": f"{fresh_host()}:{GOSSIP_PORT}",
+    }
     node = Node(Config.from_options(options))
     node.store.files_problem = "the content root is not mounted"
     node.start()
