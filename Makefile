@@ -35,7 +35,7 @@ PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets) \
+LONGEST := tests/e2e/test_cluster.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets) \
   $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
 OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
