@@ -8,7 +8,7 @@ import base64
 import json
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -85,11 +85,11 @@ def files(folder: Path) -> dict[str, tuple[int, bytes]]:
 
 
 @contextmanager
-def upstream_blocked(cluster: Cluster, *, refusing: bool = False) -> Iterator[None]:
-    """Drop all packets to the registry, or refuse its connections."""
-    if refusing:
-        cluster.upstream.namespace.redirect(UPSTREAM_PORT, CLOSED_PORT)
-    else:
+def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str] = ()) -> Iterator[None]:
+    """Drop all packets to the registry, or refuse the connections of these nodes."""
+    for node in refusing:
+        cluster.upstream.namespace.redirect(UPSTREAM_PORT, CLOSED_PORT, cluster.nodes[node].namespace.address)
+    if not refusing:
         cluster.upstream.namespace.cut()
     try:
         yield
@@ -128,6 +128,18 @@ def pre_pull_nodes(mirrors: Release, name: str) -> list[str]:
     return sorted(mirrors.kubectl("get", "pods", *selectors, "--output=jsonpath={.items[*].spec.nodeName}").split())
 
 
+def wait_for_pull_error(cluster: Cluster, pod: str, cause: str) -> None:
+    """Wait until `kubectl describe pod` shows a failed pull with this cause, which is a regular expression."""
+
+    def is_shown() -> bool:
+        events = cluster.run("kubectl", "describe", "pod", pod).partition("\nEvents:")[2]
+        if not re.search(f"Failed to pull image .*{cause}", events):
+            raise LookupError(events)  # for the report of a failure
+        return True
+
+    eventually(is_shown, 30, f"the events of the pod {pod} say: {cause}")
+
+
 def pull(node: Node, image: str) -> None:
     outcome = node.pull(image).outcome()
     assert outcome.ok, f"{node.name}: {image}: {outcome}"
@@ -138,7 +150,7 @@ def start_from_the_first_nodes_copy(cluster: Cluster, name: str) -> None:
     image = pushed(cluster, name)
     cluster.run_pod(f"{name}-n1", "n1", image)
     eventually(partial(cluster.pod_runs, f"{name}-n1"), 60, "the pod on n1 runs")
-    with upstream_blocked(cluster, refusing=True):  # otherwise the first pull of a tag hangs for a minute
+    with upstream_blocked(cluster, refusing=NODES):  # otherwise the first pull of a tag hangs for a minute
         for node in ("n2", "n3"):
             cluster.run_pod(f"{name}-{node}", node, image)
         for node in ("n2", "n3"):
@@ -236,6 +248,37 @@ def test_a_missing_image_holds_back_no_other(cluster: Cluster, mirrors: Release)
     eventually(lambda: all(node.has_blob(layer.digest) for node in cluster.nodes.values()), 60, "all have the image")
     with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
         mirrors.kubectl("rollout", "status", "daemonset/rykte-pull-missing", "--timeout=1s")
+
+
+def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> None:
+    """With the chart's defaults, `kubectl describe pod` tells a missing secret, an outage and a wrong name apart."""
+    mirrors.install_plain()
+    content = pause_image(b"events")
+    image = cluster.push(content, "test/events")
+    right = {"tag": image, "digest": f"{REGISTRY}/test/events@{content.target.digest}"}
+    wrong = {"tag": f"{image}-typo", "digest": f"{REGISTRY}/test/events@sha256:{'1' * 64}"}
+
+    def expect(*incidents: tuple[str, str, dict[str, str], str]) -> None:
+        """Run all pods at once, since each may have to wait for the kubelet's second attempt."""
+        causes = {}
+        for incident, node, references, cause in incidents:
+            for kind, reference in references.items():
+                cluster.run_pod(f"{incident}-{kind}", node, reference)
+                causes[f"{incident}-{kind}"] = cause
+        try:
+            for pod, cause in causes.items():
+                wait_for_pull_error(cluster, pod, cause)
+        finally:
+            cluster.run("kubectl", "delete", "pods", *causes, "--wait=false")
+
+    with cluster.upstream.login_needed(), upstream_blocked(cluster, refusing=["n3"]):
+        expect(
+            ("no-secret", "n1", right, f"rykte: {REGISTRY} needs a login: check the pull secret"),
+            ("wrong-private", "n2", wrong, f"rykte: {REGISTRY} needs a login: .* the image's name"),
+            ("outage", "n3", right, f"rykte: {REGISTRY} can't be reached"),
+        )
+    # The mirror of n2 still sends its hint for these names. That must not hide the registry's own 404.
+    expect(("wrong-public", "n2", wrong, ": not found\n"))
 
 
 def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
