@@ -35,32 +35,17 @@ from enum import Enum, auto
 from itertools import islice
 from math import inf
 
+from app.herd import settings
 from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report
-from app.herd.settings import (
-    CHAIN_TIMEOUT_S,
-    FORK_DELAY_S,
-    HERD_TTL_S,
-    MAX_CHILDREN,
-    MAX_OVERDUE_CHILDREN,
-    MAX_SHORT_CHAIN,
-    MAX_SMALL_CHILDREN,
-    MIN_BEHIND_BYTES,
-    MIN_BEHIND_S,
-    MIN_HOP_BYTES,
-    MIN_OVERDUE_S,
-    MIN_SPEED_RATIO,
-    OVERDUE_FACTOR,
-    PROGRESS_TTL_S,
-    ROOT_CHECK_INTERVAL_S,
-    SPEED_INTERVAL_S,
-)
 from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
 from app.peers.messages import MAX_PAUSE_S, Backpressure
 from app.source import PIECE_BYTES, SMALL_BYTES
 
+#: Maximum number of herds of one coordinator.
 MAX_DIGESTS = 1024
-MAX_TREE_NODES = 20_000
+#: Maximum number of nodes in all herds together.
+MAX_HERD_ROWS = 20_000
 #: Roots are remembered longer than herds: nodes send no messages about a manifest while they download its layers.
 _MAX_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
@@ -76,7 +61,7 @@ class _SpeedVerdict(Enum):
 
 
 @dataclass(slots=True)
-class _Node:
+class _NodeProgress:
     """What a node has of a digest."""
 
     heard_at: float
@@ -106,44 +91,44 @@ class _Node:
     received: float = inf
     #: The speed of the last child that was found too slow.
     slow_child_speed: float = inf
-    standing: _SpeedVerdict = _SpeedVerdict.KEEPS_UP
+    verdict: _SpeedVerdict = _SpeedVerdict.KEEPS_UP
 
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
         since, offset, received_before = self.measured or (now, self.offset, received)
-        is_over = now - since >= SPEED_INTERVAL_S or (self.complete and self.speed is None and now > since)
+        is_over = now - since >= settings.SPEED_INTERVAL_S or (self.complete and self.speed is None and now > since)
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
             self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)
         if is_over or self.measured is None:
             self.measured = (now, self.offset, received) if self.offset else None
 
-    def lags(self, parent: "_Node", other: "_Node", share: float = 1.0) -> bool:
+    def lags(self, parent: "_NodeProgress", other: "_NodeProgress", share: float = 1.0) -> bool:
         """Whether the node is far behind its parent, and gets much less than this share of another node's speed.
 
         That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
         download does not show that a node is slow.
         """
         if not (self.speed and other.speed) or parent.offset - self.offset < max(
-            MIN_BEHIND_BYTES, MIN_BEHIND_S * self.speed
+            settings.MIN_BEHIND_BYTES, settings.MIN_BEHIND_S * self.speed
         ):
             return False
-        minimum = MIN_SPEED_RATIO * share
+        minimum = settings.MIN_SPEED_RATIO * share
         return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
 
-    def gives_way(self, parent: "_Node", sibling: "_Node") -> bool:
+    def gives_way(self, parent: "_NodeProgress", sibling: "_NodeProgress") -> bool:
         """Whether the node must leave its place in a chain to this sibling.
 
         A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
         """
-        is_near = self.offset - sibling.offset < PROGRESS_TTL_S * (parent.speed or 0.0)
-        return self.standing is _SpeedVerdict.SLOW or (
+        is_near = self.offset - sibling.offset < settings.PROGRESS_TTL_S * (parent.speed or 0.0)
+        return self.verdict is _SpeedVerdict.SLOW or (
             self.zone != parent.zone and is_near and self.lags(parent, parent)
         )
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
-        return now - self.heard_at < (MAX_PAUSE_S if self.complete else PROGRESS_TTL_S)
+        return now - self.heard_at < (MAX_PAUSE_S if self.complete else settings.PROGRESS_TTL_S)
 
 
 @dataclass(slots=True)
@@ -161,10 +146,10 @@ class _Zone:
 
 
 @dataclass(slots=True)
-class _Tree:
-    """The nodes that need one digest."""
+class _HerdTable:
+    """One row for each node that needs a digest."""
 
-    rows: dict[str, _Node] = field(default_factory=dict)
+    rows: dict[str, _NodeProgress] = field(default_factory=dict)
     zones: defaultdict[str, _Zone] = field(default_factory=lambda: defaultdict(_Zone))
     #: The nodes that were sent to the registry.
     downloaders: set[str] = field(default_factory=set)
@@ -190,47 +175,25 @@ class _Tree:
     @property
     def is_chain(self) -> bool:
         """Whether the content is so large that a chain of all nodes is faster than a tree."""
-        return len(self.rows) * MIN_HOP_BYTES <= self.total
+        return len(self.rows) * settings.MIN_HOP_BYTES <= self.total
 
-    def keeps_chain(self, now: float, waited_s: float) -> bool:
-        """Whether a node that has waited for this long must go on waiting for the end of a chain."""
-        return self.is_chain and min(waited_s, now - self.started_at) < CHAIN_TIMEOUT_S
-
-    def is_end(self, row: _Node, zone: str, now: float) -> bool:
+    def is_end(self, row: _NodeProgress, zone: str, now: float) -> bool:
         """Whether a node of this zone can continue the chain here, since all children are dead or will give way."""
         children = (self.rows[name] for name in row.children)
         return all(
-            not it.is_fresh(now) or it.standing is _SpeedVerdict.SLOW or it.zone != zone == row.zone for it in children
+            not it.is_fresh(now) or it.verdict is _SpeedVerdict.SLOW or it.zone != zone == row.zone for it in children
         )
 
-    def feeds(self, row: _Node, zone: str) -> bool:
+    def feeds(self, row: _NodeProgress, zone: str) -> bool:
         """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
-        children = (self.rows[name] for name in row.children if self.rows[name].standing is not _SpeedVerdict.SLOW)
+        children = (self.rows[name] for name in row.children if self.rows[name].verdict is not _SpeedVerdict.SLOW)
         return any((each.zone == row.zone) == (zone == row.zone) for each in children)
 
-    def children_lag(self, row: _Node, other: _Node, share: float = 1.0) -> bool:
-        """Whether the node has several children, and all of them lag; see `_Node.lags`."""
+    def children_lag(self, row: _NodeProgress, other: _NodeProgress, share: float = 1.0) -> bool:
+        """Whether the node has several children, and all of them lag; see `_NodeProgress.lags`."""
         return len(row.children) > 1 and all(self.rows[name].lags(row, other, share) for name in row.children)
 
-    def is_kept_free(self, row: _Node, zone: str) -> bool:
-        """Whether the node should take no further child from this zone while the tree grows elsewhere.
-
-        A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
-        registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
-        """
-        return (zone != row.zone or row.upstream_since is not None) and self.feeds(row, zone)
-
-    def is_passed_over(self, row: _Node, zone: str, now: float, waited_s: float) -> bool:
-        """Whether a node of this zone should wait for a better parent of large content than this one."""
-        if self.keeps_chain(now, waited_s):
-            return row.standing is _SpeedVerdict.SLOW or not self.is_end(row, zone, now)
-        if row.standing is _SpeedVerdict.SLOW and waited_s < CHAIN_TIMEOUT_S:
-            return True
-        is_growing = min(waited_s, now - self.started_at) < FORK_DELAY_S
-        is_short = len(self.rows) <= MAX_SHORT_CHAIN
-        return is_growing and (self.feeds(row, zone) if is_short else self.is_kept_free(row, zone))
-
-    def judge(self, row: _Node, parent: _Node, siblings: list[_Node]) -> None:
+    def judge(self, row: _NodeProgress, parent: _NodeProgress, siblings: list[_NodeProgress]) -> None:
         """Decide after a node's report whether it delays its children.
 
         It does if it falls behind its parent, and gets much less than a sibling, or than the parent. It also does if
@@ -240,39 +203,94 @@ class _Tree:
         If a slow child's successor is about as slow, the cause is their parent.
         """
         is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
-        is_behind = is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / MAX_CHILDREN)
-        sends_slowly, speed = self.children_lag(row, row, 1 / MAX_CHILDREN), row.speed or 0.0
+        is_behind = (
+            is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / settings.MAX_CHILDREN)
+        )
+        sends_slowly, speed = self.children_lag(row, row, 1 / settings.MAX_CHILDREN), row.speed or 0.0
         if not (is_behind or sends_slowly):
-            row.standing = _SpeedVerdict.KEEPS_UP
-        elif row.standing is _SpeedVerdict.KEEPS_UP:
-            row.standing = _SpeedVerdict.SEEMS_SLOW
-        elif sends_slowly or speed < MIN_SPEED_RATIO * parent.slow_child_speed:
-            row.standing, parent.slow_child_speed = _SpeedVerdict.SLOW, speed
+            row.verdict = _SpeedVerdict.KEEPS_UP
+        elif row.verdict is _SpeedVerdict.KEEPS_UP:
+            row.verdict = _SpeedVerdict.SEEMS_SLOW
+        elif sends_slowly or speed < settings.MIN_SPEED_RATIO * parent.slow_child_speed:
+            row.verdict, parent.slow_child_speed = _SpeedVerdict.SLOW, speed
         elif parent.parent and not siblings:
-            parent.standing = _SpeedVerdict.SLOW
-
-    def is_behind_gate(self, node: str, now: float) -> bool:
-        """Whether another node brings the content into this node's zone."""
-        zone = self.rows[node].zone
-        return bool(zone) and not self.is_small and self.zones[zone].gate != node and self.has_gate(zone, now)
+            parent.verdict = _SpeedVerdict.SLOW
 
     def has_gate(self, zone: str, now: float) -> bool:
         gate = self.rows.get(self.zones[zone].gate)
         return gate is not None and gate.is_fresh(now)
 
-    def has_more(self, row: _Node, now: float) -> bool:
+    def has_more(self, row: _NodeProgress, now: float) -> bool:
         """Whether a live node has more bytes than this one, or its zone's gate gets them from another zone."""
         front = self.rows.get(self.front)
-        if front is not None and front.offset > row.offset and now - front.heard_at < PROGRESS_TTL_S:
+        if front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S:
             return True
         source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
         return source is not None and source.zone != row.zone and source.offset > row.offset
 
-    def is_overdue(self, row: _Node, now: float) -> bool:
+    def is_overdue(self, row: _NodeProgress, now: float) -> bool:
         """Whether the node has long waited for a parent, and so have all others of its zone."""
         since = max(self.zones[row.zone].grew_at, now if row.waits_since is None else row.waits_since)
-        slow_s = min(OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
-        return now - since >= max(MIN_OVERDUE_S, slow_s)
+        slow_s = min(settings.OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
+        return now - since >= max(settings.MIN_OVERDUE_S, slow_s)
+
+
+class _ParentSearch:
+    """One search for a parent, for a node that has waited for `waited_s`."""
+
+    def __init__(self, herd: _HerdTable, ask: ParentRequest, now: float, waited_s: float) -> None:
+        self._herd, self._ask, self._now, self._waited_s = herd, ask, now, waited_s
+        self._zone = herd.rows[ask.node].zone
+        self._is_overdue = herd.is_overdue(herd.rows[ask.node], now)
+        #: For how long the node has waited while no other node began to get bytes.
+        self._stalled_s = min(waited_s, now - herd.started_at)
+        self._keeps_chain = herd.is_chain and self._stalled_s < settings.CHAIN_TIMEOUT_S
+
+    def find(self) -> str:
+        """Return the best parent, or "". The node's own zone comes first."""
+        own = self._herd.zones[self._zone]
+        if (parent := self._best([own])) or self._waits_for_gate():
+            return parent
+        return self._best([zone for zone in self._herd.zones.values() if zone is not own])
+
+    def _waits_for_gate(self) -> bool:
+        """Whether the node must stay in its zone, since another one brings the content there."""
+        if not self._zone or self._herd.is_small or (self._is_overdue and not self._keeps_chain):
+            return False
+        return self._herd.has_gate(self._zone, self._now) and self._herd.zones[self._zone].gate != self._ask.node
+
+    def _best(self, zones: list[_Zone]) -> str:
+        """Return the possible parent with the most bytes. But a chain forks near its end, to delay the fewest nodes."""
+        names = [name for zone in zones for name in islice(self._possible(zone), _MAX_COMPARED)]
+        choose = min if self._herd.is_chain and not self._keeps_chain else max
+        return choose(names, key=lambda name: self._herd.rows[name].offset, default="")
+
+    def _possible(self, zone: _Zone) -> Iterator[str]:
+        """Yield the nodes of a zone that are alive, have more bytes, and should get a child."""
+        ask, names = self._ask, zone.reserve if self._is_overdue or self._keeps_chain else zone.parents
+        for name in list(names):
+            row = self._herd.rows[name]
+            if not row.is_fresh(self._now):
+                del names[name]  # so that the next search is quick; a report adds it again
+            elif row.offset > ask.offset and name != ask.node and name not in ask.avoid and self._is_free(row):
+                yield name
+
+    def _is_free(self, row: _NodeProgress) -> bool:
+        """Whether this parent is good enough. If not, it pays to wait for a better one."""
+        herd = self._herd
+        if herd.is_small:
+            return True
+        if self._now - row.refused_at < settings.FORK_DELAY_S and not self._is_overdue:
+            return False
+        if row.verdict is _SpeedVerdict.SLOW and (self._keeps_chain or self._waited_s < settings.CHAIN_TIMEOUT_S):
+            return False
+        if self._keeps_chain:
+            return herd.is_end(row, self._zone, self._now)
+        if self._stalled_s >= settings.FORK_DELAY_S or not herd.feeds(row, self._zone):
+            return True
+        # A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
+        # registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
+        return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.zone == self._zone and row.upstream_since is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +330,7 @@ class Coordinator:
         """`clock` is monotonic, in seconds. `zone` returns the zone of a node."""
         self._clock = clock
         self._zone = zone
-        self._herds: OrderedDict[Digest, _Tree] = OrderedDict()  # the most recently used one is last
+        self._herds: OrderedDict[Digest, _HerdTable] = OrderedDict()  # the most recently used one is last
         self._roots: LimitedDict[Digest, str] = LimitedDict(_MAX_ROOTS)
         self._rows = 0
         self._pauses = Backpressure()
@@ -338,13 +356,13 @@ class Coordinator:
         self._leave_parent(herd, ask.node)
         if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
             own.waits_since, own.wanted = now, ask.offset
-        if parent := self._find_parent(herd, ask, now, waited_s=now - own.waits_since):
+        if parent := _ParentSearch(herd, ask, now, now - own.waits_since).find():
             return self._adopt(herd, ask.node, parent, now)
         return self._without_parent(herd, ask, now)
 
-    def _without_parent(self, herd: _Tree, ask: ParentRequest, now: float) -> FromRegistry | KeepWaiting:
+    def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> FromRegistry | KeepWaiting:
         """Decide by the rules 2 to 5."""
-        if len(herd.refused_at) == 2 and now - herd.refused_at[0] < HERD_TTL_S:
+        if len(herd.refused_at) == 2 and now - herd.refused_at[0] < settings.HERD_TTL_S:
             return self._grant(herd, ask, now)
         others = [herd.rows[name] for name in herd.downloaders - {ask.node}]
         # Downloaders that have all lost their connections to the registry must not wait for each other.
@@ -357,7 +375,7 @@ class Coordinator:
             return self._grant(herd, ask, now)
         return KeepWaiting("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
-    def _adopt(self, herd: _Tree, node: str, parent: str, now: float) -> FromParent:
+    def _adopt(self, herd: _HerdTable, node: str, parent: str, now: float) -> FromParent:
         """Record a new child.
 
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
@@ -374,14 +392,14 @@ class Coordinator:
             zone.gate = node if row.zone != child.zone else parent
         child.parent, child.grew_at = parent, now
         child.depth, child.speed, child.measured = row.depth + 1, None, None
-        child.standing = _SpeedVerdict.KEEPS_UP
-        if row.standing is _SpeedVerdict.SLOW:  # there is no other parent
-            row.standing = _SpeedVerdict.KEEPS_UP
+        child.verdict = _SpeedVerdict.KEEPS_UP
+        if row.verdict is _SpeedVerdict.SLOW:  # there is no other parent
+            row.verdict = _SpeedVerdict.KEEPS_UP
         row.children.append(node)
         self._offer(herd, parent)
         return FromParent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
 
-    def _is_useless(self, herd: _Tree, root: str, ask: ParentRequest, now: float) -> bool:
+    def _is_useless(self, herd: _HerdTable, root: str, ask: ParentRequest, now: float) -> bool:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
 
         If the asking node has any bytes, it has caught up, because `decide` has found no live node with more. Roots
@@ -400,21 +418,21 @@ class Coordinator:
 
     def _resumed(self, ask: ParentRequest, now: float) -> str:
         """Return another node that downloads this digest, but does not know the registry since its mirror restarted."""
-        herd = self._herds.get(ask.digest, _Tree())
+        herd = self._herds.get(ask.digest, _HerdTable())
         return next((name for name in herd.downloaders - {ask.node} if herd.rows[name].is_fresh(now)), "")
 
     def confirmed(self, digest: Digest, root: str) -> None:
         """Record that `root` has agreed to download the digest."""
         now = self._clock()
         herd = self._use(digest, now)
-        herd.confirmed, herd.confirmed_until = root, now + ROOT_CHECK_INTERVAL_S
+        herd.confirmed, herd.confirmed_until = root, now + settings.ROOT_CHECK_INTERVAL_S
 
     def departed(self, digest: Digest, node: str) -> None:
         """Forget that a node has all the content, since it is no member any more.
 
         A running download keeps its lease: containerd goes on, and the mirror may be restarting.
         """
-        herd = self._herds.get(digest, _Tree())
+        herd = self._herds.get(digest, _HerdTable())
         if node in herd.rows and herd.rows[node].complete:
             self._forget(herd, node)
 
@@ -448,7 +466,7 @@ class Coordinator:
             herd.downloaders.add(report.node)
         if report.complete:
             self._leave_parent(herd, report.node)
-            row.upstream_since, row.standing = None, _SpeedVerdict.KEEPS_UP
+            row.upstream_since, row.verdict = None, _SpeedVerdict.KEEPS_UP
             herd.downloaders.discard(report.node)
         self._offer(herd, report.node)
         return report.complete or (report.node in parents and not (had_capacity and row.children))
@@ -459,18 +477,18 @@ class Coordinator:
         The children of a slow node leave it. In a chain they take its place, and then it leaves too, and waits for the
         chain's end. So a wrong verdict leaves no fork behind.
         """
-        herd = self._herds.get(report.herd, _Tree())
+        herd = self._herds.get(report.herd, _HerdTable())
         row = herd.rows.get(report.node)
         parent = None if row is None else herd.rows.get(row.parent)
         if row is None or parent is None:
             return ""
-        if parent.standing is _SpeedVerdict.SLOW:
+        if parent.verdict is _SpeedVerdict.SLOW:
             return row.parent
         others = (herd.rows[name] for name in parent.children if name != report.node)
         siblings = [each for each in others if each.is_fresh(self._clock())]
         if herd.is_chain and any(row.gives_way(parent, each) for each in siblings):
             return row.parent
-        if row.children and row.standing is not _SpeedVerdict.SLOW:
+        if row.children and row.verdict is not _SpeedVerdict.SLOW:
             herd.judge(row, parent, siblings)
         return ""
 
@@ -488,44 +506,17 @@ class Coordinator:
 
     def known(self, digest: Digest) -> AskAgain:
         """Return what is known of this content."""
-        return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _Tree()).total)
+        return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _HerdTable()).total)
 
     def max_gap_s(self, digest: Digest) -> float:
         """Return the longest pause so far in any download of this content from the registry."""
-        return self._herds.get(digest, _Tree()).max_gap_s
+        return self._herds.get(digest, _HerdTable()).max_gap_s
 
-    def _find_parent(self, herd: _Tree, ask: ParentRequest, now: float, *, waited_s: float) -> str:
-        """Return the best parent with capacity, or "". The asking node's zone comes first, then the most bytes.
-
-        But if a chain must fork, it does so near its end, where that delays the fewest nodes.
-        """
-        own = herd.rows[ask.node]
-        is_overdue, keeps_chain = herd.is_overdue(own, now), herd.keeps_chain(now, waited_s)
-
-        def is_able(name: str) -> bool:
-            row = herd.rows[name]
-            has_refused = now - row.refused_at < FORK_DELAY_S and not is_overdue
-            is_free = herd.is_small or not (has_refused or herd.is_passed_over(row, own.zone, now, waited_s))
-            return is_free and row.offset > ask.offset and name != ask.node and name not in ask.avoid
-
-        def best(*zones: _Zone) -> str:
-            tables = (each.reserve if is_overdue or keeps_chain else each.parents for each in zones)
-            able = (
-                name for table in tables for name in islice(filter(is_able, _fresh(herd, table, now)), _MAX_COMPARED)
-            )
-            choose = min if herd.is_chain and not keeps_chain else max
-            return choose(able, key=lambda name: herd.rows[name].offset, default="")
-
-        zone = herd.zones[own.zone]
-        if (parent := best(zone)) or (herd.is_behind_gate(ask.node, now) and (keeps_chain or not is_overdue)):
-            return parent
-        return best(*(each for each in herd.zones.values() if each is not zone))
-
-    def _grant(self, herd: _Tree, ask: ParentRequest, now: float) -> FromRegistry:
+    def _grant(self, herd: _HerdTable, ask: ParentRequest, now: float) -> FromRegistry:
         row = herd.rows[ask.node]
         row.upstream_since = row.grew_at = now
         row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
-        row.standing = _SpeedVerdict.KEEPS_UP
+        row.verdict = _SpeedVerdict.KEEPS_UP
         herd.downloaders.add(ask.node)
         herd.zones[row.zone].gate = ask.node
         self._roots[ask.herd] = ask.node
@@ -533,11 +524,11 @@ class Coordinator:
 
     # -- rows --
 
-    def _use(self, digest: Digest, now: float) -> _Tree:
+    def _use(self, digest: Digest, now: float) -> _HerdTable:
         """Return the herd of a digest. Deletes herds that were not used for a long time."""
-        while self._herds and next(iter(self._herds.values())).used_at < now - HERD_TTL_S:
+        while self._herds and next(iter(self._herds.values())).used_at < now - settings.HERD_TTL_S:
             self._rows -= len(self._herds.popitem(last=False)[1].rows)
-        herd = self._herds.setdefault(digest, _Tree())
+        herd = self._herds.setdefault(digest, _HerdTable())
         herd.used_at = now
         self._herds.move_to_end(digest)
         if len(self._herds) > MAX_DIGESTS:
@@ -549,18 +540,18 @@ class Coordinator:
         old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at > 0 and not each.is_small))
         self._rows -= len(old.rows)
 
-    def _make_room(self, herd: _Tree) -> None:
+    def _make_room(self, herd: _HerdTable) -> None:
         """Make room for another row of this herd."""
-        while self._rows >= MAX_TREE_NODES and len(self._herds) > 1:
+        while self._rows >= MAX_HERD_ROWS and len(self._herds) > 1:
             self._drop_least_needed()
-        if self._rows >= MAX_TREE_NODES:
+        if self._rows >= MAX_HERD_ROWS:
             self._forget(herd, next(iter(herd.rows)))
 
-    def _update(self, herd: _Tree, node: str, now: float, offset: int, *, complete: bool = False) -> _Node:
+    def _update(self, herd: _HerdTable, node: str, now: float, offset: int, *, complete: bool = False) -> _NodeProgress:
         row = herd.rows.get(node)
         if row is None:
             self._make_room(herd)
-            row = herd.rows[node] = _Node(now, self._zone(node), grew_at=now)
+            row = herd.rows[node] = _NodeProgress(now, self._zone(node), grew_at=now)
             self._rows += 1
         if complete:
             herd.zones[row.zone].gate = node
@@ -579,13 +570,13 @@ class Coordinator:
             herd.front = node
         return row
 
-    def _offer(self, herd: _Tree, node: str) -> None:
+    def _offer(self, herd: _HerdTable, node: str) -> None:
         """Record whether a node can have another child, under the normal and under the higher limit."""
         row = herd.rows[node]
         zone = herd.zones[row.zone]
-        for table, maximum in (zone.parents, MAX_CHILDREN), (zone.reserve, MAX_OVERDUE_CHILDREN):
+        for table, maximum in (zone.parents, settings.MAX_CHILDREN), (zone.reserve, settings.MAX_OVERDUE_CHILDREN):
             if herd.is_small:
-                able = row.complete and len(row.children) < MAX_SMALL_CHILDREN
+                able = row.complete and len(row.children) < settings.MAX_SMALL_CHILDREN
             else:
                 able = row.offset > 0 and len(row.children) < maximum
             if able:
@@ -593,7 +584,7 @@ class Coordinator:
             else:
                 table.pop(node, None)
 
-    def _leave_parent(self, herd: _Tree, node: str) -> None:
+    def _leave_parent(self, herd: _HerdTable, node: str) -> None:
         row = herd.rows[node]
         parent = herd.rows.get(row.parent)
         if parent is not None:
@@ -601,7 +592,7 @@ class Coordinator:
             self._offer(herd, row.parent)
         row.parent = ""
 
-    def _forget(self, herd: _Tree, node: str) -> _Node | None:
+    def _forget(self, herd: _HerdTable, node: str) -> _NodeProgress | None:
         row = herd.rows.get(node)
         if row is None:
             return None
@@ -616,12 +607,3 @@ class Coordinator:
         if herd.front == node and row.offset:
             herd.front = max(herd.rows, key=lambda name: herd.rows[name].offset, default="")
         return row
-
-
-def _fresh(herd: _Tree, names: dict[str, None], now: float) -> Iterator[str]:
-    """Yield the nodes that have reported lately. Remove the others, so that the next request does not look at them."""
-    for name in list(names):
-        if herd.rows[name].is_fresh(now):
-            yield name
-        else:
-            del names[name]  # a report adds it again

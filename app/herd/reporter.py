@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 
 import gevent
@@ -54,6 +55,13 @@ class ReportedDownload:
     awaited_by: Sequence[str] = ()
     #: The parent that the coordinator has told this node to leave.
     leave: str = ""
+    #: The pause that a coordinator of very many nodes has asked for.
+    pause_s: float = 0.0
+
+    @property
+    def interval_s(self) -> float:
+        """The time between two regular reports."""
+        return max(CHILD_REPORT_INTERVAL_S, self.pause_s) if self.parent else ROOT_REPORT_INTERVAL_S
 
     def grown_to(self, size: int) -> None:
         """Record the size of its file."""
@@ -104,9 +112,8 @@ class Reporter:
     def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
         if digest not in self.downloads:
-            if sum(each.registry == registry for each in self.downloads.values()) >= _MAX_REPORTED - len(
-                self.downloads
-            ):
+            free = _MAX_REPORTED - len(self.downloads)
+            if sum(each.registry == registry for each in self.downloads.values()) >= free:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
@@ -214,25 +221,26 @@ class Reporter:
 
     def _report_growth(self, ingest: Ingest, download: ReportedDownload, file: GrowingFile) -> None:
         """Report until the download is stuck or abandoned. Raises `OSError` when its file is gone."""
-        is_small = (ingest.total or 0) <= SMALL_BYTES  # others copy small content only when it is complete
-        told, told_at = 0, self._clock() if is_small else float("-inf")  # so its first report can wait
-        size, grew_at, wanted_s = -1, 0.0, 0.0
+        total = ingest.total or 0
+        is_small = total <= SMALL_BYTES  # others copy small content only when it is complete, so its reports can wait
+        reported, reported_at = 0, self._clock() if is_small else -inf
+        size, grew_at = -1, 0.0
         while self._store.problem is None and not file.abandoned:
             offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
-            download.grown_to(offset)
-            pause_s = max(CHILD_REPORT_INTERVAL_S, wanted_s) if download.parent else ROOT_REPORT_INTERVAL_S
             # The next node of a chain waits to hear of the first bytes, and of the first ones after a pause.
-            is_awaited = not is_small and (not told or now - grew_at >= pause_s)
-            has_news = is_awaited and offset > told
+            is_awaited = not is_small and (not reported or now - grew_at >= download.interval_s)
+            is_urgent = is_awaited and offset > reported
             if offset > size:
                 size, grew_at, self._grew_at = offset, now, now
+            download.grown_to(offset)
             if self._is_stuck(download, grew_at, is_small=is_small):
                 return
             self._hand_over_if_slow(ingest.digest, download)
-            if has_news or now - told_at >= pause_s:
-                wanted_s = self._report(ingest.digest, download, offset, ingest.total or 0)
-                told, told_at = offset, self._clock()
-            file.ignores_growth = download.pending_at is None and (has_news or not is_awaited)
+            if is_urgent or now - reported_at >= download.interval_s:
+                self._report(ingest.digest, download, offset, total)
+                reported, reported_at = offset, self._clock()
+            needs_next_byte = download.pending_at is not None or (is_awaited and not is_urgent)
+            file.ignores_growth = not needs_next_byte  # waking up for each write would cost CPU time
             file.wait(ROOT_REPORT_INTERVAL_S)
 
     def _is_stuck(self, download: ReportedDownload, grew_at: float, *, is_small: bool) -> bool:
@@ -253,13 +261,12 @@ class Reporter:
         *,
         complete: bool = False,
         ended: bool = False,
-    ) -> float:
-        """Send a report. Return after how many seconds the coordinator wants the next one."""
+    ) -> None:
         figures = offset, max(offset, total) if total else 0, not download.parent, self._pulls.received
         report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
         reply = self._client.report(report) or ReportReply()
         download.awaited_by, download.leave = reply.waiting, reply.leave
-        return min(reply.pause_ms / 1000, MAX_PAUSE_S)
+        download.pause_s = min(reply.pause_ms / 1000, MAX_PAUSE_S)
 
     def _hand_over_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from app.herd.coordinator import (
     MAX_DIGESTS,
-    MAX_TREE_NODES,
+    MAX_HERD_ROWS,
     Coordinator,
     Decision,
     FromParent,
@@ -420,11 +420,9 @@ def test_bounded(bench: Bench) -> None:
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "a", 1, 1, upstream=False, received=0, complete=False, ended=False))
     assert len(bench.coordinator._herds) == MAX_DIGESTS
-    for number in range(MAX_TREE_NODES + 10):
+    for number in range(MAX_HERD_ROWS + 10):
         bench.report(f"n{number}", 1)
-    assert (
-        bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MAX_TREE_NODES
-    )
+    assert bench.coordinator._rows == sum(len(herd.rows) for herd in bench.coordinator._herds.values()) == MAX_HERD_ROWS
 
 
 def test_invented_layers_make_room_first(bench: Bench) -> None:
