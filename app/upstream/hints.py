@@ -9,7 +9,8 @@ containerd reports one error of all its hosts, and the mirror's 404 can hide tha
 | GET | the error of the first host |
 
 So if a request is repeated after a failure, the mirror responds with a redirect to `rykte:HINT` instead of a 404.
-containerd can't follow it, and goes on to the registry. It shows the hint only if the registry fails too.
+containerd can't follow it, and goes on to the registry. It shows the hint only if the registry fails too. So where
+the mirror can't see a failure, each request gets a hint.
 
 A status with the hint as its reason phrase would read better. But it would outrank the registry's own status, which a
 check can't see behind a login: a rate limit or a wrong tag would read as a missing pull secret.

@@ -129,8 +129,10 @@ class TagRule:
     def hint(self, query: Query, containerd: int) -> str | None:
         """Return where to redirect this major version of containerd instead of a 404; see `hints.py`."""
         key = query.key
-        if query.begins_pull and containerd >= 2 and (result := self.registries.last_check(key)):
-            return resolve_hint(key.registry, result)
+        if query.begins_pull and containerd >= 2:
+            # If a private manifest is here, nothing shows whether an attempt has failed; see `not_found`.
+            result = CheckResult.UNKNOWN if key.reference in self.store.contents else self.registries.last_check(key)
+            return resolve_hint(key.registry, result) if result else None
         if query.start == 0 and ANSWER_TIMEOUT_S <= self.clock() - self._left_at.get(key, -inf) < REFERRAL_TTL_S:
             return download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
         return None

@@ -510,12 +510,13 @@ def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster,
     with cluster.upstream.login_needed():
         cluster.run_pod("with-secret", "n1", image, imagePullSecrets=[{"name": "login"}])
         eventually(partial(cluster.pod_runs, "with-secret"), 60, "the pod with the secret runs")
-        for name, reference in (
-            ("by-tag", image),
-            ("by-digest", f"{image.rpartition(':')[0]}@{content.target.digest}"),
+        for name, reference, cause in (
+            ("by-tag", image, "no basic auth credentials"),  # containerd does not ask the mirror
+            ("by-digest", f"{image.rpartition(':')[0]}@{content.target.digest}", "check the pull secret"),
         ):
             cluster.run_pod(name, "n1", reference)
             eventually(partial(cluster.pod_lacks_image, name), 60, f"the pod {name} can't pull its image")
+            wait_for_pull_error(cluster, name, cause)
     mirrors.install()
 
 

@@ -276,6 +276,13 @@ def test_the_hint_for_a_name(make: Make, key: Key) -> None:
     assert bench.rule.hint(query, containerd=2) is None
 
 
+@pytest.mark.parametrize("kind", [Kind.MANIFEST, Kind.BLOB])  # containerd tries both paths for a digest
+def test_the_hint_for_a_private_digest_that_is_here(make: Make, kind: Kind) -> None:
+    """Such a pull leaves no trace, whether it works or fails. So each attempt gets a hint."""
+    query = Query(kind, replace(TAG, reference=OLD.digest), begins_pull=True)
+    assert "check the pull secret" in (make().rule.hint(query, containerd=2) or "")
+
+
 def test_the_hint_for_a_download(make: Make) -> None:
     """If a manifest is requested again after the registry has had its turn, each containerd gets a hint."""
     bench = make()
