@@ -153,13 +153,15 @@ class _Inquiry:
         parts = [part for part in self._pull.parts if part.fallback_reason == "deadline"]
         if not (rest := [each for part in parts for each in part.segments[-1:] if each.source == "registry"]):
             return ""
-        at_s = min(each.began_s for each in rest)
+        first_s = min(each.began_s for each in rest)
+        at_s = min((part.left_s for part in parts if part.left_s is not None), default=first_s)
+        waiting = f", after {duration(first_s - at_s)} of waiting" if first_s - at_s >= _MIN_SAMPLE_S else ""
         rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
         sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
         before = f"{_senders(sent)} had sent only {size(_bytes(sent))}" if sent else "no peer had delivered"
         return (
             f"After {duration(at_s)}, {before}{self._origin((0, at_s))}. So the mirror left the rest to the registry,"
-            f" which sent {self._amount(rest)}."
+            f" which sent {self._amount(rest)}{waiting}."
         )
 
     def _waiting(self) -> str:

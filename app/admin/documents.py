@@ -333,6 +333,7 @@ class PartInfo(Document, frozen=True):
     - `fallback_reason` says why it came from the registry, if it did: as a name, and in `fallback_text` as a sentence.
     - `wait_s` is the time from containerd's request to the first byte. `bytes_per_s` is the mean speed, with the wait.
     - `requested_s` is the time of that request, from the pull's `began_at`. `segments` are in the order of time.
+    - `left_s` is the time at which the mirror left the part to the registry, if it has.
     - `failovers` counts how often a peer was given up. `latest_failovers` has the details.
     """
 
@@ -353,6 +354,7 @@ class PartInfo(Document, frozen=True):
     requested_s: Amount | None = None
     segments: Annotated[list[SegmentInfo], msgspec.Meta(max_length=16)] = []
     latest_failovers: Annotated[list[Failover], msgspec.Meta(max_length=16)] = []
+    left_s: Amount | None = None
 
 
 class PullInfo(Document, frozen=True):

@@ -97,6 +97,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         wait_s=wait_s,
         bytes_per_s=speed,
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
+        left_s=_since(pull, part.left_at) if part.origin is Origin.REGISTRY else None,
         segments=[
             documents.SegmentInfo(
                 source=_SOURCES[each.origin],

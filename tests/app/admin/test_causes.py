@@ -87,6 +87,14 @@ def test_the_first_cause_comes_before_a_hand_back() -> None:
     assert "left the rest to the registry" in said
 
 
+def test_a_wait_after_the_hand_back() -> None:
+    """The time until the registry's first bytes does not count against the peers."""
+    pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
+    said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", left_s=3)]), [])
+    assert said.startswith("After 3.0s, n2 had sent only")
+    assert said.endswith("which sent 1.0 MB at 1.0 MB/s, after 6.0s of waiting.")
+
+
 def test_a_registry_that_is_slow_for_one_node() -> None:
     """It is not said to have become slower if another node gets its usual speed."""
     fast, slow = (
