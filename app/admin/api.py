@@ -3,14 +3,14 @@
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, Protocol, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin import overview
-from app.admin.collector import Cluster, Collector, NodeReport, PostToPeer
+from app.admin.collector import Collector, NodeReport, PostToPeer
 from app.admin.documents import (
     Document,
     ExaminationInfo,
@@ -25,11 +25,12 @@ from app.admin.documents import (
     Status,
 )
 from app.admin.explain import Explainer
-from app.admin.reports import ImagesReport, StateReport
+from app.admin.reports import ImagesReport, Reports, StateReport
 from app.admin.status import NodeStatus
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.messages import BadMessage
 from app.upstream.health import REFERRAL_TTL_S
+from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
@@ -76,21 +77,14 @@ class OneImage(Scope, frozen=True, kw_only=True):
     image: Annotated[str, Meta(max_length=500, description="A name like `redis:7`, or the digest of a blob.")]
 
 
-class OwnReports(Protocol):
-    """See `Reports`."""
-
-    def report(self, max_finished: int, for_peer: bool, /) -> StateReport: ...
-    def holdings(self, max_finished: int, for_peer: bool, /) -> ImagesReport: ...
-
-
 @dataclass(kw_only=True, eq=False)
 class Api:
     """The operations raise `Refusal`. The docstring of each is its summary in the OpenAPI document."""
 
     node: NodeStatus
     examine: Callable[[], Mapping[str, Any]]
-    own: OwnReports
-    cluster: Cluster
+    own: Reports
+    cluster: Engine
     post: PostToPeer
     explainer: Explainer
     clock: Callable[[], float] = time.monotonic

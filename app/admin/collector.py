@@ -7,10 +7,10 @@ collectors of the state and of the images, which has no busy nodes, that is 600 
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 import gevent
 from gevent import Greenlet
@@ -24,7 +24,7 @@ from app.json_size import count_values
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import Count, Name, PeerMessage, parse_message
 from app.peers.tags import latest_starts, registry_port
-from gossip.membership import Member, MemberState
+from gossip.membership import Engine, Member, MemberState
 
 PREFIX = "/_rykte/v1/reports"
 
@@ -45,6 +45,8 @@ _MAX_LISTED_PULLS = 500
 _REPORT_TTL_S = 60.0
 
 T = TypeVar("T", bound=Document)
+#: `Peers.post`, with the member, the path, the body, the size limit of the response, and the timeout.
+PostToPeer = Callable[[Member, str, bytes, int, float], bytes]
 
 
 class ReportRequest(PeerMessage, frozen=True):
@@ -52,21 +54,6 @@ class ReportRequest(PeerMessage, frozen=True):
 
     known: Name = ""
     max_finished: Count = 0
-
-
-class PostToPeer(Protocol):
-    """See `Peers.post`."""
-
-    def __call__(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float, /) -> bytes: ...
-
-
-class Cluster(Protocol):
-    """The part of `Engine` that the collector reads."""
-
-    @property
-    def alive(self) -> bool: ...
-    def members(self) -> Sequence[Member]: ...
-    def local(self) -> Member: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -95,7 +82,7 @@ class Collector(Generic[T]):
     name: str
     kind: type[T]
     make: Callable[[int, bool], T]
-    cluster: Cluster
+    cluster: Engine
     post: PostToPeer
     clock: Callable[[], float]
     fresh_s: float

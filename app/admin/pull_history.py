@@ -17,12 +17,12 @@ import msgspec
 from gevent.pool import Group
 
 from app.admin.bounds import fit_pulls, read_document
-from app.admin.collector import Cluster, PostToPeer
+from app.admin.collector import PostToPeer
 from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name, registry_port
-from gossip.membership import Member, MemberState
+from gossip.membership import Engine, Member, MemberState
 
 PREFIX = "/_rykte/v1/pull_histories"
 #: Maximum size of a pull history. It has room for about 25 pulls of 12 layers.
@@ -105,7 +105,7 @@ class _Kept:
 class PullHistories:
     """The pull histories that this mirror has, and both sides of their exchange. Use it from one hub."""
 
-    cluster: Cluster
+    cluster: Engine
     post: PostToPeer
     wall_clock: Callable[[], float]
     _own: _Kept | None = field(default=None, init=False)

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from random import Random
@@ -54,24 +55,17 @@ class NodeApi(Protocol):
     def members(self) -> msgspec.Struct: ...
 
 
+@dataclass(eq=False)
 class NodeDoctor:
     """Examines the node regularly and on request, and reports the result in the log and the metrics."""
 
-    def __init__(
-        self,
-        examine: Callable[[int, bool], Diagnosis],
-        refused: Callable[[], Mapping[str, int]],
-        metrics: Metrics,
-        clock: Callable[[], float],
-    ) -> None:
-        """`refused` counts refused gossip by reason.
+    #: Gets the number of recent packets of other clusters, and whether it may try a check of a registry.
+    examine: Callable[[int, bool], Diagnosis]
+    refused: Callable[[], Mapping[str, int]]  # counts refused gossip by reason
+    metrics: Metrics
+    clock: Callable[[], float]
 
-        `examine` gets the number of recent packets of other clusters, and whether it may try a check of a registry.
-        """
-        self._examine = examine
-        self._refused = refused
-        self._metrics = metrics
-        self._clock = clock
+    def __post_init__(self) -> None:
         self._foreign = (0, 0)  # the count of foreign packets at each of the last two examinations
         self._requested_at = -inf  # when the last requested examination began, even if it failed
         self._due_at = -inf
@@ -104,17 +98,17 @@ class NodeDoctor:
 
     def refresh(self, max_age_s: float = 0.0) -> Diagnosis:
         """Return a diagnosis that is younger than `max_age_s`, or the last one if too many calls wait already."""
-        due = self._clock() - max_age_s
+        due = self.clock() - max_age_s
         if not self._waiting.locked():
             with self._waiting, self._turn:
                 if self._requested_at < due:
-                    self._requested_at = self._clock()
+                    self._requested_at = self.clock()
                     self.run(is_requested=True)
                     self._task.wake()  # the next examination may be due sooner now
         return self.diagnosis
 
     def _run_if_due(self) -> float:
-        return self._due_at - self._clock() if self._clock() < self._due_at else self.run()
+        return self._due_at - self.clock() if self.clock() < self._due_at else self.run()
 
     def run(self, *, is_requested: bool = False) -> float:
         """Examine the node once. Returns the seconds until the next time.
@@ -122,14 +116,14 @@ class NodeDoctor:
         Each check leaves an error in containerd's log. So one is tried only on request, or to see a fault end.
         """
         with self._turn:
-            began_at = self._clock()
-            before, foreign = self.diagnosis, self._refused().get("foreign", 0)
+            began_at = self.clock()
+            before, foreign = self.diagnosis, self.refused().get("foreign", 0)
             may_try = is_requested or any(each.check == CANNOT_CHECK for each in before.findings)
-            self.diagnosis = self._examine(foreign - self._foreign[0], may_try)
+            self.diagnosis = self.examine(foreign - self._foreign[0], may_try)
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
         period_s = self._period_s(began_at, is_first=before is _NOT_YET)
-        self._due_at = self._clock() + period_s
+        self._due_at = self.clock() + period_s
         return period_s
 
     def _period_s(self, began_at: float, *, is_first: bool) -> float:
@@ -143,9 +137,9 @@ class NodeDoctor:
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""
         known = {each.check for each in before.findings}
-        self._metrics.doctor_findings.clear()
+        self.metrics.doctor_findings.clear()
         for each in now.findings:
-            self._metrics.doctor_findings.labels(each.check).set(1)
+            self.metrics.doctor_findings.labels(each.check).set(1)
             if each.check not in known:
                 write = log.error if each.fault.severity is Severity.ERROR else log.warning
                 write("doctor: found", check=each.check, what=each.what, remedy=each.fault.remedy)

@@ -55,23 +55,20 @@ class DeferredCalls:
                 log.exception("request not recorded")
 
 
+@dataclass(eq=False)
 class RequestRecorder:
     """The metrics and the log of all requests."""
 
-    def __init__(
-        self,
-        metrics: Metrics,
-        registries: Iterable[str],
-        later: Callable[[Callable[[], None]], None] = lambda call: call(),
-    ) -> None:
-        """`registries` always get their own metric label. `later` calls the function that counts and logs a request."""
-        self.metrics = metrics
-        self.later = later
-        self._registries = {*registries, "other"}
+    metrics: Metrics
+    configured_registries: Iterable[str]  # these always get their own metric label
+    later: Callable[[Callable[[], None]], None] = lambda call: call()  # calls the function that counts and logs
+
+    def __post_init__(self) -> None:
+        self._registries = {*self.configured_registries, "other"}
         self._unread: set[str] = set()  # registries whose time series nobody has seen at 0 yet
         for registry in sorted(self._registries):
-            metrics.add_registry(registry)
-        metrics.at_scrape(self._unread.clear)
+            self.metrics.add_registry(registry)
+        self.metrics.at_scrape(self._unread.clear)
         # bound once: otherwise structlog would create a logger for each line
         self.log = log.bind()
 

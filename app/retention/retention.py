@@ -69,6 +69,7 @@ class _Discarded:
     dropped: frozenset[Digest]
 
 
+@dataclass(eq=False)
 class LayerRetention:
     """Links the layers of all images that this node may serve, and removes its links from all other images.
 
@@ -76,26 +77,16 @@ class LayerRetention:
     `spareness` is `room.spareness` for the present holders of a layer.
     """
 
-    def __init__(
-        self,
-        api: ContainerdApi,
-        store: ContainerdStore,
-        pulls: Pulls,
-        admission: Admission,
-        clock: Callable[[], float],
-        *,
-        is_on: bool,
-        min_free_percent: int,
-        spareness: Callable[[Digest], tuple[int, int]],
-    ) -> None:
-        self._api = api
-        self._store = store
-        self._pulls = pulls
-        self._admission = admission
-        self._clock = clock
-        self._is_on = is_on
-        self._min_free_percent = min_free_percent
-        self._spareness = spareness
+    api: ContainerdApi
+    store: ContainerdStore
+    pulls: Pulls
+    admission: Admission
+    clock: Callable[[], float]
+    is_on: bool
+    min_free_percent: int
+    spareness: Callable[[Digest], tuple[int, int]]
+
+    def __post_init__(self) -> None:
         # These three have at most one entry for each blob on the disk.
         self._arrived: dict[Digest, float] = {}  # blobs to look at -> when the store got them
         self._discarded: dict[Digest, _Discarded] = {}
@@ -117,9 +108,9 @@ class LayerRetention:
     def requested(self, query: Query) -> None:
         """Call this after `Pulls.requested`. Blocks an attempt up to `LINK_TIMEOUT_S`, and raises no `StoreError`."""
         digest = query.key.reference
-        if not (self._is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
+        if not (self.is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
             return
-        if pulls := [pull for pull in self._pulls.with_part(digest) if not pull.is_kept]:
+        if pulls := [pull for pull in self.pulls.with_part(digest) if not pull.is_kept]:
             job = self._jobs.spawn(self._link_images, pulls, digest)
             job.join(LINK_TIMEOUT_S)
             if not job.ready():
@@ -129,7 +120,7 @@ class LayerRetention:
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store has or gets. Never blocks."""
-        self._arrived[digest] = self._clock()
+        self._arrived[digest] = self.clock()
         self._task.wake()
 
     def renamed(self, digests: Collection[Digest]) -> None:
@@ -143,7 +134,7 @@ class LayerRetention:
 
     def summary(self) -> Mapping[str, int]:
         """Return the bytes that the links keep, the latest images' dropped layers, and the incomplete images."""
-        contents, inventory = self._store.contents, self._store.inventory
+        contents, inventory = self.store.contents, self.store.inventory
         manifests = {digest: each for digest, each in self._discarded.items() if digest in contents}
         # The manifest of a running pull belongs to no image yet.
         pulled = [each for digest, each in manifests.items() if inventory.media_type(digest) is not None]
@@ -157,7 +148,7 @@ class LayerRetention:
 
     def catch_up(self) -> float:
         """Look at the blobs that have arrived, and at the disk. Return the seconds until the next call."""
-        contents = self._store.contents
+        contents = self.store.contents
         for digest in [digest for digest in self._discarded if digest not in contents]:
             del self._discarded[digest]
         self._arrived = {digest: since for digest, since in self._arrived.items() if digest in contents}
@@ -165,7 +156,7 @@ class LayerRetention:
         for digest in in_turns(sorted(self._arrived, key=lambda each: contents[each].committed_at or 0, reverse=True)):
             since = self._arrived[digest]
             try:
-                is_done = not self._is_manifest(digest) or self._link(digest) or self._clock() > since + _UNLINKED_TTL_S
+                is_done = not self._is_manifest(digest) or self._link(digest) or self.clock() > since + _UNLINKED_TTL_S
             except StoreError as error:
                 self._report(error)
                 continue
@@ -173,14 +164,14 @@ class LayerRetention:
                 del self._arrived[digest]
         safe_s = self._make_room()
         self._adopt()
-        age_s = self._clock() - max(self._arrived.values(), default=-_MAX_LINK_INTERVAL_S)
+        age_s = self.clock() - max(self._arrived.values(), default=-_MAX_LINK_INTERVAL_S)
         return min(max(min(age_s, safe_s), _MIN_LINK_INTERVAL_S), _MAX_LINK_INTERVAL_S)
 
     # -- links --
 
     def _is_manifest(self, digest: Digest) -> bool:
-        named = self._store.inventory.media_type(digest)
-        return self._store.has_manifest(digest) if named is None else named in MANIFEST_TYPES
+        named = self.store.inventory.media_type(digest)
+        return self.store.has_manifest(digest) if named is None else named in MANIFEST_TYPES
 
     def _link_images(self, pulls: Sequence[Pull], blob: Digest) -> None:
         """Make room for the pulls that have this blob, and link their layers. Runs in its own greenlet."""
@@ -206,16 +197,16 @@ class LayerRetention:
     def _parts(self, digest: Digest) -> Sequence[Descriptor] | None:
         """Return the config and the layers of a manifest: none for an index, and None if the manifest is missing."""
         # Read the file, since containerd may request the config before the store lists the manifest.
-        if (manifest := self._store.load_manifest(digest)) is None:
+        if (manifest := self.store.load_manifest(digest)) is None:
             return None
         return () if manifest.is_index or manifest.weight > MAX_IMAGE_WEIGHT else manifest.children
 
     def _link(self, digest: Digest) -> bool:
         """Add or remove the links of a manifest. Return False if it is too early for that. Raises `StoreError`."""
-        admission = self._admission
+        admission = self.admission
         try:
-            links = self._api.links(digest)
-            repositories = links.sources | self._store.inventory.repositories(digest)
+            links = self.api.links(digest)
+            repositories = links.sources | self.store.inventory.repositories(digest)
             # containerd sets all its links in one call. Before that, every containerd looks like one that discards.
             if not links.by_containerd or (admission.restricted and not repositories):
                 return False
@@ -230,21 +221,21 @@ class LayerRetention:
     def _decide(self, digest: Digest, links: Links, config: Digest, layers: Sequence[Descriptor]) -> None:
         unlinked = [layer for layer in layers if layer.digest not in links.by_containerd]
         sizes = {layer.digest: layer.size for layer in unlinked[:MAX_LAYERS]}
-        wanted = frozenset(sizes if self._is_on else ())
+        wanted = frozenset(sizes if self.is_on else ())
         labelled = links.by_mirror | links.dropped
         if wanted != labelled:
-            self._api.link(digest, keep=wanted - labelled, forget=labelled - wanted)
+            self.api.link(digest, keep=wanted - labelled, forget=labelled - wanted)
             self._has_unlinked = self._has_unlinked or bool(links.by_mirror - wanted)
-            holds = self._store.reader.holds
+            holds = self.store.reader.holds
             self._found.update({layer: sizes[layer] for layer in wanted - labelled if holds(layer, sizes[layer])})
             self._problem = ""
             self._task.wake()
             log.debug("links to layers changed", manifest=str(digest), layers=len(wanted))
         dropped = wanted & links.dropped
         # A new image on a dropped base lacks it too, and that must be known after the old image is removed.
-        missing = {layer for layer in wanted - dropped if layer not in self._store.contents}
-        if missing and self._store.inventory.targets(digest) and (inherited := missing & self._dropped()):
-            self._api.link(digest, drop=inherited)
+        missing = {layer for layer in wanted - dropped if layer not in self.store.contents}
+        if missing and self.store.inventory.targets(digest) and (inherited := missing & self._dropped()):
+            self.api.link(digest, drop=inherited)
             dropped |= inherited
         self._discarded.pop(digest, None)
         if sizes:
@@ -255,7 +246,7 @@ class LayerRetention:
         while sum(len(each.layers) for each in self._discarded.values()) > MAX_LINKS:
             digest, longest = max(self._discarded.items(), key=lambda each: len(each[1].layers))
             with suppress(NotFound):  # the image was removed
-                self._api.link(digest, forget=longest.kept | longest.dropped)
+                self.api.link(digest, forget=longest.kept | longest.dropped)
             self._discarded.pop(digest, None)
             self._has_unlinked = self._has_unlinked or bool(longest.kept)
             log.warning("this node's images have too many layers, those of one are not kept", manifest=str(digest))
@@ -268,7 +259,7 @@ class LayerRetention:
         """
         try:
             for layer, size in list(self._found.items()):
-                self._store.adopt(layer, size)
+                self.store.adopt(layer, size)
                 del self._found[layer]
         except StoreError as error:
             self._report(error)
@@ -277,7 +268,7 @@ class LayerRetention:
 
     def _kept(self) -> dict[Digest, int]:
         """Return the sizes of the linked layers that are on the disk."""
-        contents = self._store.contents
+        contents = self.store.contents
         layers = (layer for digest, each in self._discarded.items() if digest in contents for layer in each.kept)
         return {layer: contents[layer].size for layer in layers if layer in contents}
 
@@ -288,12 +279,12 @@ class LayerRetention:
     def _make_room(self) -> float:
         """Drop layers if the disk is too full. Return the seconds until it must be measured again."""
         with self._dropping:
-            disk = self._store.disk() if any(each.kept for each in self._discarded.values()) else None
+            disk = self.store.disk() if any(each.kept for each in self._discarded.values()) else None
             measured = expected = safe_s = inf  # without a measurement, no layer is known to be harmless
             if disk is not None:
-                measured = room.shortage(disk, self._min_free_percent)
-                expected = room.shortage(disk, self._min_free_percent, self._download_bytes())
-                safe_s = room.safe_s(disk, self._min_free_percent)
+                measured = room.shortage(disk, self.min_free_percent)
+                expected = room.shortage(disk, self.min_free_percent, self._download_bytes())
+                safe_s = room.safe_s(disk, self.min_free_percent)
             try:
                 if expected > 0:
                     if not (kept := self._kept()):
@@ -308,23 +299,23 @@ class LayerRetention:
 
     def _download_bytes(self) -> int:
         """Return how much containerd will still download. It skips the layers that it has unpacked for other images."""
-        parts = dict(part for pull in self._pulls.running if pull.is_containerd for part in pull.open_parts())
-        return sum(part.missing for digest, part in parts.items() if self._store.inventory.media_type(digest) is None)
+        parts = dict(part for pull in self.pulls.running if pull.is_containerd for part in pull.open_parts())
+        return sum(part.missing for digest, part in parts.items() if self.store.inventory.media_type(digest) is None)
 
     def _leased(self) -> tuple[set[Digest], set[Digest]]:
         """Return the parts of the pulls that download or unpack, and of those that have just ended."""
         held, released = set[Digest](), set[Digest]()
-        for pull in (*self._pulls.running, *self._pulls.finished):
-            is_unnamed = pull.manifest in self._discarded and not self._store.inventory.targets(pull.manifest)
+        for pull in (*self.pulls.running, *self.pulls.finished):
+            is_unnamed = pull.manifest in self._discarded and not self.store.inventory.targets(pull.manifest)
             if pull.ready_at is None and (pull.outcome is None or is_unnamed):
                 held.update(pull.parts)
-            elif pull.ready_at is not None and self._clock() < pull.ready_at + _CONTENT_LEASE_TTL_S:
+            elif pull.ready_at is not None and self.clock() < pull.ready_at + _CONTENT_LEASE_TTL_S:
                 released.update(pull.parts)
         return held, released
 
     def _latest(self) -> set[Digest]:
         """Return the layers of the image that was pulled last from each repository."""
-        inventory = self._store.inventory
+        inventory = self.store.inventory
         pulled_at = {
             digest: max(image.updated_at for top in tops for image in inventory.named(top))
             for digest in self._discarded
@@ -340,13 +331,13 @@ class LayerRetention:
         Layers of replaced images go first. Those that a pull holds make no room for it. So they go last, and only for
         the measured shortage. Dropped layers that containerd is going to delete count as freed.
         """
-        contents, (held, released), latest = self._store.contents, self._leased(), self._latest()
+        contents, (held, released), latest = self.store.contents, self._leased(), self._latest()
         leaving = {layer: contents[layer].size for layer in self._dropped() - kept.keys() if layer in contents}
         measured -= sum(leaving[layer] for layer in leaving.keys() & held)
         freed = sum(leaving[layer] for layer in (leaving.keys() & released) - held)
         chosen, idle = [], kept.keys() - held
         for layers, shortage in (idle - latest, expected), (idle & latest, expected), (kept.keys() & held, measured):
-            order = {layer: (self._spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
+            order = {layer: (self.spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
             for layer in sorted(order, key=order.__getitem__, reverse=True):
                 if freed < shortage:
                     chosen.append(layer)
@@ -358,7 +349,7 @@ class LayerRetention:
         for digest, each in list(self._discarded.items()):
             if dropped := each.kept & layers:
                 with suppress(NotFound):  # the image was removed
-                    self._api.link(digest, drop=dropped)
+                    self.api.link(digest, drop=dropped)
                 self._discarded[digest] = replace(each, kept=each.kept - dropped, dropped=each.dropped | dropped)
                 self._has_unlinked = True
         log.info("dropped kept layers to leave room on the disk (--min-free-disk)", layers=len(layers))
@@ -366,7 +357,7 @@ class LayerRetention:
     def _collect(self) -> None:
         """Free the layers whose links were removed. containerd would do so only after its next deletion."""
         if self._has_unlinked:
-            self._api.collect_garbage()
+            self.api.collect_garbage()
             self._has_unlinked = False
             log.info("deleted layers that are no longer kept")
 
