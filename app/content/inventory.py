@@ -308,7 +308,7 @@ class Inventory:
                 self._changes.popleft()(self.watcher)
                 worked(_CHANGE_WEIGHT)
             elif (digest := self._renamed.pop()) in self.contents:
-                self.watcher.renamed((digest,))
+                self.watcher.renamed(digest)
                 worked(_CHANGE_WEIGHT * (1 + sum(len(tree.repositories) for tree in self._naming.get(digest, ()))))
 
     def _entries_of(self, target: Digest) -> Iterable[_Entry]:

@@ -1,6 +1,5 @@
 """The values, errors and interfaces of the content stores. See `store.ContentStore`."""
 
-from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -100,8 +99,8 @@ class StoreWatcher(Protocol):
     def removed(self, digest: Digest) -> None:
         """The blob can't be served any more."""
 
-    def renamed(self, digests: Collection[Digest]) -> None:
-        """The repositories or tags of these blobs may have changed."""
+    def renamed(self, digest: Digest) -> None:
+        """The repositories or tags of this blob may have changed."""
 
     def tagged(self, name: str, image: Image | None) -> None:
         """The image name is new or points to another digest, or its `updated_at` has changed. None: it was removed."""

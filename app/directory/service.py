@@ -133,10 +133,7 @@ class DirectoryService:
         with self._answers:
             pieces = self._protocol.answer(what, body, self.clock())
             self._process_effects(self._protocol)
-            answer = bytearray()
-            for piece in in_turns(pieces, PIECES_A_TURN):
-                answer += piece
-        return bytes(answer)
+            return b"".join(in_turns(pieces, PIECES_A_TURN))
 
     # -- MembershipListener --
 

@@ -118,7 +118,7 @@ class KubernetesApi:
                 _METHODS[verb],
                 self._server + quote(path) + query,
                 limit=_MAX_OBJECT_BYTES,
-                body=None if body is None else json.dumps(body).encode(),
+                data=None if body is None else json.dumps(body).encode(),
                 headers=headers,
             )
         except NoResponse as error:

@@ -3,7 +3,7 @@
 Import this module only where it is needed: `requests` takes 6 MB.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 import gevent
@@ -22,22 +22,13 @@ class NoResponse(Exception):
 
 
 def fetch(
-    session: requests.Session,
-    method: str,
-    url: str,
-    *,
-    limit: int,
-    body: bytes | None = None,
-    headers: Mapping[str, str] | None = None,
-    deadline_s: float = _HTTP_TIMEOUT_S,
+    session: requests.Session, method: str, url: str, *, limit: int, deadline_s: float = _HTTP_TIMEOUT_S, **more: Any
 ) -> tuple[int, bytes]:
-    """Send a request. Return the response's status and body. Raises `NoResponse`, also for more than `limit` bytes."""
+    """Call `session.request`. Return the status and the body. Raises `NoResponse`, also for more than `limit` bytes."""
     deadline = gevent.Timeout(deadline_s, NoResponse(f"did not respond within {deadline_s:g} s"))
     timeout = _HTTP_CONNECT_TIMEOUT_S, _HTTP_READ_TIMEOUT_S
-    how: dict[str, Any] = {"headers": headers, "timeout": timeout, "stream": True}
-    how["proxies"] = {"no_proxy": "*"}  # `trust_env = False` would ignore REQUESTS_CA_BUNDLE too
     try:
-        with deadline, session.request(method, url, data=body, **how) as response:
+        with deadline, session.request(method, url, timeout=timeout, stream=True, **more) as response:
             return response.status_code, b"".join(body_of(response, limit))
     except (requests.exceptions.RequestException, OSError, ValueError) as error:
         raise NoResponse(f"can't be reached ({reason_of(error)})") from error

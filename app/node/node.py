@@ -6,7 +6,7 @@ This is the only module that knows all parts. There are no global objects, so a 
 import random
 import secrets
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -259,9 +259,9 @@ class Node:
         holders = [each.name for each in self.directory.candidates(layer.fingerprint)]
         return spareness(layer, self.membership.local().name, holders)
 
-    def _relisted(self, digests: Collection[Digest]) -> None:
+    def _relisted(self, digest: Digest) -> None:
         if self._retention is not None:
-            self._retention.renamed(digests)
+            self._retention.renamed(digest)
 
     def _arrived(self, digest: Digest) -> None:
         self._recent.arrived(digest)

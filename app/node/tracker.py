@@ -7,7 +7,7 @@ arrive after the content, so each digest is looked at again when its repositorie
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from app.content.store import ContentStore
@@ -28,7 +28,7 @@ class Tracker:
     admission: Admission
     metrics: Metrics
     arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
-    relisted: Callable[[Collection[Digest]], None] = lambda _digests: None  # called with each call of `renamed`
+    relisted: Callable[[Digest], None] = lambda _digest: None  # called with each call of `renamed`
     named: Callable[[Key, Digest], None] = lambda _key, _manifest: None  # called for each name of an image
     recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each tag
 
@@ -47,10 +47,9 @@ class Tracker:
     def removed(self, digest: Digest) -> None:
         self._update(digest)
 
-    def renamed(self, digests: Collection[Digest]) -> None:
-        self.relisted(digests)
-        for digest in digests:
-            self._update(digest)
+    def renamed(self, digest: Digest) -> None:
+        self.relisted(digest)
+        self._update(digest)
 
     def tagged(self, name: str, image: Image | None) -> None:
         key = parse_image_name(name)

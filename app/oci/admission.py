@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from app.oci.key import Key, Tag, canonical, host_of, is_local
+from app.oci.key import Key, Tag, canonical, has_repository, host_of, is_local
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +61,7 @@ class Admission:
         The repository of `key` must be one of them, or clients could get a private image by digest under a public name.
         None may be private. Otherwise a private manifest would become public as soon as a public index lists it.
         """
-        known = {(host_of(registry), repository) for registry, repository in repositories}
-        return (host_of(key.registry), key.repository) in known and not self.has_private(repositories)
+        return has_repository(repositories, key) and not self.has_private(repositories)
 
     def has_private(self, repositories: Collection[tuple[str, str]]) -> bool:
         """Return whether one of these `(registry, repository)` pairs is private."""

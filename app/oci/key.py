@@ -6,6 +6,7 @@ OCI image spec (digests).
 
 import hashlib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Self
@@ -155,6 +156,11 @@ def canonical(registry: str) -> str:
 def host_of(registry: str) -> str:
     """Return the canonical name without the port, which containerd's labels lack."""
     return canonical(_PORT.sub("", registry))
+
+
+def has_repository(repositories: Iterable[tuple[str, str]], key: Key) -> bool:
+    """Return whether one of these `(registry, repository)` pairs is that of the key; see `host_of`."""
+    return any(host_of(registry) == host_of(key.registry) and name == key.repository for registry, name in repositories)
 
 
 def is_local(registry: str) -> bool:

@@ -232,7 +232,7 @@ class PeerHealth:
     def broke_off(self, name: str) -> None:
         """Record that a body of the peer ended early."""
         self.failed(name)
-        self._record(name).suspect_until = self._clock() + _WRONG_BYTES_TTL_S
+        self.may_have_given_wrong_bytes(name)
 
     def may_have_given_wrong_bytes(self, name: str) -> None:
         """Put the peer on probation. It is not excluded, since another sender or this node's disk may be the cause."""

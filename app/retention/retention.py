@@ -123,14 +123,13 @@ class LayerRetention:
         self._arrived[digest] = self.clock()
         self._task.wake()
 
-    def renamed(self, digests: Collection[Digest]) -> None:
-        """Call this for the parts of each new image. Never blocks.
+    def renamed(self, digest: Digest) -> None:
+        """Call this for each part of a new image. Never blocks.
 
         If another namespace has a manifest's file, the store can't see that its record was deleted and made again.
         """
-        for digest in digests:
-            if digest in self._discarded:
-                self.arrived(digest)
+        if digest in self._discarded:
+            self.arrived(digest)
 
     def summary(self) -> Mapping[str, int]:
         """Return the bytes that the links keep, the latest images' dropped layers, and the incomplete images."""
@@ -203,15 +202,14 @@ class LayerRetention:
 
     def _link(self, digest: Digest) -> bool:
         """Add or remove the links of a manifest. Return False if it is too early for that. Raises `StoreError`."""
-        admission = self.admission
         try:
             links = self.api.links(digest)
             repositories = links.sources | self.store.inventory.repositories(digest)
             # containerd sets all its links in one call. Before that, every containerd looks like one that discards.
-            if not links.by_containerd or (admission.restricted and not repositories):
+            if not links.by_containerd or (self.admission.restricted and not repositories):
                 return False
             if parts := self._parts(digest):  # only now, so that no retry reads a large manifest again
-                is_served = not admission.restricted or any(admission.admits(*each) for each in repositories)
+                is_served = self.admission.admits_any(repositories)
                 self._decide(digest, links, parts[0].digest, parts[1:] if is_served else ())
         except NotFound:  # the file is there some milliseconds before containerd's record
             return False

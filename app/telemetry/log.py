@@ -93,13 +93,11 @@ def json_line(event: Mapping[str, Any]) -> str:
     return _encode({**_FIRST, **event}).replace("\u2028", "\\u2028")
 
 
-def console_line(event: Mapping[str, Any], *, colours: bool = False) -> str:
+def console_line(event: Mapping[str, Any]) -> str:
     """Return the time of day, the level, the event and `key=value` pairs. A traceback follows on its own lines."""
     more = {**_FIRST, **event}
     at, level, words, trace = (str(more.pop(name, "")) for name in (*_FIRST, "exception"))
-    mark = f"{level:<7}"
-    if colours:
-        mark = f"{_COLOURS.get(level, '')}{mark}{_PLAIN}"
+    mark = f"{_COLOURS.get(level, '')}{level:<7}{_PLAIN}"
     pairs = " ".join(f"{key}={_shown(value)}" for key, value in more.items())
     words = words if words.isprintable() else json.dumps(words, ensure_ascii=False)
     line = f"{at[11:23]} {mark} {words:<{_EVENT_WIDTH if pairs else 0}} {pairs}".rstrip()
@@ -131,4 +129,4 @@ def _shown(value: Any) -> str:
 
 
 def _renderer(fd: int) -> Renderer:
-    return partial(console_line, colours=True) if os.isatty(fd) else json_line
+    return console_line if os.isatty(fd) else json_line

@@ -114,8 +114,6 @@ def splice(source: int, target: int, limit: int) -> int:
     """
     try:
         return os.splice(source, target, limit, flags=os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK)
-    except BlockingIOError:
-        raise
     except OSError as error:
         if error.errno in _NO_SPLICE:
             raise SpliceRefused(f"splice: {error.strerror}") from error

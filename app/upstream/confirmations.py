@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from app.content.store import ContentStore
 from app.content.values import Image
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key, host_of
+from app.oci.key import Digest, Key, has_repository
 
 #: The time of a tag that the registry has never confirmed, as far as anybody knows.
 _NEVER = 0.0
@@ -75,11 +75,7 @@ class Confirmations:
         content = self.store.contents.get(image.target.digest)
         if content is None or content.confirmations or image.target.digest in self._seen:
             return _NEVER
-        if (host_of(tag.registry), tag.repository) not in _places(content.sources):
+        if not has_repository(content.sources, tag):
             return _NEVER
         is_first = all(image.created_at <= each.created_at for each in self.store.inventory.named(image.target.digest))
         return content.committed_at if is_first and content.committed_at else _NEVER
-
-
-def _places(sources: frozenset[tuple[str, str]]) -> set[tuple[str, str]]:
-    return {(host_of(registry), repository) for registry, repository in sources}

@@ -5,7 +5,7 @@ A store detects changes by itself. So the tests wait for calls to its watcher, w
 
 import json
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -58,7 +58,7 @@ class RecordingWatcher:
     def removed(self, digest: Digest) -> None:
         self._note(BlobRemoved(digest))
 
-    def renamed(self, digests: Collection[Digest]) -> None:
+    def renamed(self, digest: Digest) -> None:
         pass  # not recorded, since a store may call this more than once
 
     def tagged(self, name: str, image: Image | None) -> None:

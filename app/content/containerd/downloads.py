@@ -45,15 +45,13 @@ class Downloads:
     def scan(self, ingests: Path, started_at: float) -> None:
         """Forget all downloads, and add those that are running now. containerd has started at this wall-clock time."""
         self.forget()
-        try:
+        with suppress(OSError):  # there is no such directory until the first download
             for directory in islice(ingests.iterdir(), _MAX_INGESTS):
                 self.began(directory)
                 with suppress(OSError):  # a new download has no `ref` yet
                     # `ref` is written once. If its time is in the future, the clock has started anew.
                     if not started_at <= (directory / "ref").stat().st_mtime <= time.time():
                         self._inherited.add(directory)
-        except OSError:
-            return  # there is no such directory until the first download
 
     def began(self, directory: Path) -> None:
         """Add a download. It is ignored if there are 1,000 already."""

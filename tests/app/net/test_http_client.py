@@ -42,6 +42,7 @@ def url() -> Iterator[str]:
 
 def _ask(url: str, **how: Any) -> tuple[int, bytes]:
     with requests.Session() as session:
+        session.trust_env = False
         return fetch(session, "GET", url, limit=1000, **how)
 
 

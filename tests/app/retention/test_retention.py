@@ -490,7 +490,7 @@ def test_image_with_the_same_config(scene: Scene) -> None:
 def test_files_of_another_namespace(scene: Scene) -> None:
     """Layers whose records are gone get new ones, also if the image comes again while the manifest's file stays."""
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    for tell in (scene.retention.arrived, lambda digest: scene.retention.renamed([digest])):
+    for tell in (scene.retention.arrived, scene.retention.renamed):
         scene.store.adopted.clear()
         scene.record(IMAGE.config.digest)
         tell(IMAGE.digest)

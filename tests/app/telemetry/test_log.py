@@ -169,25 +169,21 @@ def test_json_with_unknown_values() -> None:
 
 def test_console_line() -> None:
     """A console line has time, level, event and `key=value` pairs. Some values are quoted."""
-    assert console_line(_EVENT) == '03:04:05.678 info    member joined                node="a b" port=7946'
+    assert (
+        console_line(_EVENT) == '03:04:05.678 \x1b[32minfo   \x1b[0m member joined                node="a b" port=7946'
+    )
 
 
 def test_console_quotes_control_characters() -> None:
     """Control characters are escaped in console lines."""
     line = console_line({"event": "a\nb", "level": "info", "time": "2026-01-02T03:04:05.678Z", "name": "\x1b[31m"})
-    assert line.isprintable()
+    assert line.split("\x1b[0m", 1)[1].isprintable()  # after the coloured level
 
 
 def test_console_puts_a_traceback_below() -> None:
     """A traceback follows on its own lines."""
     line = console_line({**_EVENT, "exception": "Traceback\n  here"})
     assert line.splitlines()[1:] == ["Traceback", "  here"]
-
-
-def test_colours_are_only_for_terminals() -> None:
-    """Colours are off by default."""
-    assert "\x1b" in console_line(_EVENT, colours=True)
-    assert "\x1b" not in console_line(_EVENT)
 
 
 def test_a_logging_record_becomes_an_event() -> None:
