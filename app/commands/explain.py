@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import urlsplit
 
 import click
@@ -73,6 +73,13 @@ def explain(
     if not mirror and api.tunnel:
         command = f"{api.tunnel.exec_command()} explain {image} --measure{'' if layers else ' --no-layers'}"
         raise InvalidQuestion(f"--measure needs the mirror's key, so it runs only in its pod: {command}")
+    _measure(api, key, image, mirror, key_file, layers=layers, as_json=as_json)
+
+
+def _measure(
+    api: ApiClient, key: Key, image: str, mirror: str | None, key_file: Path | None, *, layers: bool, as_json: bool
+) -> NoReturn:
+    """Explain the image, and download what the mirror can deliver. With only a `mirror`, download all of it."""
     from app.commands.measure import DownloadFailed, download  # only now, since it loads parts of the server
 
     run = partial(download, timeout_s=api.timeout_s, key_file=key_file, layers=layers)

@@ -165,29 +165,32 @@ class Tunnel:
         return sorted(running, key=lambda each: not each.is_ready)
 
     def _pods(self) -> list[Pod]:
-        """Return the pods of the mirrors; at least one. Names their installation if other pods look like mirrors."""
-        places = {"the cluster": ["--all-namespaces"], "the context's namespace": []}
-        if self.namespace:
-            places = {}
+        """Return the pods of the mirrors, from the first place that the user may search and that has one."""
         name = self.namespace or _USUAL_NAMESPACE
+        places = {} if self.namespace else {"the cluster": ["--all-namespaces"], "the context's namespace": []}
         places[f"the namespace {name}"] = [f"--namespace={name}"]
-        query = f"--selector={_SELECTOR}", f"--output=jsonpath={_TEMPLATE}"
         problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
         for place, flags in places.items():
             if not self._output("auth", "can-i", "list", "pods", *flags).startswith("yes"):
                 continue
-            pods = (Pod(*line.split(",")) for line in self._output("get", "pods", *flags, *query).splitlines())
-            labelled = [each for each in pods if each.chart.startswith("rykte-")]
-            if found := [each for each in labelled if each.host_mount and (not self.node or each.node == self.node)]:
-                used = {each.installation for each in found}
-                if len(used) == 1 and (others := {each.installation for each in labelled} - used):
-                    click.echo(f"warning: using the installation {min(used)}, not {join_names(list(others))}", err=True)
+            if found := self._pods_in(flags):
                 return found
             on_node = f" on the node {self.node!r}" if self.node else ""
             problem = f"{place} has no mirror{on_node}: check --context and -n, or give an address by --api"
             if flags == ["--all-namespaces"]:
                 break
         raise KubectlError(problem)
+
+    def _pods_in(self, flags: list[str]) -> list[Pod]:
+        """Return the pods of the mirrors in one place. Names their installation if other pods look like mirrors."""
+        listed = self._output("get", "pods", *flags, f"--selector={_SELECTOR}", f"--output=jsonpath={_TEMPLATE}")
+        pods = (Pod(*line.split(",")) for line in listed.splitlines())
+        labelled = [each for each in pods if each.chart.startswith("rykte-")]
+        found = [each for each in labelled if each.host_mount and (not self.node or each.node == self.node)]
+        used = {each.installation for each in found}
+        if len(used) == 1 and (others := {each.installation for each in labelled} - used):
+            click.echo(f"warning: using the installation {min(used)}, not {join_names(list(others))}", err=True)
+        return found
 
     def _forward(self, pod: Pod) -> str:
         """Start `kubectl port-forward`, and return the local address when it listens."""

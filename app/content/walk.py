@@ -146,17 +146,18 @@ def parse_manifest(content: bytes, what: str) -> Manifest:
     """Read a manifest or index. `what` is its name in errors. Raises `MalformedManifest`."""
     document = _json_object(content, what)
     manifests, layers = _list(document, "manifests"), _list(document, "layers")
-    is_index = manifests is not None
-    is_manifest = isinstance(document.get("config"), dict) and layers is not None
-    # Clients disagree on how to read a document that is both an index and a manifest (CVE-2021-41190).
-    if is_index and ("config" in document or "layers" in document):
-        raise MalformedManifest(f"{what} is both an index and a manifest")
-    if not is_index and not is_manifest:
+    if manifests is not None:
+        # Clients disagree on how to read a document that is both an index and a manifest (CVE-2021-41190).
+        if "config" in document or "layers" in document:
+            raise MalformedManifest(f"{what} is both an index and a manifest")
+        is_index, children = True, manifests
+    elif layers is not None and isinstance(document.get("config"), dict):
+        is_index, children = False, [document["config"], *layers]
+    else:
         raise MalformedManifest(f"{what} is neither an index nor a manifest")
     media_type = document.get("mediaType") or (OCI_INDEX if is_index else OCI_MANIFEST)
     if not isinstance(media_type, str) or (media_type in _WALKED and is_index != (media_type in INDEX_TYPES)):
         raise MalformedManifest(f"{what} has the media type {media_type!r:.100}, which does not fit its shape")
-    children = [document["config"], *(layers or ())] if manifests is None else manifests
     del children[_MAX_ENTRIES:]
     descriptors = tuple(parse_descriptor(child, what) for child in children)
     platforms = tuple(bounded_type(platform_of(child)) for child in children)
