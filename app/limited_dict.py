@@ -27,11 +27,11 @@ class LimitedDict(OrderedDict[K, V]):
 
     def __init__(self, maximum: int, need: Callable[[V], int] = lambda _value: 0) -> None:
         super().__init__()
-        self._most = maximum
+        self._maximum = maximum
         self._need = need
 
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
-        if len(self) > self._most:
+        if len(self) > self._maximum:
             del self[least_needed(self, self._need)]

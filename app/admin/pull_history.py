@@ -1,9 +1,8 @@
 """Lets the figures and the latest pulls of a mirror outlive it, without a disk.
 
 Each run of a mirror writes a *pull history*. One rule keeps it alive: it is sent to the running mirror of its node, and
-to the node's two neighbours. A mirror does that for its own pull history, and for those of ended runs that it has. So a
-pull history is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count
-twice.
+to the node's two neighbours. A mirror does that for its own history, and for those of ended runs that it has. So it
+is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count twice.
 """
 
 from bisect import bisect
@@ -92,12 +91,12 @@ def counted_since(now: float) -> int:
 
 @dataclass(eq=False)
 class _Kept:
-    book: PullHistory
+    history: PullHistory
     sent_to: set[str] = field(default_factory=set)
 
     def details(self) -> Details:
         with suppress(ValueError, RecursionError):
-            return read_document(bytes(self.book.details), Details)
+            return read_document(bytes(self.history.details), Details)
         return Details([], [])
 
 
@@ -116,13 +115,12 @@ class PullHistories:
         self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
     ) -> None:
         """Update this run's pull history. The largest pulls lose their parts if it is too large."""
-        own, last = self.cluster.local(), self._own.book if self._own else None
+        own, last = self.cluster.local(), self._own.history if self._own else None
         # The rest of a pull history has less than 8 kB.
         room = MAX_HISTORY_BYTES - 8192 - len(to_json(details.history))
         encoded = to_json(Details(details.history, fit_pulls(details.finished, room)))
         content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
-        # An idle run renews its pull history too. Otherwise that would be too old to count as soon as the run has
-        # ended.
+        # An idle run renews its history too, or that would be too old to count as soon as the run has ended.
         is_old = last is None or last.saved_at < self.wall_clock() - HOUR_S
         if is_old or (last and content != (last.was_pulling, last.hours, last.details, last.found_pull_at)):
             saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)  # the clock may be set back
@@ -131,28 +129,28 @@ class PullHistories:
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
         """Keep a pull history that a peer has sent, unless a later version is here. Raises `BadMessage`."""
         try:
-            book = read_document(body, PullHistory)
+            history = read_document(body, PullHistory)
         except (ValueError, RecursionError) as error:
             raise BadMessage(f"{error!s:.200}") from error
-        if book.saved_at > self.wall_clock() + HOUR_S:  # it would not get old, and the mirrors would pass it on forever
+        if history.saved_at > self.wall_clock() + HOUR_S:  # it would not get old, and so be passed on forever
             raise BadMessage("the pull history is from the future: check the clocks")
-        known = self._others.get(book.member)
-        if known is None or known.book.saved_at < book.saved_at:
-            self._others[book.member] = _Kept(book)
+        known = self._others.get(history.member)
+        if known is None or known.history.saved_at < history.saved_at:
+            self._others[history.member] = _Kept(history)
         if len(self._others) > _MAX_KEPT:
-            del self._others[min((each.book for each in self._others.values()), key=self._worth).member]
+            del self._others[min((each.history for each in self._others.values()), key=self._worth).member]
         return b""
 
     def earlier(self) -> list[Totals]:
         """Return the sums of the runs that have ended, on this node or on others."""
-        books = [each.book for each in self._ended()]
-        listed = {each.name for each in self.cluster.members()} if books else set()
-        return [self._totals(each, is_listed=each.member in listed) for each in books]
+        histories = [each.history for each in self._ended()]
+        listed = {each.name for each in self.cluster.members()} if histories else set()
+        return [self._totals(each, is_listed=each.member in listed) for each in histories]
 
     def earlier_details(self) -> list[Details]:
         """Return the pulls and the history of this node's earlier runs, the latest run first."""
         node = node_name(self.cluster.local())
-        runs = sorted((each for each in self._ended() if each.book.node == node), key=lambda each: -each.book.saved_at)
+        runs = sorted((it for it in self._ended() if it.history.node == node), key=lambda it: -it.history.saved_at)
         self._decoded = {each: self._decoded.get(each) or each.details() for each in runs[:_READ]}
         return list(self._decoded.values())
 
@@ -164,7 +162,7 @@ class PullHistories:
         places, senders = list(map(_place, ring)), Group()
         try:
             for kept in filter(None, (self._own, *self._ended())):
-                node = kept.book.node
+                node = kept.history.node
                 start = bisect(places, _crc(node))
                 near = [ring[at % len(ring)] for at in range(start, start + min(len(ring), _MAX_TRIED_NEIGHBOURS))]
                 senders.spawn(self._send, kept, [each for each in ring if node_name(each) == node], len(ring))
@@ -176,9 +174,9 @@ class PullHistories:
     def _send(self, kept: _Kept, members: Iterable[Member], copies: int) -> None:
         """Send a pull history to one member after another, until this many have it."""
         for member in members:
-            if member.name not in (self.cluster.local().name, kept.book.member, *kept.sent_to):
+            if member.name not in (self.cluster.local().name, kept.history.member, *kept.sent_to):
                 try:
-                    self.post(member, f"{PREFIX}/keep", to_json(kept.book), 0, _SEND_TIMEOUT_S)
+                    self.post(member, f"{PREFIX}/keep", to_json(kept.history), 0, _SEND_TIMEOUT_S)
                 except PeerError:
                     continue
                 kept.sent_to.add(member.name)
@@ -191,20 +189,20 @@ class PullHistories:
             return []
         running = {each.name for each in self.cluster.members() if each.state.takes_part}
         since = counted_since(self.wall_clock())
-        self._others = {name: it for name, it in self._others.items() if name in running or it.book.saved_at >= since}
+        self._others = {run: it for run, it in self._others.items() if run in running or it.history.saved_at >= since}
         return [kept for name, kept in self._others.items() if name not in running]
 
-    def _totals(self, book: PullHistory, *, is_listed: bool) -> Totals:
-        run = book.member, book.node, book.started_at, book.saved_at, book.was_pulling
-        return Totals(*run, self._traffic(book), book.found_pull_at, is_listed)
+    def _totals(self, history: PullHistory, *, is_listed: bool) -> Totals:
+        run = history.member, history.node, history.started_at, history.saved_at, history.was_pulling
+        return Totals(*run, self._traffic(history), history.found_pull_at, is_listed)
 
-    def _traffic(self, book: PullHistory) -> Traffic:
+    def _traffic(self, history: PullHistory) -> Traffic:
         since = counted_since(self.wall_clock())
-        return Traffic.sum(each.traffic for each in book.hours if each.at >= since)
+        return Traffic.sum(each.traffic for each in history.hours if each.at >= since)
 
-    def _worth(self, book: PullHistory) -> tuple[int, float]:
-        traffic = self._traffic(book)
-        return traffic.from_peers + traffic.from_registries, book.saved_at
+    def _worth(self, history: PullHistory) -> tuple[int, float]:
+        traffic = self._traffic(history)
+        return traffic.from_peers + traffic.from_registries, history.saved_at
 
 
 def _crc(node: str) -> int:

@@ -110,7 +110,7 @@ class Reports:
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=TRAFFIC_INTERVAL_S)
-        self._saving = BackgroundTask("pull_history", self.save, retry_s=TRAFFIC_INTERVAL_S)
+        self._saving = BackgroundTask("pull history", self.save, retry_s=TRAFFIC_INTERVAL_S)
 
     def start(self) -> None:
         self._counting_since = self.wall_clock()

@@ -69,8 +69,7 @@ class ContentStore:
         self.remote_snapshotter: str | None = None
         #: All blobs that can be served. Read-only for callers.
         self.contents: Mapping[Digest, ContentInfo] = self.inventory.contents
-        # The blobs in quarantine -> their `Blob.state` when the fault was found, and the time at which the quarantine
-        # ends.
+        # The blobs in quarantine -> their `Blob.state` when the fault was found, and the end of the quarantine.
         self._quarantine: dict[Digest, tuple[tuple[int, ...], float]] = {}
         self._clock = clock
         self._metrics = metrics

@@ -167,8 +167,7 @@ class Announcer:
             batch_at = max(now + (BATCH_DELAY_S if can_wait else 0.0), self._last_batch_at + batch_s(members))
             self._batch_at = min(self._batch_at, batch_at)
         elif members > 1 and self._next_bulk_epoch_at <= now:
-            # The queue is full: begin a new epoch, at most one per `QUEUED_KEY_TTL_S`. In between, anti-entropy sends
-            # the keys.
+            # The queue is full: begin a new epoch, at most one per `QUEUED_KEY_TTL_S`. Anti-entropy sends later keys.
             self._epoch_at = now
             self._next_bulk_epoch_at = now + QUEUED_KEY_TTL_S
 

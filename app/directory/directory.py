@@ -210,8 +210,7 @@ class Directory:
         """Return why peers responded with 404 for keys in their filters, as far as found since the last call.
 
         The next epoch of the peer's filter shows the cause. If the new filter lacks the key, the previous one was
-        stale. If it still has the key, or there is no new epoch within `MISS_TIMEOUT_S`, the match was a false
-        positive.
+        stale. If it still has the key, or there is no new epoch within `MISS_TIMEOUT_S`, it was a false positive.
         A match also counts as a false positive if the node has the key but is configured not to serve it.
         """
         causes = []

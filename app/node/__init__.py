@@ -1,1 +1,1 @@
-"""The node as a whole: builds all parts from the configuration, and reports on them on the metrics port."""
+"""The node as a whole: builds all parts from the configuration, and advertises the content of its store."""

@@ -4,8 +4,7 @@
 | --- | --- | --- |
 | `HEALTHY` | has not failed lately | first |
 | `FAILING` | has missed a time limit, broken off or sent an invalid response | last |
-| `UNRESPONSIVE` | can't be connected to, or has been awaited in vain for `UNRESPONSIVE_TIMEOUT_S` | only if the
-registry can't deliver |
+| `UNRESPONSIVE` | can't be connected to, or has reached `UNRESPONSIVE_TIMEOUT_S` | only if the registry can't deliver |
 
 One back-off ends both bad states. It doubles with each failure, and only a body resets it. A response head does not,
 because it fits into one packet, and bodies may still not arrive. Failures of one peer never count against another.

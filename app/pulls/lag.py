@@ -86,10 +86,9 @@ class Lag:
         work_s = own_s = (pull.received + pull.missing) / expected_rate
         done_s = self.received / expected_rate
         max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
+        queued_at = min(pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S)
         for other, rival in self._rivals.items():
-            is_ahead = self.shares_slots and other.began_at < min(
-                pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S
-            )
+            is_ahead = self.shares_slots and other.began_at < queued_at
             max_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
             parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
@@ -104,10 +103,8 @@ class Lag:
         All its pulls from registries count together, since one may wait for the download slots of another. Each pull
         from peers may take its share of the link, but its bytes say nothing about the way to the registry.
         """
-        minimum, share = (
-            settings.MIN_DOWNLOAD_SHARE * expected_rate,
-            1 / (1 + sum(bool(each.held) for each in received)),
-        )
+        minimum = settings.MIN_DOWNLOAD_SHARE * expected_rate
+        share = 1 / (1 + sum(bool(each.held) for each in received))
         direct = sum(more for each, more in received.items() if not each.held)
         self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
         work_s = (self.pull.received + self.pull.missing) / expected_rate

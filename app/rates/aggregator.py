@@ -135,8 +135,7 @@ class _Registry:
     canaries: LimitedDict[str, _Canary] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
     #: The nodes that have last reported a steady sample.
     witnesses: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_WITNESSES))
-    #: The results of `count`: the sum of the speeds of all steady samples, `RegistryRate.shared`, and the canaries'
-    #: speeds.
+    #: The results of `count`: the total speed of all steady samples, `RegistryRate.shared`, and the canaries' speeds.
     together: float = 0.0
     shared: float = 0.0
     canary_speeds: list[float] = field(default_factory=list)  # sorted
@@ -174,8 +173,7 @@ class _Registry:
     def admit(self, report: RateReport, until: float) -> bool:
         """Return whether the node is a canary. A late node becomes one if a place is free.
 
-        The number of places depends on the node: a canary that gains nothing must not hold up one whose peers are
-        worse.
+        The number of places depends on the node: a canary that gains nothing must not hold up one with worse peers.
         """
         fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.follows_at)
         if report.follows_at and len(self.canaries) <= _FOLLOWERS * fast_canaries:
@@ -239,8 +237,7 @@ class RateAggregator:
 class PeakRate:
     """The highest speed at which this node has ever received bytes, from peers and registries together.
 
-    It shows what the node can take only after a steady sample from the registry: until then, the peers may have been
-    slow.
+    It shows the node's limit only after a steady sample from the registry: until then, the peers may have been slow.
     """
 
     def __init__(self) -> None:

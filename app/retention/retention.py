@@ -252,8 +252,7 @@ class LayerRetention:
     def _adopt(self) -> None:
         """Restore the records of layers that the collector has deleted before they were linked.
 
-        If another namespace has all files of an image, a pull downloads nothing, and layer retention learns of it too
-        late.
+        If another namespace has all files of an image, a pull downloads nothing, and the mirror learns of it too late.
         """
         try:
             for layer, size in list(self._found.items()):

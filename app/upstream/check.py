@@ -62,7 +62,7 @@ class RegistryCheck:
     pull: Callable[[str, float], str]
     certs_dir: Callable[[], Path]  # containerd may get another `config_path` while the mirror runs
     is_own_token: Callable[[str], bool]  # whether an `Authorization` header is containerd's credential for a mirror
-    _errands: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
+    _running: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
 
     def __call__(self, key: Key, timeout_s: float) -> CheckResult:
         """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
@@ -95,39 +95,39 @@ class RegistryCheck:
 
     def is_running(self, environ: Mapping[str, Any]) -> bool:
         """Return whether this request is of a running check. The registry learns the digest too, from `Referer`."""
-        return environ["PATH_INFO"].rpartition("/")[2] in self._errands
+        return environ["PATH_INFO"].rpartition("/")[2] in self._running
 
     def redirect(self, environ: Mapping[str, Any]) -> str | None:
         """Return the URL to which this request must be redirected, or None if it must get a 404."""
         rest, _, digest = environ["PATH_INFO"].rpartition("/")
-        errand = self._errands.get(digest)
-        if errand is None:
+        check = self._running.get(digest)
+        if check is None:
             return None
-        errand.routes = environ.get(variable(ROUTES_HEADER), "")
+        check.routes = environ.get(variable(ROUTES_HEADER), "")
         is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))
-        if "HTTP_AUTHORIZATION" in environ or not (is_plain or errand.allows_headers):
+        if "HTTP_AUTHORIZATION" in environ or not (is_plain or check.allows_headers):
             return None
         if environ["REQUEST_METHOD"] != "HEAD":
-            errand.is_resolved = True
+            check.is_resolved = True
             return None
-        if urlsplit(errand.targets["manifests"]).netloc == environ.get("HTTP_HOST"):
-            errand.is_circular = True
+        if urlsplit(check.targets["manifests"]).netloc == environ.get("HTTP_HOST"):
+            check.is_circular = True
             return None
-        errand.is_redirected = True
-        return errand.targets.get(rest.rpartition("/")[2])
+        check.is_redirected = True
+        return check.targets.get(rest.rpartition("/")[2])
 
     def _routes(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> Mapping[str, Route]:
         """Return the routes by directory. If a file is closed to the mirror, containerd brings them."""
         routes = read_routes(self.certs_dir(), self.is_own_token)
         if all(each is not UNREADABLE for each in routes.values()):
             return routes
-        self._run(errand := _RunningCheck(ROUTES_REGISTRY), "control", timeout_s)
-        return decode_routes(errand.routes) or routes
+        self._run(check := _RunningCheck(ROUTES_REGISTRY), "control", timeout_s)
+        return decode_routes(check.routes) or routes
 
     def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
         """Return whether containerd brings a check to this mirror, and ends it in time."""
-        errand = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
-        error = self._run(errand, "control", timeout_s)
+        check = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
+        error = self._run(check, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
     def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckResult | None:
@@ -135,15 +135,15 @@ class RegistryCheck:
         name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
         blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
         targets = {"manifests": host.url(key, "manifests"), "blobs": blob}
-        errand = _RunningCheck(name, targets, _route_of(name, routes).has_no_header)
-        error = self._run(errand, key.repository, timeout_s)
-        if errand.is_circular:
+        check = _RunningCheck(name, targets, _route_of(name, routes).has_no_header)
+        error = self._run(check, key.repository, timeout_s)
+        if check.is_circular:
             return None
         if error is None:
             return CheckResult.UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
         # containerd 2 also requests the manifest after a 403, to read the reason.
-        if errand.is_resolved and result is not CheckResult.DENIES:
+        if check.is_resolved and result is not CheckResult.DENIES:
             return CheckResult.WORKS
         # A pull may trust more than this check: containerd verifies no certificate of localhost.
         if result is CheckResult.UNTRUSTED and (host.check_registry not in routes or is_local(key.registry)):
@@ -151,21 +151,21 @@ class RegistryCheck:
         # A timeout does not name its cause. That may be containerd itself, or a further host of `CHECK_REGISTRY`.
         return CheckResult.UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else result
 
-    def _run(self, errand: _RunningCheck, repository: str, timeout_s: float) -> str | None:
+    def _run(self, check: _RunningCheck, repository: str, timeout_s: float) -> str | None:
         """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""
         digest = f"sha256:{secrets.token_hex(32)}"
-        name = f"{errand.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
-        self._errands[digest] = errand
+        name = f"{check.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
+        self._running[digest] = check
         try:
             error = self.pull(f"{name}@{digest}", timeout_s)
         except StoreError as problem:
             log.debug("containerd can't check a registry", reason=str(problem))
             return None
         finally:
-            del self._errands[digest]
-        log.debug("containerd has checked a registry", url=errand.targets["manifests"], error=error[-300:])
+            del self._running[digest]
+        log.debug("containerd has checked a registry", url=check.targets["manifests"], error=error[-300:])
         # Go names the URL of a request that got no response. Only the registry's URL lacks the digest.
-        return error if errand.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
+        return error if check.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
 
 
 def _route_of(registry: str, routes: Mapping[str, Route]) -> Route:
