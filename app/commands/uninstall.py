@@ -19,7 +19,7 @@ from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account
 _POLL_INTERVAL_S = 1.0
 _REMEDY = (
     "containerd on the other nodes still asks the mirror first, gets no connection, and then asks the registry."
-    " To clean such a node, run `rykte mirror remove --certs-dir DIR` there (DIR: containerd's config_path)"
+    " To clean such a node, run `rykte mirror remove` in a pod on it: see docs/how-to/upgrade.md#restore-one-node"
 )
 
 

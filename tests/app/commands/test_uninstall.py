@@ -106,7 +106,7 @@ def test_timeout_names_the_nodes():
     with pytest.raises(click.ClickException) as failed:
         api.run()
     assert "1 of 3 nodes cleaned after 30 s; not cleaned: n2, n3." in failed.value.message
-    assert "rykte mirror remove --certs-dir" in failed.value.message
+    assert "upgrade.md#restore-one-node" in failed.value.message
     assert api.now == 30
 
 
