@@ -9,6 +9,16 @@ how many bytes each node has. If a node asks where to get the content, the first
 4. The image's root will download it later: wait.
 5. Otherwise the node downloads from the registry. If it asks for a manifest or index, it becomes the image's root.
 
+Each node is in one state for each digest, and only `_HerdTable.move` changes it:
+
+         asks               gets a parent              first bytes
+   any ───────► WAITING ──────────────────► ASSIGNED ──────────────► COPYING ────┐
+  state            │                                                             ├──► COMPLETE
+                   └────────────────────► DOWNLOADING ───────────────────────────┘
+                    is sent to the registry                             last byte
+
+A report can skip steps, since a node may find a source itself, and the coordinator may be new.
+
 Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
@@ -23,9 +33,7 @@ placed, parents on slow links would get more children than they can feed, and th
 Nodes form a chain if the content is large enough for their number, and otherwise a tree. A child that can't keep up
 with its parent loses its own children. In a chain it then moves to the end; see `parent_to_leave`.
 
-A parent must have strictly more bytes than its child. So parents never form a cycle, even if coordinators are wrong.
-
-The state can be lost at any time, since the next reports restore it. Its size is limited, whatever other nodes send.
+The size of the tables is limited, whatever other nodes send. `__init__.py` has the other invariants.
 """
 
 from collections import OrderedDict, defaultdict
@@ -52,6 +60,14 @@ _MAX_ROOTS = 4096
 _MAX_COMPARED = 16
 
 
+class _NodeState(Enum):
+    WAITING = auto()  # has asked, and has no source
+    ASSIGNED = auto()  # has a parent that has sent nothing yet, and may refuse
+    COPYING = auto()  # gets bytes from another node
+    DOWNLOADING = auto()  # containerd has gone to the registry
+    COMPLETE = auto()
+
+
 class _SpeedVerdict(Enum):
     """Whether a node delays its children. It starts anew with each source."""
 
@@ -66,22 +82,20 @@ class _NodeProgress:
 
     heard_at: float
     zone: str
+    state: _NodeState = _NodeState.COPYING
+    #: The time and the offset at which the state began. `WAITING` and `ASSIGNED` count as one wait.
+    since: float = 0.0
+    start_offset: int = 0
     offset: int = 0
-    complete: bool = False
+    #: Set while `ASSIGNED`, and while `COPYING` if it is known. Else empty. The parent has this node in `children`.
     parent: str = ""
-    depth: int = 0
     children: list[str] = field(default_factory=list)
+    depth: int = 0
+    #: When the node last refused a child, and when it last got a source or bytes.
     refused_at: float = -inf
-    #: When the node was sent to the registry, and when it last got a parent or bytes.
-    upstream_since: float | None = None
     grew_at: float = 0.0
-    #: When the node first asked for the byte `wanted`. None if it has that byte. Its file may show fewer bytes.
-    waits_since: float | None = None
-    wanted: int = 0
-    #: The root that the node waits for.
+    #: The root that the node waits for. Only used while `WAITING`.
     root: str = ""
-    #: The node's offset when it was sent to the registry.
-    granted_offset: int = 0
     #: The latest speeds in bytes per second: of this download, and of all downloads of the node.
     speed: float | None = None
     speed_in_all: float = 0.0
@@ -93,10 +107,16 @@ class _NodeProgress:
     slow_child_speed: float = inf
     verdict: _SpeedVerdict = _SpeedVerdict.KEEPS_UP
 
+    @property
+    def awaits_bytes(self) -> bool:
+        return self.state in (_NodeState.WAITING, _NodeState.ASSIGNED)
+
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
         since, offset, received_before = self.measured or (now, self.offset, received)
-        is_over = now - since >= settings.SPEED_INTERVAL_S or (self.complete and self.speed is None and now > since)
+        is_over = now - since >= settings.SPEED_INTERVAL_S or (
+            self.state is _NodeState.COMPLETE and self.speed is None and now > since
+        )
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
             self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)
@@ -128,7 +148,7 @@ class _NodeProgress:
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
-        return now - self.heard_at < (MAX_PAUSE_S if self.complete else settings.PROGRESS_TTL_S)
+        return now - self.heard_at < (MAX_PAUSE_S if self.state is _NodeState.COMPLETE else settings.PROGRESS_TTL_S)
 
 
 @dataclass(slots=True)
@@ -151,7 +171,7 @@ class _HerdTable:
 
     rows: dict[str, _NodeProgress] = field(default_factory=dict)
     zones: defaultdict[str, _Zone] = field(default_factory=lambda: defaultdict(_Zone))
-    #: The nodes that were sent to the registry.
+    #: The nodes that are `DOWNLOADING`.
     downloaders: set[str] = field(default_factory=set)
     #: The node with the most bytes.
     front: str = ""
@@ -176,6 +196,39 @@ class _HerdTable:
     def is_chain(self) -> bool:
         """Whether the content is so large that a chain of all nodes is faster than a tree."""
         return len(self.rows) * settings.MIN_HOP_BYTES <= self.total
+
+    def move(self, node: str, state: _NodeState, now: float, parent: str = "") -> None:
+        """Change a node's state and its parent, and all that depends on them."""
+        row = self.rows[node]
+        was_waiting, row.state = row.awaits_bytes, state
+        # A wait goes on after a refusal. But it only begins when some node has bytes.
+        if not (was_waiting and row.awaits_bytes and self.started_at):
+            row.since, row.start_offset = now, row.offset
+        if state in (_NodeState.ASSIGNED, _NodeState.DOWNLOADING, _NodeState.COMPLETE):
+            row.verdict, row.grew_at = _SpeedVerdict.KEEPS_UP, now
+        self.downloaders.discard(node)
+        if state is _NodeState.DOWNLOADING:
+            self.downloaders.add(node)
+            row.depth = 0
+        if row.parent and row.parent != parent:
+            self.rows[row.parent].children.remove(node)
+            self.offer(row.parent)
+        if parent and row.parent != parent:
+            self.rows[parent].children.append(node)
+            self.offer(parent)
+            row.depth, row.speed, row.measured = self.rows[parent].depth + 1, None, None
+        row.parent = parent
+
+    def offer(self, node: str) -> None:
+        """Record whether a node can have another child, under the normal and under the higher limit."""
+        row = self.rows[node]
+        zone = self.zones[row.zone]
+        has_bytes = row.state is _NodeState.COMPLETE if self.is_small else row.offset > 0
+        for table, maximum in (zone.parents, settings.MAX_CHILDREN), (zone.reserve, settings.MAX_OVERDUE_CHILDREN):
+            if has_bytes and len(row.children) < (settings.MAX_SMALL_CHILDREN if self.is_small else maximum):
+                table.setdefault(node)
+            else:
+                table.pop(node, None)
 
     def is_end(self, row: _NodeProgress, zone: str, now: float) -> bool:
         """Whether a node of this zone can continue the chain here, since all children are dead or will give way."""
@@ -216,6 +269,10 @@ class _HerdTable:
         elif parent.parent and not siblings:
             parent.verdict = _SpeedVerdict.SLOW
 
+    def downloader(self, now: float) -> str:
+        """Return a live node that downloads from the registry, or ""."""
+        return next((name for name in self.downloaders if self.rows[name].is_fresh(now)), "")
+
     def has_gate(self, zone: str, now: float) -> bool:
         gate = self.rows.get(self.zones[zone].gate)
         return gate is not None and gate.is_fresh(now)
@@ -230,20 +287,20 @@ class _HerdTable:
 
     def is_overdue(self, row: _NodeProgress, now: float) -> bool:
         """Whether the node has long waited for a parent, and so have all others of its zone."""
-        since = max(self.zones[row.zone].grew_at, now if row.waits_since is None else row.waits_since)
+        since = max(self.zones[row.zone].grew_at, row.since)
         slow_s = min(settings.OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
         return now - since >= max(settings.MIN_OVERDUE_S, slow_s)
 
 
 class _ParentSearch:
-    """One search for a parent, for a node that has waited for `waited_s`."""
+    """One search for a parent, for a node that is `WAITING`."""
 
-    def __init__(self, herd: _HerdTable, ask: ParentRequest, now: float, waited_s: float) -> None:
-        self._herd, self._ask, self._now, self._waited_s = herd, ask, now, waited_s
-        self._zone = herd.rows[ask.node].zone
+    def __init__(self, herd: _HerdTable, ask: ParentRequest, now: float) -> None:
+        self._herd, self._ask, self._now = herd, ask, now
+        self._zone, self._waited_s = herd.rows[ask.node].zone, now - herd.rows[ask.node].since
         self._is_overdue = herd.is_overdue(herd.rows[ask.node], now)
         #: For how long the node has waited while no other node began to get bytes.
-        self._stalled_s = min(waited_s, now - herd.started_at)
+        self._stalled_s = min(self._waited_s, now - herd.started_at)
         self._keeps_chain = herd.is_chain and self._stalled_s < settings.CHAIN_TIMEOUT_S
 
     def find(self) -> str:
@@ -290,7 +347,8 @@ class _ParentSearch:
             return True
         # A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
         # registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
-        return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.zone == self._zone and row.upstream_since is None
+        is_kept_free = row.zone != self._zone or row.state is _NodeState.DOWNLOADING
+        return len(herd.rows) > settings.MAX_SHORT_CHAIN and not is_kept_free
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,17 +404,15 @@ class Coordinator:
         herd.total = max(herd.total, ask.total)
         if ask.holder and ask.holder != ask.node:
             self._update(herd, ask.holder, now, herd.total, complete=True)
-            self._offer(herd, ask.holder)
+            herd.offer(ask.holder)
         own = self._update(herd, ask.node, now, ask.offset)
         own.root = ask.root
-        if own.parent in herd.rows and own.waits_since is not None:  # the parent has sent no byte
+        if own.state is _NodeState.ASSIGNED:  # the parent has sent no byte
             herd.rows[own.parent].refused_at = now
         elif own.parent == herd.zones[own.zone].gate:  # the gate has stopped sending
             herd.zones[own.zone].gate = ""
-        self._leave_parent(herd, ask.node)
-        if own.waits_since is None or not herd.started_at:  # without bytes on any node, there is nothing to wait for
-            own.waits_since, own.wanted = now, ask.offset
-        if parent := _ParentSearch(herd, ask, now, now - own.waits_since).find():
+        herd.move(ask.node, _NodeState.WAITING, now)
+        if parent := _ParentSearch(herd, ask, now).find():
             return self._adopt(herd, ask.node, parent, now)
         return self._without_parent(herd, ask, now)
 
@@ -364,13 +420,10 @@ class Coordinator:
         """Decide by the rules 2 to 5."""
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < settings.HERD_TTL_S:
             return self._grant(herd, ask, now)
-        others = [herd.rows[name] for name in herd.downloaders - {ask.node}]
-        # Downloaders that have all lost their connections to the registry must not wait for each other.
-        if any(row.is_fresh(now) and (row.waits_since is None or ask.node not in herd.downloaders) for row in others):
+        if herd.downloader(now) or herd.has_more(herd.rows[ask.node], now):
             return KeepWaiting()
-        if herd.has_more(herd.rows[ask.node], now):
-            return KeepWaiting()
-        expected = self._resumed(ask, now) or ask.root
+        # A mirror that has restarted reports its downloads without their registry.
+        expected = self._herds.get(ask.digest, herd).downloader(now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
         return KeepWaiting("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
@@ -385,18 +438,14 @@ class Coordinator:
         child, row = herd.rows[node], herd.rows[parent]
         zone, is_overdue = herd.zones[child.zone], herd.is_overdue(child, now)
         is_only = len(herd.zones[row.zone].parents) == 1
-        is_needed = not herd.feeds(row, child.zone) and (not row.complete or is_only)
+        is_needed = not herd.feeds(row, child.zone) and (row.state is not _NodeState.COMPLETE or is_only)
         if is_needed or is_overdue:
             zone.grew_at = now
         if row.zone != child.zone or not herd.has_gate(child.zone, now):
             zone.gate = node if row.zone != child.zone else parent
-        child.parent, child.grew_at = parent, now
-        child.depth, child.speed, child.measured = row.depth + 1, None, None
-        child.verdict = _SpeedVerdict.KEEPS_UP
+        herd.move(node, _NodeState.ASSIGNED, now, parent)
         if row.verdict is _SpeedVerdict.SLOW:  # there is no other parent
             row.verdict = _SpeedVerdict.KEEPS_UP
-        row.children.append(node)
-        self._offer(herd, parent)
         return FromParent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
 
     def _is_useless(self, herd: _HerdTable, root: str, ask: ParentRequest, now: float) -> bool:
@@ -411,15 +460,10 @@ class Coordinator:
                 return False
             if ask.offset > 0 or root == ask.node:
                 return True
-            if row.waits_since is None or row.parent:
+            if row.state is not _NodeState.WAITING:
                 return False
             root = row.root
         return True
-
-    def _resumed(self, ask: ParentRequest, now: float) -> str:
-        """Return another node that downloads this digest, but does not know the registry since its mirror restarted."""
-        herd = self._herds.get(ask.digest, _HerdTable())
-        return next((name for name in herd.downloaders - {ask.node} if herd.rows[name].is_fresh(now)), "")
 
     def confirmed(self, digest: Digest, root: str) -> None:
         """Record that `root` has agreed to download the digest."""
@@ -433,7 +477,7 @@ class Coordinator:
         A running download keeps its lease: containerd goes on, and the mirror may be restarting.
         """
         herd = self._herds.get(digest, _HerdTable())
-        if node in herd.rows and herd.rows[node].complete:
+        if node in herd.rows and herd.rows[node].state is _NodeState.COMPLETE:
             self._forget(herd, node)
 
     def replace_root(self, digest: Digest, lost: str, node: str) -> str:
@@ -449,10 +493,11 @@ class Coordinator:
         now = self._clock()
         herd = self._use(report.herd, now)
         if report.ended:
-            row = self._forget(herd, report.node)
-            herd.confirmed = "" if herd.confirmed == report.node else herd.confirmed
-            if row and row.upstream_since is not None and not row.offset and report.received <= row.received:
+            row = herd.rows.get(report.node)
+            if row and row.state is _NodeState.DOWNLOADING and not row.offset and report.received <= row.received:
                 herd.refused_at = [*herd.refused_at[-1:], now]
+            herd.confirmed = "" if herd.confirmed == report.node else herd.confirmed
+            self._forget(herd, report.node)
             return True
         herd.total = max(herd.total, report.total)
         row = self._update(herd, report.node, now, report.offset, complete=report.complete)
@@ -460,15 +505,9 @@ class Coordinator:
         had_capacity = report.node in parents
         row.received = min(row.received, report.received)
         row.measure(now, report.received)
-        # The download is not recorded yet if this coordinator has restarted, or if another coordinator allowed it.
-        if report.upstream and row.upstream_since is None:
-            row.upstream_since = now
-            herd.downloaders.add(report.node)
-        if report.complete:
-            self._leave_parent(herd, report.node)
-            row.upstream_since, row.verdict = None, _SpeedVerdict.KEEPS_UP
-            herd.downloaders.discard(report.node)
-        self._offer(herd, report.node)
+        if report.upstream and row.state not in (_NodeState.DOWNLOADING, _NodeState.COMPLETE):
+            herd.move(report.node, _NodeState.DOWNLOADING, now)
+        herd.offer(report.node)
         return report.complete or (report.node in parents and not (had_capacity and row.children))
 
     def parent_to_leave(self, report: Report) -> str:
@@ -497,8 +536,7 @@ class Coordinator:
         if report.offset or report.ended or not report.upstream:
             return ()
         now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _MAX_COMPARED)
-        names = [name for name, row in rows if row.waits_since is not None and not row.parent and row.is_fresh(now)]
-        return tuple(name for name in names if name != report.node)[:MAX_NAMES]
+        return tuple(name for name, row in rows if row.state is _NodeState.WAITING and row.is_fresh(now))[:MAX_NAMES]
 
     def pause_s(self) -> float:
         """Return how long a node that has sent a message must wait before the next one, unless something happens."""
@@ -513,12 +551,8 @@ class Coordinator:
         return self._herds.get(digest, _HerdTable()).max_gap_s
 
     def _grant(self, herd: _HerdTable, ask: ParentRequest, now: float) -> FromRegistry:
-        row = herd.rows[ask.node]
-        row.upstream_since = row.grew_at = now
-        row.waits_since, row.depth, row.granted_offset = None, 0, row.offset
-        row.verdict = _SpeedVerdict.KEEPS_UP
-        herd.downloaders.add(ask.node)
-        herd.zones[row.zone].gate = ask.node
+        herd.move(ask.node, _NodeState.DOWNLOADING, now)
+        herd.zones[herd.rows[ask.node].zone].gate = ask.node
         self._roots[ask.herd] = ask.node
         return FromRegistry()
 
@@ -553,57 +587,36 @@ class Coordinator:
             self._make_room(herd)
             row = herd.rows[node] = _NodeProgress(now, self._zone(node), grew_at=now)
             self._rows += 1
-        if complete:
-            herd.zones[row.zone].gate = node
-        if offset > row.wanted and row.waits_since is not None:
-            row.waits_since, herd.started_at = None, now
         if offset > row.offset:
             pause_s, row.grew_at = now - row.grew_at, now
             if not row.offset:
                 herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
                 herd.zones[row.zone].grew_at = now
-            elif row.upstream_since is not None and row.offset > row.granted_offset:
+            elif row.state is _NodeState.DOWNLOADING and row.offset > row.start_offset:
                 herd.max_gap_s = max(herd.max_gap_s, pause_s)
-        row.heard_at, row.offset, row.complete = now, offset, complete
+        row.heard_at, row.offset = now, offset
+        if row.awaits_bytes and offset > row.start_offset:
+            herd.started_at = now
+            herd.move(node, _NodeState.COPYING, now, row.parent)
+        if complete:
+            herd.zones[row.zone].gate = node
+            herd.move(node, _NodeState.COMPLETE, now)
+        elif row.state is _NodeState.COMPLETE:  # the content was removed, and is pulled again
+            herd.move(node, _NodeState.COPYING, now)
         front = herd.rows.get(herd.front)
         if front is None or not front.is_fresh(now) or offset >= front.offset:
             herd.front = node
         return row
 
-    def _offer(self, herd: _HerdTable, node: str) -> None:
-        """Record whether a node can have another child, under the normal and under the higher limit."""
-        row = herd.rows[node]
-        zone = herd.zones[row.zone]
-        for table, maximum in (zone.parents, settings.MAX_CHILDREN), (zone.reserve, settings.MAX_OVERDUE_CHILDREN):
-            if herd.is_small:
-                able = row.complete and len(row.children) < settings.MAX_SMALL_CHILDREN
-            else:
-                able = row.offset > 0 and len(row.children) < maximum
-            if able:
-                table.setdefault(node)
-            else:
-                table.pop(node, None)
-
-    def _leave_parent(self, herd: _HerdTable, node: str) -> None:
-        row = herd.rows[node]
-        parent = herd.rows.get(row.parent)
-        if parent is not None:
-            parent.children.remove(node)
-            self._offer(herd, row.parent)
-        row.parent = ""
-
-    def _forget(self, herd: _HerdTable, node: str) -> _NodeProgress | None:
+    def _forget(self, herd: _HerdTable, node: str) -> None:
         row = herd.rows.get(node)
         if row is None:
-            return None
-        self._leave_parent(herd, node)
-        for child in row.children:
-            herd.rows[child].parent = ""
+            return
+        for name in (node, *row.children):  # a child may still get bytes that are on their way
+            herd.move(name, _NodeState.WAITING if herd.rows[name].awaits_bytes else _NodeState.COPYING, self._clock())
         del herd.rows[node]
         self._rows -= 1
         herd.zones[row.zone].parents.pop(node, None)
         herd.zones[row.zone].reserve.pop(node, None)
-        herd.downloaders.discard(node)
         if herd.front == node and row.offset:
             herd.front = max(herd.rows, key=lambda name: herd.rows[name].offset, default="")
-        return row

@@ -48,6 +48,8 @@ class ReportedDownload:
     registry: str
     #: The node that sends the content. Empty for the registry.
     parent: str = ""
+    #: Whether containerd has gone to the registry, and has not come back to the mirror since.
+    is_upstream: bool = False
     #: The size of the file when containerd was sent to the registry. None once it has grown: until then, the download
     #: needs one of containerd's slots.
     pending_at: int | None = None
@@ -119,7 +121,7 @@ class Reporter:
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
         if download.parent and not parent:  # a parent's silence says nothing about this node's way to the registry
             self._grew_at = self._clock()
-        download.registry, download.parent, download.leave = registry, parent, ""
+        download.registry, download.parent, download.is_upstream, download.leave = registry, parent, not parent, ""
         if not parent:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
@@ -262,7 +264,7 @@ class Reporter:
         complete: bool = False,
         ended: bool = False,
     ) -> None:
-        figures = offset, max(offset, total) if total else 0, not download.parent, self._pulls.received
+        figures = offset, max(offset, total) if total else 0, download.is_upstream, self._pulls.received
         report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
         reply = self._client.report(report) or ReportReply()
         download.awaited_by, download.leave = reply.waiting, reply.leave

@@ -71,6 +71,8 @@ class Share:
     ) -> Advice | None:
         """Return the coordinator's advice; see `ParentRequest`. A root that is among the `failed` is replaced."""
         self._herd.waiting.setdefault(self, self._herd.clock())
+        if download := self._reporter.downloads.get(self._digest):
+            download.is_upstream = False
         if not (self._has_asked or offset or holder) and self._is_first():
             return UseRegistry()
         self._has_asked = True

@@ -113,7 +113,7 @@ def test_take_over(bench: Bench, digest: Digest, advice: Advice, root: str) -> N
     """A node that has waited in vain shares its download. It replaces a root that has not even got the config."""
     pull, bench.coordinator.advice = bench.begin(IMAGE), advice
     bench.ask(digest).take_over()
-    assert bench.reporter.downloads == {digest: ReportedDownload(REGISTRY, pending_at=0)}
+    assert bench.reporter.downloads == {digest: ReportedDownload(REGISTRY, is_upstream=True, pending_at=0)}
     gevent.idle()
     assert bench.coordinator.root == bench.roots.root(pull) == root
 
