@@ -9,13 +9,7 @@ import structlog
 from app.herd.members import SharingMembers
 from app.herd.messages import Advice, CurrentRoot, ParentRequest, ReplaceRoot, Report, ReportReply, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import (
-    COORDINATOR_TIMEOUT_S,
-    ISOLATION_TTL_S,
-    MAX_COORDINATORS_TRIED,
-    MAX_IDLE_BEFORE_HOLD_S,
-    QUICK_CONNECT_TIMEOUT_S,
-)
+from app.herd.settings import COORDINATOR_TIMEOUT_S, ISOLATION_TTL_S, MAX_COORDINATORS_TRIED, MAX_IDLE_BEFORE_HOLD_S
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 
@@ -50,22 +44,18 @@ class CoordinatorClient:
         now, sharers = self._clock(), self._sharers
         if now < self._alone_until:
             return None
-        everyone = sharers.coordinators(message.digest)
-        able = list(filter(self._peers.health.responds, everyone))
-        is_quick = isinstance(message, ParentRequest) and len(able) == len(everyone)
+        able = list(filter(self._peers.health.responds, sharers.coordinators(message.digest)))
         for member in able[:MAX_COORDINATORS_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if hold_s:
                 self._peers.forget(member, MAX_IDLE_BEFORE_HOLD_S)
             try:
-                connect_s = QUICK_CONNECT_TIMEOUT_S if is_quick else inf
-                return post(self._peers, member, message, expected, hold_s + COORDINATOR_TIMEOUT_S, connect_s)
+                return post(self._peers, member, message, expected, hold_s + COORDINATOR_TIMEOUT_S)
             except Declined as error:
                 log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None
             except PeerError as error:
                 log.info("coordinator does not respond, asking the next", peer=member.name, reason=str(error))
-                is_quick = False
         self._alone_until = self._clock() + ISOLATION_TTL_S
         return None

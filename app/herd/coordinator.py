@@ -278,12 +278,9 @@ class _HerdTable:
         return gate is not None and gate.is_fresh(now)
 
     def has_more(self, row: _NodeProgress, now: float) -> bool:
-        """Whether a live node has more bytes than this one, or its zone's gate gets them from another zone."""
+        """Whether a live node has more bytes than this one."""
         front = self.rows.get(self.front)
-        if front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S:
-            return True
-        source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
-        return source is not None and source.zone != row.zone and source.offset > row.offset
+        return front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S
 
     def is_overdue(self, row: _NodeProgress, now: float) -> bool:
         """Whether the node has long waited for a parent, and so have all others of its zone."""
@@ -345,10 +342,8 @@ class _ParentSearch:
             return herd.is_end(row, self._zone, self._now)
         if self._stalled_s >= settings.FORK_DELAY_S or not herd.feeds(row, self._zone):
             return True
-        # A node feeds only one other zone, since its own zone may have no other source. And one that downloads from the
-        # registry has only one child in its zone: if its link is slow, all nodes would get only half of that speed.
-        is_kept_free = row.zone != self._zone or row.state is _NodeState.DOWNLOADING
-        return len(herd.rows) > settings.MAX_SHORT_CHAIN and not is_kept_free
+        # If a root with a slow link had two children, all nodes would get only half of that speed.
+        return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.state is not _NodeState.DOWNLOADING
 
 
 @dataclass(frozen=True, slots=True)

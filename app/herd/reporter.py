@@ -101,8 +101,6 @@ class Reporter:
         if self._store.problem is not None or self._store.is_unshared(digest):
             return RootCheckReply(False)
         pull = self._roots.pull_of(digest, registry)
-        for each in () if pull is None else self._roots.share(pull, digest):
-            self.follow(each, registry)
         if (size := self._size(digest)) is not None:
             return RootCheckReply(True, size)
         if pull is None:  # the mirror has restarted since containerd requested the manifest

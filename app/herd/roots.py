@@ -4,7 +4,7 @@ An index has a root of its own. Nodes of different platforms have the index in c
 manifests and layers of the others.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
@@ -13,7 +13,6 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
-from app.source import SMALL_BYTES
 
 _MAX_IMAGES = 256
 
@@ -24,8 +23,6 @@ class _Root:
     #: This node is the image's first root, or it was and has been too slow.
     is_first: bool = False
     is_handed_over: bool = False
-    #: What this node has downloaded without informing other nodes. None once another node needs the image too.
-    untold: set[Digest] | None = None
     #: When a download of the image was last given up.
     given_up_at: float = -inf
 
@@ -55,7 +52,7 @@ class Roots:
         known = self._of(pull)
         known.is_first = is_first or (known.is_first and node == known.node)
         known.is_handed_over = known.is_handed_over and not is_first
-        known.node, known.untold = node, set() if is_first else None
+        known.node = node
 
     def is_pulled(self, pull: Pull, digest: Digest) -> bool:
         """Return whether containerd downloads this part, or will do so, and other nodes may wait for that."""
@@ -90,31 +87,6 @@ class Roots:
 
     def is_handed_over(self, pull: Pull | None) -> bool:
         return self._of(pull).is_handed_over
-
-    # -- a node that pulls alone --
-
-    def has_index_alone(self, pull: Pull) -> bool:
-        """Return whether this node is the first root of the pull's index, and no other node has needed the index."""
-        known = None if pull.index is None else self._roots.get((pull.registry, pull.index))
-        return known is not None and known.untold is not None
-
-    def needs_no_coordinator(self, pull: Pull, digest: Digest) -> bool:
-        """Return whether this node may download a part of the image without informing other nodes.
-
-        This is true for small content while no other node needs the image: asking a coordinator could take longer than
-        the download. It is false for large layers, because other nodes may need them for other images.
-        """
-        untold = self._of(pull).untold
-        if untold is None or pull.parts[digest].size > SMALL_BYTES:
-            return False
-        untold.add(digest)
-        return True
-
-    def share(self, pull: Pull, digest: Digest) -> Collection[Digest]:
-        """Record that another node needs this part. Return the parts of the image that no coordinator knows."""
-        known = self._roots.get((pull.registry, digest)) or self._of(pull)  # the part may be the index
-        untold, known.untold = known.untold, None
-        return untold or ()
 
     def _of(self, pull: Pull | None) -> _Root:
         if pull is None or pull.manifest is None:

@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Callable
-from math import inf
 from typing import Any
 
 import gevent
@@ -43,12 +42,10 @@ from app.peers.tags import node_name
 from gossip.membership import Member
 
 
-def post(
-    peers: Peers, member: Member, message: PeerMessage, expected: Any, timeout_s: float, connect_s: float = inf
-) -> Any:
+def post(peers: Peers, member: Member, message: PeerMessage, expected: Any, timeout_s: float) -> Any:
     """Send a message to a member, and return its reply of the `expected` type. Raises `PeerError`."""
     what = type(message).__name__
-    body = peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s, connect_s)
+    body = peers.post(member, f"{PREFIX}/{what}", message.to_json(), MAX_BYTES, timeout_s)
     try:
         return parse_message(body, expected)
     except BadMessage as error:

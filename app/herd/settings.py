@@ -78,9 +78,6 @@ MAX_HELD_REQUESTS = 512
 COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. A frozen root must not make the coordinator look dead.
 ROOT_CHECK_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
-#: A crashed coordinator delays a pull by the time limit for a new connection. So a request for a parent has this lower
-#: limit, unless a coordinator has just failed: then the cause may be a long distance.
-QUICK_CONNECT_TIMEOUT_S = 0.2
 #: A request that may be held uses no connection that was idle for longer. If the coordinator's machine has crashed,
 #: a new connection fails quickly, but a request on an old one waits for the whole hold.
 MAX_IDLE_BEFORE_HOLD_S = 1.0

@@ -7,7 +7,7 @@ import structlog
 
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
-from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent, UseRegistry
+from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.oci.key import Digest
@@ -41,7 +41,7 @@ class Share:
         self._herd, self._roots, self._reporter, self._own = herd, herd.roots, herd.reporter, herd.sharers.own
         self._digest, self._registry, self._client = digest, query.key.registry, query.client
         self._is_manifest = query.kind is Kind.MANIFEST
-        self._has_asked = self._had_parent = False
+        self._had_parent = False
 
     @property
     def needs_slot(self) -> bool:
@@ -73,14 +73,6 @@ class Share:
         self._herd.waiting.setdefault(self, self._herd.clock())
         if download := self._reporter.downloads.get(self._digest):
             download.is_upstream = False
-        if not (self._has_asked or offset or holder) and self._is_first():
-            return UseRegistry()
-        self._has_asked = True
-        return self._ask(offset, hold_s, avoid, failed, holder, total)
-
-    def _ask(
-        self, offset: int, hold_s: float, avoid: tuple[str, ...], failed: Collection[str], holder: str, total: int
-    ) -> Advice | None:
         root = self._roots.root(self.pull)
         if not root and self.pull is not None and not (self._is_manifest or holder):
             root = self.replace_root("")
@@ -92,21 +84,6 @@ class Share:
             self._set_root(advice.root or root)
         self._had_parent |= isinstance(advice, UseParent)
         return advice
-
-    def _is_first(self) -> bool:
-        """Return whether this node goes to the registry at once, because no other node can know the content yet.
-
-        This makes pulls faster. A request to a coordinator takes some milliseconds, and a pull needs index, manifest,
-        config and layers one after another. A manifest is reported afterwards: if another node was first, that node is
-        the root.
-        """
-        if self.pull is None:
-            return False
-        if not self._is_manifest:
-            return self._roots.needs_no_coordinator(self.pull, self._digest)
-        if is_first := self._roots.has_index_alone(self.pull):
-            self._reporter.spawn(self._ask, 0, 0.0, (), (), "", 0)
-        return is_first
 
     def replace_root(self, lost: str) -> str:
         """Find out who downloads the image from the registry, after `lost` has given up. It may be this node."""
@@ -145,8 +122,7 @@ class Share:
         """Record that containerd downloads this content for all nodes."""
         if self._is_manifest:
             self._set_root(self._own, is_first=True)
-        if self._is_manifest or self._has_asked:  # see `Roots.needs_no_coordinator`
-            self._reporter.follow(self._digest, self._registry)
+        self._reporter.follow(self._digest, self._registry)
 
     def take_over(self, lost: str = "") -> None:
         """Record that containerd downloads content that another node should have sent. `lost` is out of reach.

@@ -85,14 +85,9 @@ class Peers:
         """Like `head`, but with GET. Return when the head has arrived. The caller must close the stream."""
         return self._request("GET", member, path, headers, b"", timeout_s, connect_s or self.connect_timeout_s)
 
-    def post(
-        self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0, connect_s: float = inf
-    ) -> bytes:
-        """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`.
-
-        `connect_s` lowers `connect_timeout_s` for this request.
-        """
-        deadline, connect_s = time.monotonic() + timeout_s, min(connect_s, self.connect_timeout_s)
+    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0) -> bytes:
+        """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`."""
+        deadline, connect_s = time.monotonic() + timeout_s, self.connect_timeout_s
         headers = {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
         with closing(self._request("POST", member, path, headers, body, timeout_s, connect_s)) as stream:
             head = stream.head

@@ -54,8 +54,6 @@ class Network:
         self.down: set[str] = set()
         self.failure: Reason = "timeout"
         self.sent: list[tuple[str, str]] = []
-        self.renewed: list[str] = []
-        self.connect_s: list[float] = []
         self.timeout_s: list[float] = []
         self.cluster = cluster = FakeCluster()
         self.members = {name: cluster.started(name, {"http": "7950", "herd": "0"}, Listener()) for name in names}
@@ -71,12 +69,11 @@ class Client:
         self._sender = sender
 
     def forget(self, member: Member, idle_s: float) -> None:
-        self._network.renewed.append(member.name)
+        """There are no connections."""
 
-    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float, connect_s: float) -> bytes:
+    def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float) -> bytes:
         what = path.removeprefix(f"{PREFIX}/")
         self._network.sent.append((member.name, what))
-        self._network.connect_s.append(connect_s)
         self._network.timeout_s.append(timeout_s)
         if member.name in self._network.down:
             self.health.unanswered(member.name, self._clock())

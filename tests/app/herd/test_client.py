@@ -1,13 +1,11 @@
 """The requests of a node reach the right coordinator, or the next one."""
 
-from math import inf
-
 import pytest
 
 from app.herd.messages import AskAgain, ParentRequest, UseRegistry
-from app.herd.settings import MAX_COORDINATORS_TRIED, QUICK_CONNECT_TIMEOUT_S
+from app.herd.settings import MAX_COORDINATORS_TRIED
 from app.oci.key import Digest
-from tests.app.herd.network import DIGEST, MIB, NAMES, Network, ask, report
+from tests.app.herd.network import DIGEST, NAMES, Network, ask
 from tests.fake_clock import FakeClock
 
 
@@ -21,30 +19,6 @@ def test_all_ask_the_same_coordinator(network: Network) -> None:
     decisions = [type(network.nodes[name].send(ask(name))) for name in NAMES]
     assert decisions == [UseRegistry, AskAgain, AskAgain, AskAgain]
     assert len({name for name, _ in network.sent}) == 1
-
-
-def test_old_connections(network: Network) -> None:
-    """A request that may be held uses no idle connection, so that it soon notices a crashed machine."""
-    for name in NAMES:
-        network.nodes[name].send(report(name, MIB))
-    assert not network.renewed
-    for name in NAMES:
-        network.nodes[name].send(ask(name, hold_ms=1))
-    assert network.renewed == [name for name, what in network.sent if what == "ParentRequest"] != []
-
-
-def test_time_limit_for_connecting() -> None:
-    """Only a request for a parent has a short time limit for connecting, and only until a coordinator has failed."""
-    network = Network(*"abcdef")
-    for name in "abcdef":
-        network.nodes[name].send(report(name, MIB))
-    assert set(network.connect_s) == {inf}
-    network.down, limits = set("abcdef"), []
-    for name in "abcdef":
-        network.connect_s.clear()
-        network.nodes[name].send(ask(name))
-        limits.append(network.connect_s[:])
-    assert max(limits, key=len) == [QUICK_CONNECT_TIMEOUT_S, inf, inf]
 
 
 def test_dead_coordinators() -> None:

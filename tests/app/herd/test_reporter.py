@@ -193,19 +193,6 @@ def test_wants(bench: Bench) -> None:
     assert not bench.wants(wanted).is_pulled
 
 
-def test_told_when_others_need_it(bench: Bench) -> None:
-    """A node reports an image's small content to the coordinator only when another node needs the image too."""
-    image = build_image([b"layer", b"next layer"])
-    pull = bench.begin(image)
-    bench.roots.set_root(pull, "n1", is_first=True)
-    first, second = (layer.digest for layer in image.layers)
-    assert bench.roots.needs_no_coordinator(pull, first)
-    bench.store.put_blob(b"layer")
-    assert bench.wants(second).is_pulled
-    report = bench.next_report()
-    assert (report.digest, report.complete) == (first, True)
-
-
 @pytest.mark.parametrize(("is_first", "has_child"), [(True, True), (False, True), (True, False)])
 def test_a_slow_root_leaves_the_image_to_others(bench: Bench, is_first: bool, has_child: bool) -> None:
     """A first root that is too slow reports its downloads as ended, and lets a child be the root."""

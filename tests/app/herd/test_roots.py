@@ -91,31 +91,14 @@ def test_skipped_layers(node: Pulling) -> None:
     assert [node.roots.is_pulled(pull, layer) for layer in (FIRST, SECOND)] == [False, True]
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_index_has_its_own_root(node: Pulling, is_shared: bool) -> None:
-    """The root of an index is not that of its manifests. It is alone until another node needs the index."""
+def test_index_has_its_own_root(node: Pulling) -> None:
+    """The root of an index is not that of its manifests."""
     index = build_index({"linux/amd64": IMAGE})
     pull = node.request(index.digest, Kind.MANIFEST)
     node.roots.set_root(pull, "n1", is_first=True)
     node.arrive(index.blobs[index.digest].content)
     assert node.request(IMAGE.digest, Kind.MANIFEST) is pull
-    if is_shared:
-        node.roots.share(pull, index.digest)
-    assert (node.roots.root(pull), node.roots.has_index_alone(pull)) == ("", not is_shared)
-
-
-def test_what_only_this_node_can_know(node: Pulling) -> None:
-    """The first node that pulls an image downloads its small parts without asking a coordinator."""
-    image, roots = build_image([b"small", bytes(2_000_000)]), node.roots
-    small, large = (layer.digest for layer in image.layers)
-    pull = node.begin(image)
-    assert not roots.needs_no_coordinator(pull, small)
-    roots.set_root(pull, "n1", is_first=True)
-    assert roots.needs_no_coordinator(pull, small)
-    assert not roots.needs_no_coordinator(pull, large)
-    assert roots.share(pull, large) == {small}
-    assert not roots.share(pull, large)
-    assert not roots.needs_no_coordinator(pull, small)
+    assert node.roots.root(pull) == ""
 
 
 def test_hand_over(node: Pulling) -> None:

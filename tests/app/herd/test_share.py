@@ -13,7 +13,7 @@ from app.oci.key import Digest, Key
 from app.source import Client, Kind, Query
 from tests.app.herd.pulling import Pulling
 from tests.fake_peers import REGISTRY, REPOSITORY
-from tests.images import build_image, build_index
+from tests.images import build_image
 
 CONTENT = b"new content"
 LAYER, OTHER = Digest.of(CONTENT), Digest.of(b"other")
@@ -132,22 +132,6 @@ def test_root_does_not_deliver(bench: Bench, is_known: bool) -> None:
     bench.roots.set_root(bench.begin(IMAGE), "n2" if is_known else "")
     bench.ask(failed=["n2"])
     assert [ask.root for ask in bench.coordinator.asked] == ["n1"]
-
-
-@pytest.mark.parametrize(("advice", "root"), [(UseRegistry(), "n1"), (AskAgain("n2", pause_ms=5000), "n2")])
-def test_the_first_node_loses_no_time(bench: Bench, advice: Advice, root: str) -> None:
-    """The first node that requests an image waits for a coordinator only for the index, and not for the manifest."""
-    index, coordinator = build_index({"linux/amd64": IMAGE}), bench.coordinator
-    bench.ask(index.digest, Kind.MANIFEST)
-    bench.arrive(index.blobs[index.digest].content)
-    coordinator.advice = advice
-    bench.ask(IMAGE.digest, Kind.MANIFEST)
-    bench.arrive(IMAGE.manifest.content)
-    bench.ask()
-    assert [ask.digest for ask in coordinator.asked] == [index.digest]
-    gevent.idle()
-    assert [ask.digest for ask in coordinator.asked] == [index.digest, IMAGE.digest]
-    assert bench.roots.root(bench.roots.pull_of(LAYER, REGISTRY)) == root
 
 
 def test_end_of_a_wait(bench: Bench) -> None:

@@ -238,8 +238,6 @@ def test_timeout_of_the_connection() -> None:
         client = Peers("node-x", Access((), float), connect_timeout_s=SHORT)
         with pytest.raises(PeerError) as caught:
             client.head(member, "/", {}, LONG)
-        with gevent.Timeout(LONG), pytest.raises(PeerError, match="in time"):
-            replace(client, connect_timeout_s=2 * LONG).post(member, "/", b"", 0, 2 * LONG, connect_s=SHORT)
         for filler in fillers:
             filler.close()
     assert caught.value.reason == "timeout"
