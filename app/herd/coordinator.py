@@ -23,7 +23,7 @@ Each image has only one root, because containerd 2.1 and later request layers in
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
 A node's children for all digests share its link, and only the node itself knows whether that is full. So a busy parent
-may refuse a child, which then asks again; see `FromParent.may_refuse`.
+may refuse a child, which then asks again; see `UseParent.may_refuse`.
 
 One node brings large content into its zone: the *zone gate*. While it is alive, the others take parents only there.
 
@@ -44,10 +44,10 @@ from itertools import islice
 from math import inf
 
 from app.herd import settings
-from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report
+from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report, UseParent, UseRegistry
 from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
-from app.peers.messages import MAX_PAUSE_S, Backpressure
+from app.peers.messages import MAX_PAUSE_S
 from app.source import PIECE_BYTES, SMALL_BYTES
 
 #: Maximum number of herds of one coordinator.
@@ -176,8 +176,10 @@ class _HerdTable:
     #: The node with the most bytes.
     front: str = ""
     total: int = 0
+    #: The root that has agreed to download the content, and when it must be asked again.
     confirmed: str = ""
     confirmed_until: float = 0.0
+    #: The longest pause so far in any download from the registry.
     max_gap_s: float = 0.0
     #: When a node last got its first bytes from a source, and the shortest time that a node waited for the very first.
     started_at: float = 0.0
@@ -347,23 +349,6 @@ class _ParentSearch:
 
 
 @dataclass(frozen=True, slots=True)
-class FromRegistry:
-    """The node must download the content from the registry."""
-
-
-@dataclass(frozen=True, slots=True)
-class FromParent:
-    """The node must get the content from the parent `node`. `depth` is the node's number of ancestors.
-
-    `may_refuse`: the parent need not accept the node if it is busy, because the node can wait for another one.
-    """
-
-    node: str
-    depth: int = field(default=1, compare=False)
-    may_refuse: bool = field(default=False, compare=False)
-
-
-@dataclass(frozen=True, slots=True)
 class KeepWaiting:
     """The node must ask again later: no node with more of the content has capacity.
 
@@ -373,7 +358,7 @@ class KeepWaiting:
     confirm: str = ""
 
 
-Decision = FromRegistry | FromParent | KeepWaiting
+Decision = UseRegistry | UseParent | KeepWaiting
 
 
 class Coordinator:
@@ -386,7 +371,6 @@ class Coordinator:
         self._herds: OrderedDict[Digest, _HerdTable] = OrderedDict()  # the most recently used one is last
         self._roots: LimitedDict[Digest, str] = LimitedDict(_MAX_ROOTS)
         self._rows = 0
-        self._pauses = Backpressure()
 
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
@@ -408,10 +392,10 @@ class Coordinator:
             herd.zones[own.zone].gate = ""
         herd.move(ask.node, _NodeState.WAITING, now)
         if parent := _ParentSearch(herd, ask, now).find():
-            return self._adopt(herd, ask.node, parent, now)
+            return self._adopt(herd, ask, parent, now)
         return self._without_parent(herd, ask, now)
 
-    def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> FromRegistry | KeepWaiting:
+    def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> UseRegistry | KeepWaiting:
         """Decide by the rules 2 to 5."""
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < settings.HERD_TTL_S:
             return self._grant(herd, ask, now)
@@ -423,25 +407,26 @@ class Coordinator:
             return self._grant(herd, ask, now)
         return KeepWaiting("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
 
-    def _adopt(self, herd: _HerdTable, node: str, parent: str, now: float) -> FromParent:
+    def _adopt(self, herd: _HerdTable, ask: ParentRequest, parent: str, now: float) -> UseParent:
         """Record a new child.
 
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
         sends no more than it receives. And if no other node could be the parent, waiting would be useless.
         The first child in another zone counts separately, since that whole zone waits for it.
         """
-        child, row = herd.rows[node], herd.rows[parent]
+        child, row = herd.rows[ask.node], herd.rows[parent]
         zone, is_overdue = herd.zones[child.zone], herd.is_overdue(child, now)
         is_only = len(herd.zones[row.zone].parents) == 1
         is_needed = not herd.feeds(row, child.zone) and (row.state is not _NodeState.COMPLETE or is_only)
         if is_needed or is_overdue:
             zone.grew_at = now
         if row.zone != child.zone or not herd.has_gate(child.zone, now):
-            zone.gate = node if row.zone != child.zone else parent
-        herd.move(node, _NodeState.ASSIGNED, now, parent)
+            zone.gate = ask.node if row.zone != child.zone else parent
+        herd.move(ask.node, _NodeState.ASSIGNED, now, parent)
         if row.verdict is _SpeedVerdict.SLOW:  # there is no other parent
             row.verdict = _SpeedVerdict.KEEPS_UP
-        return FromParent(parent, child.depth, may_refuse=not (is_needed or is_overdue or herd.is_small))
+        may_refuse = not (is_needed or is_overdue or herd.is_small)
+        return UseParent(parent, self._roots.get(ask.herd, ""), child.depth, may_refuse, int(1000 * herd.max_gap_s))
 
     def _is_useless(self, herd: _HerdTable, root: str, ask: ParentRequest, now: float) -> bool:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
@@ -533,23 +518,15 @@ class Coordinator:
         now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _MAX_COMPARED)
         return tuple(name for name, row in rows if row.state is _NodeState.WAITING and row.is_fresh(now))[:MAX_NAMES]
 
-    def pause_s(self) -> float:
-        """Return how long a node that has sent a message must wait before the next one, unless something happens."""
-        return self._pauses.next_s(self._clock())
-
     def known(self, digest: Digest) -> AskAgain:
         """Return what is known of this content."""
         return AskAgain(self._roots.get(digest, ""), self._herds.get(digest, _HerdTable()).total)
 
-    def max_gap_s(self, digest: Digest) -> float:
-        """Return the longest pause so far in any download of this content from the registry."""
-        return self._herds.get(digest, _HerdTable()).max_gap_s
-
-    def _grant(self, herd: _HerdTable, ask: ParentRequest, now: float) -> FromRegistry:
+    def _grant(self, herd: _HerdTable, ask: ParentRequest, now: float) -> UseRegistry:
         herd.move(ask.node, _NodeState.DOWNLOADING, now)
         herd.zones[herd.rows[ask.node].zone].gate = ask.node
         self._roots[ask.herd] = ask.node
-        return FromRegistry()
+        return UseRegistry()
 
     # -- rows --
 

@@ -120,8 +120,9 @@ class UseRegistry(PeerMessage, frozen=True):
 
 
 class UseParent(PeerMessage, frozen=True):
-    """Get the content from `node`. `depth` and `may_refuse`: see `coordinator.FromParent`. `root`: see `AskAgain`.
+    """Get the content from `node`. `depth` is the asking node's number of ancestors. `root`: see `AskAgain`.
 
+    `may_refuse`: the parent need not accept the node if it is busy, because the node can wait for another one.
     `max_gap_ms`: the longest pause so far in any download of this content from the registry. It can be several seconds.
     """
 
@@ -137,7 +138,7 @@ class AskAgain(PeerMessage, frozen=True):
 
     root: Name = ""
     total: Count = 0
-    pause_ms: Count = 0  # see `Coordinator.pause_s`
+    pause_ms: Count = 0  # see `Backpressure`
 
 
 class RootLost(PeerMessage, frozen=True):
@@ -157,7 +158,7 @@ class ReportReply(PeerMessage, frozen=True):
 
     leave: Name = ""
     waiting: Names = ()
-    pause_ms: Count = 0  # see `Coordinator.pause_s`
+    pause_ms: Count = 0  # see `Backpressure`
 
 
 class RootCheckReply(PeerMessage, frozen=True):

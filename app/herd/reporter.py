@@ -14,20 +14,11 @@ from gevent.pool import Group
 from app.content.growth import GrowingFile, GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
+from app.herd import settings
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
 from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
 from app.herd.roots import Roots
-from app.herd.settings import (
-    CHILD_REPORT_INTERVAL_S,
-    DOWNLOAD_STALL_TIMEOUT_S,
-    NODE_STALL_TIMEOUT_S,
-    PROGRESS_TTL_S,
-    ROOT_REPORT_INTERVAL_S,
-    SETTLE_INTERVAL_S,
-    SETTLE_TIMEOUT_S,
-    SMALL_STALL_TIMEOUT_S,
-)
 from app.oci.key import Digest
 from app.peers.messages import MAX_PAUSE_S
 from app.pulls.table import Pulls
@@ -63,7 +54,7 @@ class ReportedDownload:
     @property
     def interval_s(self) -> float:
         """The time between two regular reports."""
-        return max(CHILD_REPORT_INTERVAL_S, self.pause_s) if self.parent else ROOT_REPORT_INTERVAL_S
+        return max(settings.CHILD_REPORT_INTERVAL_S, self.pause_s) if self.parent else settings.ROOT_REPORT_INTERVAL_S
 
     def grown_to(self, size: int) -> None:
         """Record the size of its file."""
@@ -133,7 +124,7 @@ class Reporter:
         """Follow the downloads that started before this process, because other nodes may wait for them."""
         for digest in filter(may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
-                self._resuming_until = self._clock() + PROGRESS_TTL_S
+                self._resuming_until = self._clock() + settings.PROGRESS_TTL_S
                 self._greenlets.spawn(self._follow_if_growing, ingest)
 
     def stop(self) -> None:
@@ -143,7 +134,7 @@ class Reporter:
     def _follow_if_growing(self, ingest: Ingest) -> None:
         """Follow a download if its file grows. containerd keeps the file of a cancelled download for some time."""
         with closing(self._growth.watch(ingest.path)) as file:
-            file.wait(DOWNLOAD_STALL_TIMEOUT_S)
+            file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)
         now = self._store.ingest(ingest.digest)
         if now is not None and now.offset > ingest.offset and ingest.digest not in self.downloads:
             self.follow(ingest.digest, "")
@@ -179,7 +170,7 @@ class Reporter:
         if (size := self._size(digest)) is not None:
             return size  # it may have been complete for long, so it does not show that this node still gets bytes
         seen_at, looks = self._clock(), 0  # only `looks` shows that this process did not stand still
-        while self._store.problem is None and self._clock() - seen_at < PROGRESS_TTL_S:
+        while self._store.problem is None and self._clock() - seen_at < settings.PROGRESS_TTL_S:
             if (size := self._size(digest)) is not None:
                 self._grew_at = self._clock()
                 return size
@@ -187,11 +178,11 @@ class Reporter:
                 if self._watch(ingest, download):
                     return None
                 seen_at, looks = self._clock(), 0
-            elif (looks := looks + 1) * SETTLE_INTERVAL_S > SETTLE_TIMEOUT_S and self._store.reader.state(
-                digest
-            ) is None:
+            elif (
+                looks := looks + 1
+            ) * settings.SETTLE_INTERVAL_S > settings.SETTLE_TIMEOUT_S and self._store.reader.state(digest) is None:
                 return None
-            gevent.sleep(SETTLE_INTERVAL_S)
+            gevent.sleep(settings.SETTLE_INTERVAL_S)
         return None
 
     def _wait_for_repository(self, digest: Digest) -> None:
@@ -199,10 +190,10 @@ class Reporter:
 
         containerd records the repository some milliseconds after it has stored the manifest, but never for an import.
         """
-        give_up = self._clock() + SETTLE_TIMEOUT_S
+        give_up = self._clock() + settings.SETTLE_TIMEOUT_S
         repositories = self._store.inventory.repositories
         while self._store.has_manifest(digest) and not repositories(digest) and self._clock() < give_up:
-            gevent.sleep(SETTLE_INTERVAL_S)
+            gevent.sleep(settings.SETTLE_INTERVAL_S)
 
     def _watch(self, ingest: Ingest, download: ReportedDownload) -> bool:
         """Tell the coordinator how the file grows. Returns whether other nodes must stop waiting for the download."""
@@ -241,16 +232,16 @@ class Reporter:
                 reported, reported_at = offset, self._clock()
             needs_next_byte = download.pending_at is not None or (is_awaited and not is_urgent)
             file.ignores_growth = not needs_next_byte  # waking up for each write would cost CPU time
-            file.wait(ROOT_REPORT_INTERVAL_S)
+            file.wait(settings.ROOT_REPORT_INTERVAL_S)
 
     def _is_stuck(self, download: ReportedDownload, grew_at: float, *, is_small: bool) -> bool:
         """Return whether the whole node has long got no byte, or this download has begun and then stalled."""
         now = self._clock()
         # Unreported copies from peers count too, since they can occupy all download slots.
         is_silent = now - max(self._grew_at, self._pulls.received_at) > (
-            SMALL_STALL_TIMEOUT_S if is_small else NODE_STALL_TIMEOUT_S
+            settings.SMALL_STALL_TIMEOUT_S if is_small else settings.NODE_STALL_TIMEOUT_S
         )
-        return is_silent or (now - grew_at > DOWNLOAD_STALL_TIMEOUT_S and download.pending_at is None)
+        return is_silent or (now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S and download.pending_at is None)
 
     def _report(
         self,
@@ -287,4 +278,4 @@ class Reporter:
         if (ingest := self._store.ingest(digest)) is not None:
             file = self._growth.watch(ingest.path)
             self._growth.keep_private(ingest.path)
-            self._greenlets.spawn(gevent.sleep, PROGRESS_TTL_S).rawlink(lambda _greenlet: file.close())
+            self._greenlets.spawn(gevent.sleep, settings.PROGRESS_TTL_S).rawlink(lambda _greenlet: file.close())

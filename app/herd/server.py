@@ -8,7 +8,8 @@ import gevent
 from gevent.event import Event
 from msgspec.structs import replace
 
-from app.herd.coordinator import Coordinator, FromParent, FromRegistry, KeepWaiting
+from app.herd import settings
+from app.herd.coordinator import Coordinator, KeepWaiting
 from app.herd.members import SharingMembers
 from app.herd.messages import (
     PREFIX,
@@ -22,22 +23,12 @@ from app.herd.messages import (
     RootCheckReply,
     RootLost,
     ToCoordinator,
-    UseParent,
-    UseRegistry,
-)
-from app.herd.settings import (
-    FORK_DELAY_S,
-    MAX_HELD_REQUESTS,
-    MAX_HOLD_S,
-    PROGRESS_TTL_S,
-    ROOT_CHECK_TIMEOUT_S,
-    SETTLE_TIMEOUT_S,
 )
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.messages import MAX_BYTES, BadMessage, PeerMessage, parse_message
+from app.peers.messages import MAX_BYTES, Backpressure, BadMessage, PeerMessage, parse_message
 from app.peers.tags import node_name
 from gossip.membership import Member
 
@@ -70,7 +61,10 @@ class CoordinatorServer:
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._held = 0
-        self._silent_since: LimitedDict[str, float] = LimitedDict(MAX_HELD_REQUESTS)  # roots that may restart or pause
+        self._pauses = Backpressure()
+        self._silent_since: LimitedDict[str, float] = LimitedDict(
+            settings.MAX_HELD_REQUESTS
+        )  # roots that may restart or pause
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
@@ -100,17 +94,19 @@ class CoordinatorServer:
 
     def _meet(self, name: str) -> Member | None:
         """Return the live member with this name. It may have just joined."""
-        deadline = self._clock() + SETTLE_TIMEOUT_S
+        deadline = self._clock() + settings.SETTLE_TIMEOUT_S
         while (member := self._sharers.member(name)) is None and self._clock() < deadline:
-            gevent.sleep(SETTLE_TIMEOUT_S / 20)
+            gevent.sleep(settings.SETTLE_TIMEOUT_S / 20)
         return member
 
     def _pause_ms(self) -> int:
-        return int(1000 * self._coordinator.pause_s())
+        return int(1000 * self._pauses.next_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        deadline = self._clock() + (min(MAX_HOLD_S, ask.hold_ms / 1000) if self._held < MAX_HELD_REQUESTS else 0.0)
+        deadline = self._clock() + (
+            min(settings.MAX_HOLD_S, ask.hold_ms / 1000) if self._held < settings.MAX_HELD_REQUESTS else 0.0
+        )
         for name in ask.avoid:
             if self._sharers.member(name) is None:
                 self._coordinator.departed(ask.herd, name)
@@ -121,19 +117,13 @@ class CoordinatorServer:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
-                    self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, FORK_DELAY_S))
+                    self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
                 else:
                     return replace(self._coordinator.known(ask.herd), pause_ms=self._pause_ms())
         finally:
             self._held -= 1
         self._wake_next(ask.herd)  # there may be capacity for another node
-        return self._advice(ask, decision)
-
-    def _advice(self, ask: ParentRequest, decision: FromRegistry | FromParent) -> Advice:
-        if isinstance(decision, FromRegistry):
-            return UseRegistry()
-        root, max_gap_ms = self._coordinator.known(ask.herd).root, int(1000 * self._coordinator.max_gap_s(ask.herd))
-        return UseParent(decision.node, root, decision.depth, decision.may_refuse, max_gap_ms)
+        return decision
 
     def _wait(self, herd: Digest, zone: str, timeout_s: float) -> None:
         """Wait in the herd's queue until `_wake_next` wakes this request, or the timeout is over."""
@@ -168,11 +158,13 @@ class CoordinatorServer:
         try:
             is_own = member.name == sharers.own
             reply = (
-                self._wants(wants) if is_own else post(self._peers, member, wants, RootCheckReply, ROOT_CHECK_TIMEOUT_S)
+                self._wants(wants)
+                if is_own
+                else post(self._peers, member, wants, RootCheckReply, settings.ROOT_CHECK_TIMEOUT_S)
             )
             self._silent_since.pop(root, None)
         except PeerError as error:
-            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < PROGRESS_TTL_S
+            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < settings.PROGRESS_TTL_S
             reply = RootCheckReply(is_new and error.reason in ("refused", "closed", "timeout"))
         finally:
             self._confirming.discard(ask.herd)

@@ -1,8 +1,6 @@
 """The coordinator decides which node downloads new content, and from where."""
 
-import heapq
 import sys
-from collections import Counter
 
 import pytest
 from hypothesis import given, settings
@@ -14,11 +12,9 @@ from app.herd.coordinator import (
     MAX_HERD_ROWS,
     Coordinator,
     Decision,
-    FromParent,
-    FromRegistry,
     KeepWaiting,
 )
-from app.herd.messages import ParentRequest, Report
+from app.herd.messages import ParentRequest, Report, UseParent, UseRegistry
 from app.herd.settings import (
     CHAIN_TIMEOUT_S,
     FORK_DELAY_S,
@@ -49,8 +45,10 @@ class Bench:
     def ask(
         self, node: str, offset: int = 0, *, root: str = "", avoid: tuple[str, ...] = (), holder: str = ""
     ) -> Decision:
+        """Return the decision without its details, which are in `last`."""
         ask = ParentRequest(DIGEST, node, offset, root, avoid, holder, SIZE if holder else 0, 0)
-        return self.coordinator.decide(ask)
+        self.last = self.coordinator.decide(ask)
+        return UseParent(self.last.node) if isinstance(self.last, UseParent) else self.last
 
     def report(
         self, node: str, offset: int, *, size: int = SIZE, upstream: bool = False, complete: bool = False
@@ -60,8 +58,8 @@ class Bench:
     def may_refuse(self, node: str, avoid: tuple[str, ...] = ()) -> tuple[str, bool]:
         """Return the node's parent, and whether it may refuse the node."""
         decision = self.ask(node, avoid=avoid)
-        assert isinstance(decision, FromParent)
-        return decision.node, decision.may_refuse
+        assert isinstance(decision, UseParent)
+        return decision.node, self.last.may_refuse
 
     def end(self, node: str) -> None:
         self.coordinator.report(Report(DIGEST, node, 0, 0, upstream=False, received=0, complete=False, ended=True))
@@ -74,10 +72,10 @@ def bench() -> Bench:
 
 def test_one_node_downloads(bench: Bench) -> None:
     """The first node downloads the content from the registry. As soon as this node has some bytes, others copy them."""
-    assert bench.ask("a") == FromRegistry()
+    assert bench.ask("a") == UseRegistry()
     assert bench.ask("b") == KeepWaiting()
     assert bench.report("a", MIB)
-    assert bench.ask("b") == FromParent("a")
+    assert bench.ask("b") == UseParent("a")
 
 
 def test_parents_have_more_bytes(bench: Bench) -> None:
@@ -86,7 +84,7 @@ def test_parents_have_more_bytes(bench: Bench) -> None:
     bench.report("a", 2 * MIB)
     assert bench.ask("b", 2 * MIB) == KeepWaiting()
     assert bench.ask("c", 3 * MIB) == KeepWaiting()
-    assert bench.ask("d", MIB) == FromParent("a")
+    assert bench.ask("d", MIB) == UseParent("a")
 
 
 def test_small_content(bench: Bench) -> None:
@@ -95,7 +93,7 @@ def test_small_content(bench: Bench) -> None:
     bench.report("a", 500, size=0)
     assert bench.ask("b") == KeepWaiting()
     bench.report("a", 1000, size=1000, complete=True)
-    assert [bench.ask(f"n{number}") for number in range(20)] == [FromParent("a")] * 20
+    assert [bench.ask(f"n{number}") for number in range(20)] == [UseParent("a")] * 20
 
 
 @pytest.mark.parametrize(("size", "timeout_s", "fork"), [(10 * MIB, FORK_DELAY_S, "a"), (LARGE, CHAIN_TIMEOUT_S, "b")])
@@ -103,10 +101,10 @@ def test_a_chain(bench: Bench, size: int, timeout_s: float, fork: str) -> None:
     """Few nodes form a chain. It forks if its end gets no bytes, but for large content late, and near the end."""
     bench.ask("a")
     bench.report("a", 9 * MIB, size=size)
-    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a"), KeepWaiting()]
+    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a"), KeepWaiting()]
     bench.report("b", MIB, size=size)
-    assert [bench.ask("c"), bench.ask("d")] == [FromParent("b"), KeepWaiting()]
-    for expected in KeepWaiting(), FromParent(fork):
+    assert [bench.ask("c"), bench.ask("d")] == [UseParent("b"), KeepWaiting()]
+    for expected in KeepWaiting(), UseParent(fork):
         bench.clock.now += 0.6 * timeout_s
         for node, offset in ("a", 9 * MIB), ("b", MIB), ("c", 0):
             bench.report(node, offset, size=size)
@@ -118,7 +116,7 @@ def _crowd(bench: Bench) -> None:
     for node in ("root", *(f"x{number}" for number in range(MAX_SHORT_CHAIN))):
         bench.ask(node)
     bench.report("root", 9 * MIB, upstream=True)
-    assert bench.ask("a") == FromParent("root")
+    assert bench.ask("a") == UseParent("root")
     assert bench.ask("x0") == KeepWaiting()  # a second child would halve the speed of all nodes
     bench.report("a", 9 * MIB)
 
@@ -126,24 +124,24 @@ def _crowd(bench: Bench) -> None:
 def test_limited_number_of_children(bench: Bench) -> None:
     """If many nodes wait, and a node has enough children, further nodes become children of these children."""
     _crowd(bench)
-    assert [bench.ask(f"n{number}") for number in range(MAX_CHILDREN + 1)] == [FromParent("a")] * MAX_CHILDREN + [
+    assert [bench.ask(f"n{number}") for number in range(MAX_CHILDREN + 1)] == [UseParent("a")] * MAX_CHILDREN + [
         KeepWaiting()
     ]
     bench.report("n0", MIB)
-    assert [bench.ask(f"n{MAX_CHILDREN}"), bench.ask("x0")] == [FromParent("n0")] * 2
+    assert [bench.ask(f"n{MAX_CHILDREN}"), bench.ask("x0")] == [UseParent("n0")] * 2
 
 
 @pytest.mark.parametrize("is_growing", [True, False])
 def test_a_long_wait(bench: Bench, is_growing: bool) -> None:
     """A parent gets more children only if the tree has stopped growing, and then one at a time."""
     _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a")] * MAX_CHILDREN
+    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a")] * MAX_CHILDREN
     others = ("root", "b")
     assert {bench.ask(node, avoid=others) for node in "def"} == {KeepWaiting()}
     bench.clock.now += MIN_OVERDUE_S / 2
     bench.report("b", MIB * is_growing)
     bench.clock.now += MIN_OVERDUE_S / 2 + 0.01
-    assert [bench.ask(node, avoid=others) for node in "def"].count(FromParent("a")) == (not is_growing)
+    assert [bench.ask(node, avoid=others) for node in "def"].count(UseParent("a")) == (not is_growing)
 
 
 def test_a_busy_parent(bench: Bench) -> None:
@@ -172,7 +170,7 @@ def test_all_holders_are_busy(bench: Bench) -> None:
     bench.report("a", SIZE, complete=True)
     bench.clock.now += PROGRESS_TTL_S
     bench.report("b", SIZE, complete=True)
-    assert [bench.ask("c") for _ in range(3)] == [FromParent("a"), FromParent("b"), KeepWaiting()]
+    assert [bench.ask("c") for _ in range(3)] == [UseParent("a"), UseParent("b"), KeepWaiting()]
 
 
 def test_file_shows_fewer_bytes(bench: Bench) -> None:
@@ -186,8 +184,8 @@ def test_file_shows_fewer_bytes(bench: Bench) -> None:
         bench.clock.now += MIN_OVERDUE_S / 4
     bench.report("a", SIZE, complete=True)
     decision = bench.ask("b", MIB + 5)
-    assert isinstance(decision, FromParent)
-    assert not decision.may_refuse
+    assert isinstance(decision, UseParent)
+    assert not bench.last.may_refuse
 
 
 def test_child_asks_for_a_new_parent(bench: Bench) -> None:
@@ -195,13 +193,13 @@ def test_child_asks_for_a_new_parent(bench: Bench) -> None:
     bench.ask("a")
     bench.report("a", 20 * MIB)
     for number in range(10):
-        assert bench.ask("b", number * MIB) == FromParent("a")
-    assert bench.ask("b", 10 * MIB, avoid=("a",)) != FromParent("a")
+        assert bench.ask("b", number * MIB) == UseParent("a")
+    assert bench.ask("b", 10 * MIB, avoid=("a",)) != UseParent("a")
 
 
 def _gate(bench: Bench) -> None:
     """Let `y/1` bring the content of the holder `x/1` into its zone."""
-    assert bench.ask("y/1", holder="x/1") == FromParent("x/1")
+    assert bench.ask("y/1", holder="x/1") == UseParent("x/1")
     bench.clock.now += 0.1
 
 
@@ -209,9 +207,9 @@ def test_one_gate_for_each_zone(bench: Bench) -> None:
     """One node of each zone copies from another zone. The others wait for it, although other parents are free."""
     _gate(bench)
     bench.report("x/2", SIZE, complete=True)
-    assert [bench.ask("y/2"), bench.ask("z/1"), bench.ask("z/2")] == [KeepWaiting(), FromParent("x/2"), KeepWaiting()]
+    assert [bench.ask("y/2"), bench.ask("z/1"), bench.ask("z/2")] == [KeepWaiting(), UseParent("x/2"), KeepWaiting()]
     bench.report("y/1", MIB)
-    assert bench.ask("y/2") == FromParent("y/1")
+    assert bench.ask("y/2") == UseParent("y/1")
 
 
 @pytest.mark.parametrize("failure", ["ends", "is silent", "stops sending"])
@@ -219,13 +217,13 @@ def test_the_next_gate(bench: Bench, failure: str) -> None:
     """If a gate fails, one other node takes its place."""
     _gate(bench)
     bench.report("y/1", 3 * MIB)
-    assert bench.ask("y/2") == FromParent("y/1")
+    assert bench.ask("y/2") == UseParent("y/1")
     bench.report("y/2", 3 * MIB)
     bench.report("x/2", SIZE, complete=True)
     if failure == "ends":
         bench.end("y/1")
     bench.clock.now += PROGRESS_TTL_S * (failure == "is silent")
-    assert bench.ask("y/2", 3 * MIB) in (FromParent("x/1"), FromParent("x/2"))
+    assert bench.ask("y/2", 3 * MIB) in (UseParent("x/1"), UseParent("x/2"))
     assert bench.ask("y/3", 3 * MIB) == KeepWaiting()
 
 
@@ -236,36 +234,36 @@ def test_a_gate_that_one_node_cannot_reach(bench: Bench) -> None:
     assert bench.ask("y/2", avoid=("y/1",)) == KeepWaiting()
     bench.clock.now += CHAIN_TIMEOUT_S + 0.01
     bench.report("y/1", 2 * MIB)
-    assert bench.ask("y/2", avoid=("y/1",)) == FromParent("x/1")
+    assert bench.ask("y/2", avoid=("y/1",)) == UseParent("x/1")
 
 
 def test_layer_is_already_being_downloaded(bench: Bench) -> None:
     """The root of an image does not download a layer that another node is already downloading."""
-    assert bench.ask("b", root="b") == FromRegistry()
+    assert bench.ask("b", root="b") == UseRegistry()
     assert bench.ask("c", root="c") == KeepWaiting()
     bench.report("b", MIB)
-    assert bench.ask("c", root="c") == FromParent("b")
+    assert bench.ask("c", root="c") == UseParent("b")
 
 
 def test_parent_refuses_a_request(bench: Bench) -> None:
     """If a parent refuses a request, the child waits and asks it again. It does not start another download."""
     bench.ask("a")
     bench.report("a", 1000, size=1000, complete=True)
-    assert bench.ask("b") == FromParent("a")
+    assert bench.ask("b") == UseParent("a")
     assert bench.ask("b", avoid=("a",)) == KeepWaiting()
-    assert bench.ask("b") == FromParent("a")
+    assert bench.ask("b") == UseParent("a")
 
 
 def test_root_fails(bench: Bench) -> None:
     """If the root fails, the node with the most bytes continues the download."""
     bench.ask("lost", root="lost")
     bench.report("lost", 9 * MIB, upstream=True)
-    assert [bench.ask(node, root="lost") for node in ("a", "b")] == [FromParent("lost"), KeepWaiting()]
+    assert [bench.ask(node, root="lost") for node in ("a", "b")] == [UseParent("lost"), KeepWaiting()]
     bench.clock.now += PROGRESS_TTL_S
     bench.report("a", 5 * MIB)
     bench.report("b", 8 * MIB)
-    assert bench.ask("a", 5 * MIB, root="a", avoid=("lost",)) == FromParent("b")
-    assert bench.ask("b", 8 * MIB, root="a", avoid=("lost",)) == FromRegistry()
+    assert bench.ask("a", 5 * MIB, root="a", avoid=("lost",)) == UseParent("b")
+    assert bench.ask("b", 8 * MIB, root="a", avoid=("lost",)) == UseRegistry()
 
 
 def test_the_downloader_forgets_the_registry(bench: Bench) -> None:
@@ -274,7 +272,7 @@ def test_the_downloader_forgets_the_registry(bench: Bench) -> None:
     ask = ParentRequest(DIGEST, "b", 0, "", (), "", 0, 0, registry="registry.example")
     assert bench.coordinator.decide(ask) == KeepWaiting(confirm="a")
     bench.clock.now += PROGRESS_TTL_S
-    assert bench.coordinator.decide(ask) == FromRegistry()
+    assert bench.coordinator.decide(ask) == UseRegistry()
 
 
 def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
@@ -292,7 +290,7 @@ def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
 def test_two_roots_wait_for_each_other(bench: Bench) -> None:
     """If two images share a layer, their roots could wait for each other. So the second root that asks downloads it."""
     assert bench.ask("a", root="b") == KeepWaiting(confirm="b")
-    assert bench.ask("b", root="a") == FromRegistry()
+    assert bench.ask("b", root="a") == UseRegistry()
     assert bench.ask("a", root="b") == KeepWaiting()
 
 
@@ -301,7 +299,7 @@ def test_a_root_waits_for_another(bench: Bench) -> None:
     assert bench.ask("a", root="b") == KeepWaiting(confirm="b")
     assert bench.ask("b", root="c") == KeepWaiting(confirm="c")
     assert bench.ask("x", root="a") == KeepWaiting(confirm="a")
-    assert bench.ask("c", root="a") == FromRegistry()
+    assert bench.ask("c", root="a") == UseRegistry()
 
 
 def test_a_new_root(bench: Bench) -> None:
@@ -323,18 +321,18 @@ def test_downloading_node_sends_no_reports(bench: Bench, offset: int) -> None:
     bench.report("a", offset)
     assert bench.ask("b", offset) == KeepWaiting()
     bench.clock.now += PROGRESS_TTL_S
-    assert bench.ask("b", offset) == FromRegistry()
+    assert bench.ask("b", offset) == UseRegistry()
 
 
 def test_continued_download_waits_for_a_slot(bench: Bench) -> None:
     """A node that continues a download may long wait for a download slot. This is neither a stall nor a pause."""
-    assert bench.ask("a", 5 * MIB) == FromRegistry()
+    assert bench.ask("a", 5 * MIB) == UseRegistry()
     for _ in range(100):
         bench.clock.now += 1
         bench.report("a", 5 * MIB, upstream=True)
     assert bench.ask("b", 5 * MIB) == KeepWaiting()
     bench.report("a", 6 * MIB, upstream=True)
-    assert bench.coordinator.max_gap_s(DIGEST) == 0
+    assert (bench.ask("b"), bench.last.max_gap_ms) == (UseParent("a"), 0)
 
 
 def test_slow_registry(bench: Bench) -> None:
@@ -348,26 +346,26 @@ def test_slow_registry(bench: Bench) -> None:
     bench.clock.now += 20
     bench.report("a", 4 * MIB)
     assert bench.ask("b", 4 * MIB) == KeepWaiting()
-    assert bench.coordinator.max_gap_s(DIGEST) == 2.5
+    assert (bench.ask("b"), bench.last.max_gap_ms) == (UseParent("a"), 2500)
 
 
 def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
     """If the registry refuses two nodes, all nodes ask it themselves, since the credentials may be wrong."""
     for node in ("a", "b"):
-        assert bench.ask(node) == FromRegistry()
+        assert bench.ask(node) == UseRegistry()
         assert bench.ask("c") == KeepWaiting()
         bench.end(node)
-    assert bench.ask("c") == FromRegistry()
-    assert bench.ask("d") == FromRegistry()
+    assert bench.ask("c") == UseRegistry()
+    assert bench.ask("d") == UseRegistry()
 
 
 def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
     """If two pulls end while a layer still waits behind others that arrive, the remaining nodes go on sharing it."""
     for node in ("a", "b"):
-        assert bench.ask(node) == FromRegistry()
+        assert bench.ask(node) == UseRegistry()
         bench.report(node, 0, upstream=True)
         bench.coordinator.report(Report(DIGEST, node, 0, 0, upstream=True, received=MIB, complete=False, ended=True))
-    assert [bench.ask(node) for node in "cd"] == [FromRegistry(), KeepWaiting()]
+    assert [bench.ask(node) for node in "cd"] == [UseRegistry(), KeepWaiting()]
 
 
 def test_waiting_nodes(bench: Bench) -> None:
@@ -384,9 +382,9 @@ def test_waiting_nodes(bench: Bench) -> None:
 
 def test_a_complete_node_without_a_free_slot(bench: Bench) -> None:
     """A node that has the complete content can be a parent, even if it never reported the download."""
-    assert [bench.ask(node, holder="seed") for node in ("a", "b")] == [FromParent("seed"), KeepWaiting()]
+    assert [bench.ask(node, holder="seed") for node in ("a", "b")] == [UseParent("seed"), KeepWaiting()]
     bench.report("a", MIB)
-    assert bench.ask("b", holder="seed") == FromParent("a")
+    assert bench.ask("b", holder="seed") == UseParent("a")
 
 
 @pytest.mark.parametrize("crowd", ["waiting", "silent"])
@@ -430,12 +428,12 @@ def test_invented_layers_make_room_first(bench: Bench) -> None:
     bench.report("a", MIB, upstream=True)
     for number in range(2 * MAX_DIGESTS):
         bench.coordinator.decide(ParentRequest(Digest.of(b"%d" % number), "c", 0, "", (), "", SIZE, 0))
-    assert bench.ask("b") == FromParent("a")
+    assert bench.ask("b") == UseParent("a")
 
 
 def test_ends_of_unknown_downloads_take_no_room(bench: Bench) -> None:
     """Any client of an open mirror can cause such reports."""
-    assert bench.ask("a") == FromRegistry()
+    assert bench.ask("a") == UseRegistry()
     for number in range(MAX_DIGESTS):
         digest = Digest.of(str(number).encode())
         bench.coordinator.report(Report(digest, "c", 0, 0, upstream=False, received=0, complete=False, ended=True))
@@ -462,7 +460,7 @@ def test_invariants(events: list[tuple[str, int, int, int]]) -> None:
     for what, node, number, other in events:
         if what == "ask":
             decision = bench.ask(f"n{node}", number * MIB, root=f"n{other}" if other else "", avoid=(f"n{other}",))
-            if isinstance(decision, FromParent):
+            if isinstance(decision, UseParent):
                 assert bench.coordinator._herds[DIGEST].rows[decision.node].offset > number * MIB
                 assert decision.node not in (f"n{node}", f"n{other}")
         elif what == "report":
@@ -485,7 +483,7 @@ def test_a_node_joins_a_long_download(bench: Bench) -> None:
     bench.report("a", SIZE, upstream=True, complete=True)
     bench.clock.now += 600
     assert bench.coordinator.replace_root(DIGEST, "", "b") == "a"
-    assert bench.ask("c") == FromRegistry()
+    assert bench.ask("c") == UseRegistry()
     assert bench.coordinator.known(DIGEST).root == "c"
 
 
@@ -528,19 +526,19 @@ def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) ->
 def test_a_slow_node_moves_to_the_end(bench: Bench) -> None:
     """Its child takes its place. Then it leaves its parent, and waits until the chain's end has overtaken it."""
     assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1, "d": 1}) == {"b"}
-    assert bench.ask("c", 10 * MIB) == FromParent("a")
+    assert bench.ask("c", 10 * MIB) == UseParent("a")
     report = Report(DIGEST, "b", 10 * MIB, LARGE, False, 0, complete=False, ended=False)
     assert bench.coordinator.parent_to_leave(report) == "a"
     assert bench.ask("b", 10 * MIB) == KeepWaiting()
     assert bench.report("d", 11 * MIB)
-    assert bench.ask("b", 10 * MIB) == FromParent("d")
+    assert bench.ask("b", 10 * MIB) == UseParent("d")
 
 
 @pytest.mark.parametrize(("lead", "leave"), [(0, "x/1"), (500, "")])
 def test_a_gate_gives_way(bench: Bench, lead: int, leave: str) -> None:
     """A parent can't feed both its zone and another one. The zone gate leaves it, unless it is far ahead."""
     bench.report("x/1", (lead + 1) * MIB, size=LARGE)
-    assert [bench.ask("y/1"), bench.ask("x/2")] == [FromParent("x/1")] * 2
+    assert [bench.ask("y/1"), bench.ask("x/2")] == [UseParent("x/1")] * 2
     for second in 1, 2:
         bench.clock.now += 1
         for node, offset in ("x/1", lead + 20 * second), ("x/2", 10 * second), ("y/1", lead + 10 * second):
@@ -568,9 +566,9 @@ def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
 def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[str]) -> None:
     """The node `a` has the children `b` and `c`, and `c` has `d` and `e`. A node that delays others is blamed."""
     _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [FromParent("a")] * 2
+    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a")] * 2
     bench.report("c", MIB)
-    assert [bench.ask("d"), bench.ask("e")] == [FromParent("c")] * 2
+    assert [bench.ask("d"), bench.ask("e")] == [UseParent("c")] * 2
     for number in range(LARGE // MIN_HOP_BYTES):  # too many for a chain
         bench.report(f"y{number}", 0)
     blamed = set()
@@ -590,18 +588,5 @@ def test_depth(bench: Bench) -> None:
     for depth, (parent, child) in enumerate(("ab", "bc", "cd"), 1):
         bench.report(parent, MIB)
         decision = bench.ask(child)
-        assert isinstance(decision, FromParent)
-        assert (decision.node, decision.depth) == (parent, depth)
-
-
-@pytest.mark.parametrize(("nodes", "per_s"), [(500, 250), (3000, 500)])
-def test_thousands_of_nodes_send_messages(nodes: int, per_s: int) -> None:
-    """Nodes send a message every two seconds. If there are thousands, they pause longer, so 500 arrive in a second."""
-    bench, arrived = Bench(), Counter[int]()
-    due = [bench.clock.now + number / 1000 for number in range(nodes)]
-    end = bench.clock.now + 60
-    while due[0] < end:
-        bench.clock.now = due[0]
-        heapq.heapreplace(due, bench.clock.now + max(2.0, bench.coordinator.pause_s()))
-        arrived[int(end - bench.clock.now)] += 1
-    assert sum(arrived[second] for second in range(40)) / 40 == pytest.approx(per_s, rel=0.1)
+        assert isinstance(decision, UseParent)
+        assert (decision.node, bench.last.depth) == (parent, depth)
