@@ -5,7 +5,7 @@ how many bytes each node has. If a node asks where to get the content, the first
 
 1. Another node has more bytes, and capacity for a child: that node becomes the parent.
 2. Another node downloads from the registry: wait.
-3. Another node has more bytes: wait until it has capacity.
+3. Another node has more bytes: wait until it has capacity. Case: `test_one_holder_on_slow_links`.
 4. The image's root will download it later: wait.
 5. Otherwise the node downloads from the registry. If it asks for a manifest or index, it becomes the image's root.
 
@@ -22,17 +22,7 @@ A report can skip steps, since a node may find a source itself, and the coordina
 Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
-A node's children for all digests share its link, and only the node itself knows whether that is full. So a busy parent
-may refuse a child, which then asks again; see `UseParent.may_refuse`.
-
-One node brings large content into its zone: the *zone gate*. While it is alive, the others take parents only there.
-
-These limits give way only if the tree is stuck, and then for one node at a time. If each node that has waited long were
-placed, parents on slow links would get more children than they can feed, and the tree would grow even more slowly.
-
-Nodes form a chain if the content is large enough for their number, and otherwise a tree. A child that can't keep up
-with its parent loses its own children. In a chain it then moves to the end; see `parent_to_leave`.
-
+`_ParentSearch` chooses the parent, as ARCHITECTURE.md describes, and `_HerdTable.judge` finds nodes that delay others.
 The size of the tables is limited, whatever other nodes send. `__init__.py` has the other invariants.
 """
 
@@ -114,9 +104,8 @@ class _NodeProgress:
     def measure(self, now: float, received: int) -> None:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
         since, offset, received_before = self.measured or (now, self.offset, received)
-        is_over = now - since >= settings.SPEED_INTERVAL_S or (
-            self.state is _NodeState.COMPLETE and self.speed is None and now > since
-        )
+        is_only_sample = self.state is _NodeState.COMPLETE and self.speed is None and now > since
+        is_over = now - since >= settings.SPEED_INTERVAL_S or is_only_sample
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
             self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)
@@ -127,11 +116,10 @@ class _NodeProgress:
         """Whether the node is far behind its parent, and gets much less than this share of another node's speed.
 
         That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
-        download does not show that a node is slow.
+        download does not show that a node is slow. That needs real TCP: see the case `slow-links` of `make bench-herd`.
         """
-        if not (self.speed and other.speed) or parent.offset - self.offset < max(
-            settings.MIN_BEHIND_BYTES, settings.MIN_BEHIND_S * self.speed
-        ):
+        behind_bytes = max(settings.MIN_BEHIND_BYTES, settings.MIN_BEHIND_S * (self.speed or 0.0))
+        if not (self.speed and other.speed) or parent.offset - self.offset < behind_bytes:
             return False
         minimum = settings.MIN_SPEED_RATIO * share
         return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
@@ -140,11 +128,11 @@ class _NodeProgress:
         """Whether the node must leave its place in a chain to this sibling.
 
         A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
+        Case: `test_a_chain`. Case: `test_a_gate_gives_way`. Case: `test_a_gate_is_far_ahead`.
         """
         is_near = self.offset - sibling.offset < settings.PROGRESS_TTL_S * (parent.speed or 0.0)
-        return self.verdict is _SpeedVerdict.SLOW or (
-            self.zone != parent.zone and is_near and self.lags(parent, parent)
-        )
+        is_starved_gate = self.zone != parent.zone and is_near and self.lags(parent, parent)
+        return self.verdict is _SpeedVerdict.SLOW or is_starved_gate
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported lately."""
@@ -185,7 +173,7 @@ class _HerdTable:
     started_at: float = 0.0
     start_s: float = inf
     #: When downloads from the registry ended before the node got a byte of any content. If that happens twice, the
-    #: cause may be a wrong credential or a rate limit. Then each node is sent to the registry.
+    #: cause may be a credential or a rate limit, and all nodes go to the registry. Case: `test_all_are_refused`.
     refused_at: list[float] = field(default_factory=list)
     used_at: float = 0.0
 
@@ -196,7 +184,7 @@ class _HerdTable:
 
     @property
     def is_chain(self) -> bool:
-        """Whether the content is so large that a chain of all nodes is faster than a tree."""
+        """Whether the content is so large that a chain of all nodes is faster than a tree. Case: `test_a_chain`."""
         return len(self.rows) * settings.MIN_HOP_BYTES <= self.total
 
     def move(self, node: str, state: _NodeState, now: float, parent: str = "") -> None:
@@ -251,16 +239,15 @@ class _HerdTable:
     def judge(self, row: _NodeProgress, parent: _NodeProgress, siblings: list[_NodeProgress]) -> None:
         """Decide after a node's report whether it delays its children.
 
-        It does if it falls behind its parent, and gets much less than a sibling, or than the parent. It also does if
-        all its children get much less than a sibling, or than their share of its own speed: then it can't send fast
-        enough. That must be so at two reports in a row, since two nodes are not measured at the same time.
-
-        If a slow child's successor is about as slow, the cause is their parent.
+        - It does if it falls behind, and gets much less than its parent. Case: `test_a_slow_gate`.
+        - With a sibling, it does if it or all its children get much less than that. Case: `test_a_slow_sibling`.
+        - It does if all its children get much less than their share of its own speed. Case: `test_a_slow_sender`.
+        - That must be so twice in a row, since nodes are not measured at the same time. Case: `test_wavering_links`.
+        - If a slow child's successor is as slow, the cause is their parent. Case: `test_a_slow_sender_in_a_chain`.
         """
         is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
-        is_behind = (
-            is_outrun if siblings else row.lags(parent, parent, 1 if self.is_chain else 1 / settings.MAX_CHILDREN)
-        )
+        share = 1 if self.is_chain else 1 / settings.MAX_CHILDREN
+        is_behind = is_outrun if siblings else row.lags(parent, parent, share)
         sends_slowly, speed = self.children_lag(row, row, 1 / settings.MAX_CHILDREN), row.speed or 0.0
         if not (is_behind or sends_slowly):
             row.verdict = _SpeedVerdict.KEEPS_UP
@@ -280,12 +267,19 @@ class _HerdTable:
         return gate is not None and gate.is_fresh(now)
 
     def has_more(self, row: _NodeProgress, now: float) -> bool:
-        """Whether a live node has more bytes than this one."""
+        """Whether a live node has more bytes than this one, or its zone's gate gets them from another zone."""
         front = self.rows.get(self.front)
-        return front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S
+        if front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S:
+            return True
+        source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
+        return source is not None and source.zone != row.zone and source.offset > row.offset
 
     def is_overdue(self, row: _NodeProgress, now: float) -> bool:
-        """Whether the node has long waited for a parent, and so have all others of its zone."""
+        """Whether the node has long waited for a parent, and so have all others of its zone.
+
+        Then a busy parent accepts it, also in another zone. Case: `test_a_stuck_zone`. If its own wait were enough,
+        parents on slow links would get more children than they can feed. Case: `test_one_holder_on_slow_links`.
+        """
         since = max(self.zones[row.zone].grew_at, row.since)
         slow_s = min(settings.OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
         return now - since >= max(settings.MIN_OVERDUE_S, slow_s)
@@ -310,7 +304,7 @@ class _ParentSearch:
         return self._best([zone for zone in self._herd.zones.values() if zone is not own])
 
     def _waits_for_gate(self) -> bool:
-        """Whether the node must stay in its zone, since another one brings the content there."""
+        """Whether the node must stay in its zone, since the gate brings the content there. Case: `test_zones`."""
         if not self._zone or self._herd.is_small or (self._is_overdue and not self._keeps_chain):
             return False
         return self._herd.has_gate(self._zone, self._now) and self._herd.zones[self._zone].gate != self._ask.node
@@ -318,7 +312,7 @@ class _ParentSearch:
     def _best(self, zones: list[_Zone]) -> str:
         """Return the possible parent with the most bytes. But a chain forks near its end, to delay the fewest nodes."""
         names = [name for zone in zones for name in islice(self._possible(zone), _MAX_COMPARED)]
-        choose = min if self._herd.is_chain and not self._keeps_chain else max
+        choose = min if self._herd.is_chain and not self._keeps_chain else max  # Case: `test_a_chain_forks`.
         return choose(names, key=lambda name: self._herd.rows[name].offset, default="")
 
     def _possible(self, zone: _Zone) -> Iterator[str]:
@@ -337,14 +331,14 @@ class _ParentSearch:
         if herd.is_small:
             return True
         if self._now - row.refused_at < settings.FORK_DELAY_S and not self._is_overdue:
-            return False
+            return False  # Case: `test_a_busy_parent_is_left_alone`.
         if row.verdict is _SpeedVerdict.SLOW and (self._keeps_chain or self._waited_s < settings.CHAIN_TIMEOUT_S):
-            return False
+            return False  # Case: `test_a_slow_gate`.
         if self._keeps_chain:
             return herd.is_end(row, self._zone, self._now)
         if self._stalled_s >= settings.FORK_DELAY_S or not herd.feeds(row, self._zone):
             return True
-        # If a root with a slow link had two children, all nodes would get only half of that speed.
+        # A root's second child could halve the speed of all nodes. Case: `test_a_root_with_a_thin_link`.
         return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.state is not _NodeState.DOWNLOADING
 
 
@@ -375,8 +369,7 @@ class Coordinator:
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
 
-        If it must wait, call this again after `report` has returned True, or after `ROOT_CHECK_INTERVAL_S` at the
-        latest.
+        If it must wait, call this again when `report` returns True, or after `ROOT_CHECK_INTERVAL_S` at the latest.
         """
         now = self._clock()
         herd = self._use(ask.herd, now)
@@ -388,7 +381,7 @@ class Coordinator:
         own.root = ask.root
         if own.state is _NodeState.ASSIGNED:  # the parent has sent no byte
             herd.rows[own.parent].refused_at = now
-        elif own.parent == herd.zones[own.zone].gate:  # the gate has stopped sending
+        elif own.parent == herd.zones[own.zone].gate:  # The gate has stopped sending. Case: `test_a_slow_gate`.
             herd.zones[own.zone].gate = ""
         herd.move(ask.node, _NodeState.WAITING, now)
         if parent := _ParentSearch(herd, ask, now).find():
@@ -401,7 +394,7 @@ class Coordinator:
             return self._grant(herd, ask, now)
         if herd.downloader(now) or herd.has_more(herd.rows[ask.node], now):
             return KeepWaiting()
-        # A mirror that has restarted reports its downloads without their registry.
+        # A mirror that has restarted reports its downloads without their registry. Case: `test_a_forgotten_root`.
         expected = self._herds.get(ask.digest, herd).downloader(now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
@@ -410,9 +403,10 @@ class Coordinator:
     def _adopt(self, herd: _HerdTable, ask: ParentRequest, parent: str, now: float) -> UseParent:
         """Record a new child.
 
+        Only a parent knows whether its link is full, so it may refuse. Case: `test_one_holder_on_slow_links`.
         Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
         sends no more than it receives. And if no other node could be the parent, waiting would be useless.
-        The first child in another zone counts separately, since that whole zone waits for it.
+        The first child in another zone counts separately, since that zone waits. Case: `test_many_held_layers`.
         """
         child, row = herd.rows[ask.node], herd.rows[parent]
         zone, is_overdue = herd.zones[child.zone], herd.is_overdue(child, now)
@@ -432,7 +426,7 @@ class Coordinator:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
 
         If the asking node has any bytes, it has caught up, because `decide` has found no live node with more. Roots
-        wait for each other if their images share a layer, perhaps in a circle of several.
+        wait for each other if their images share a layer, perhaps in a circle. Case: `test_images_with_the_same_base`.
         """
         for _ in range(_MAX_COMPARED):
             row = herd.rows.get(root)
@@ -452,7 +446,7 @@ class Coordinator:
         herd.confirmed, herd.confirmed_until = root, now + settings.ROOT_CHECK_INTERVAL_S
 
     def departed(self, digest: Digest, node: str) -> None:
-        """Forget that a node has all the content, since it is no member any more.
+        """Forget a complete node that is no member any more. Case: `test_the_zone_gate_is_lost_after_its_pull`.
 
         A running download keeps its lease: containerd goes on, and the mirror may be restarting.
         """

@@ -77,6 +77,7 @@ class Herd:
             return None
         pull = self._roots.pull_of(digest, query.key.registry)
         # A remote snapshotter may get the layers itself. So only a request for a layer can make this node a root.
+        # Case: `test_nobody_waits_for_a_remote_snapshotter`.
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None
         return Share(self._sharing, query, digest, pull)

@@ -35,6 +35,7 @@ class GrowingSource:
         """See `Source`. The store is asked before, so without a growing file the coordinator is wrong, and hears so.
 
         It would otherwise name this node for some seconds after the image was removed, and a whole zone could wait.
+        Case: `test_the_zone_gate_is_lost_after_its_pull`.
         """
         digest = query.key.reference
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):

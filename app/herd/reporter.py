@@ -121,7 +121,7 @@ class Reporter:
             self._report(digest, ReportedDownload(registry), 0, 0, ended=True)
 
     def resume(self, may_serve: Callable[[Digest], bool]) -> None:
-        """Follow the downloads that started before this process, because other nodes may wait for them."""
+        """Follow the downloads that started before this process. Case: `test_the_mirror_of_the_root_restarts`."""
         for digest in filter(may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
                 self._resuming_until = self._clock() + settings.PROGRESS_TTL_S
@@ -218,7 +218,7 @@ class Reporter:
         size, grew_at = -1, 0.0
         while self._store.problem is None and not file.abandoned:
             offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
-            # The next node of a chain waits to hear of the first bytes, and of the first ones after a pause.
+            # The next node of a chain awaits the first bytes, also those after a pause. Case: `test_a_short_chain`.
             is_awaited = not is_small and (not reported or now - grew_at >= download.interval_s)
             is_urgent = is_awaited and offset > reported
             if offset > size:

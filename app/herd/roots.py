@@ -59,11 +59,11 @@ class Roots:
         return self._is_active(pull) and not (self._of(pull).is_handed_over or pull.parts[digest].is_skipped)
 
     def given_up(self, pull: Pull | None) -> None:
-        """Record that a download was given up, and so was probably its whole pull."""
+        """Record that a download was given up, and so was probably its whole pull. Case: `test_all_are_refused`."""
         self._of(pull).given_up_at = self._clock()
 
     def owes(self, node: str, besides: Pull | None) -> bool:
-        """Return whether `node` is the root of an image that containerd is pulling, other than this one."""
+        """Return whether `node` is the root of another running pull. Case: `test_a_root_needs_a_slot`."""
         return any(self.root(pull) == node for pull in self.unfinished(besides))
 
     def unfinished(self, besides: Pull | None) -> list[Pull]:
@@ -76,7 +76,7 @@ class Roots:
     def must_hand_over(self, pull: Pull | None) -> bool:
         """Return whether another root must replace this node.
 
-        Without this rule, the deadline sends all children to the registry, each for its own copy (case `root-slow`).
+        Otherwise the deadline sends each child to the registry for its own copy. Case: `test_a_root_is_replaced`.
         Only an image's first root is replaced, so that slow nodes don't replace each other again and again.
         """
         return pull is not None and pull.is_slow and self._of(pull).is_first

@@ -126,7 +126,7 @@ class CoordinatorServer:
         return decision
 
     def _wait(self, herd: Digest, zone: str, timeout_s: float) -> None:
-        """Wait in the herd's queue until `_wake_next` wakes this request, or the timeout is over."""
+        """Wait in the herd's queue until `_wake_next` is called, or the time is over. Case: `test_quick_hops`."""
         turn = Event()
         lines = self._waiting.setdefault(herd, {})
         line = lines.setdefault(zone, deque())
@@ -148,6 +148,7 @@ class CoordinatorServer:
 
         The root's containerd goes on while its mirror restarts or pauses. So a mirror that does not respond gets
         `PROGRESS_TTL_S` to come back. After a restart, it responds under a new member name.
+        Case: `test_the_mirror_of_the_root_restarts`.
         """
         sharers, wants = self._sharers, RootCheck(ask.digest, registry=ask.registry)
         old = sharers.member(root)  # a new process may not know it; its name is the node's name with a suffix

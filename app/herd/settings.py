@@ -6,8 +6,9 @@ from app.source import PIECE_BYTES
 
 #: If no download of a node grows for this long, it probably can't reach the registry, and others stop waiting for it.
 #: containerd writes 1 MiB at once: with an uplink of 2 Mbit/s, three large downloads show nothing for 13 s.
+#: Case: `test_the_root_loses_the_registry`.
 NODE_STALL_TIMEOUT_S = 15.0
-#: Others stop waiting for a small download, such as a config, if no download of its node grows for this long.
+#: Others stop waiting for a small download if its node gets no byte for this long. Case: `test_a_config_hangs`.
 SMALL_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 DOWNLOAD_STALL_TIMEOUT_S = 60.0
@@ -44,13 +45,13 @@ MIN_HOP_BYTES = 4 * PIECE_BYTES
 #: A chain forks if no waiting node has got bytes for this long. That is enough to notice a dead node, and to hear that
 #: the chain's end has overtaken a node that waits for it.
 CHAIN_TIMEOUT_S = PROGRESS_TTL_S + CHILD_REPORT_INTERVAL_S
-#: Up to this many nodes also avoid second children for smaller content, since the hops of several layers overlap.
+#: Up to this many nodes also form a chain for smaller layers, whose hops overlap. Case: `test_a_short_chain`.
 MAX_SHORT_CHAIN = 8
 #: In a tree, a node waits this long for a better parent than one that has a child already, or has just refused one.
 FORK_DELAY_S = 0.4
 #: A node is *overdue* if it has waited for this long, and meanwhile no node of its zone has begun to get bytes.
 MIN_OVERDUE_S = 2.0
-#: On slow links, a node is overdue only after this multiple of the shortest time that any node needed for first bytes.
+#: No node is overdue before this multiple of the herd's shortest wait for first bytes. Case: `test_a_slow_zone`.
 OVERDUE_FACTOR = 3.0
 #: A root that has agreed to download something is asked again after this long.
 ROOT_CHECK_INTERVAL_S = 1.0
@@ -79,9 +80,9 @@ COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. A frozen root must not make the coordinator look dead.
 ROOT_CHECK_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
 #: A request that may be held uses no connection that was idle for longer. If the coordinator's machine has crashed,
-#: a new connection fails quickly, but a request on an old one waits for the whole hold.
+#: a new connection fails quickly, but an old one only after the whole hold. Case: `test_dead_coordinators`.
 MAX_IDLE_BEFORE_HOLD_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
-#: A node that has reached no coordinator asks none for this long.
+#: A node that has reached no coordinator asks none for this long. Case: `test_an_isolated_host`.
 ISOLATION_TTL_S = 30.0

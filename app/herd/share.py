@@ -128,8 +128,8 @@ class Share:
         """Record that containerd downloads content that another node should have sent. `lost` is out of reach.
 
         A root that has not even got the manifest or the config is probably busy with another image, so it is replaced.
-        Otherwise each waiting node would download the layers too (case `root-occupied`). If there was a parent, the
-        root has done its part.
+        Otherwise each waiting node would download the layers too (case `root-occupied` of `make bench-herd`).
+        If there was a parent, the root has done its part.
         """
         root = self._roots.root(self.pull)
         if lost and lost == root:

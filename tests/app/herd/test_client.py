@@ -3,9 +3,8 @@
 import pytest
 
 from app.herd.messages import AskAgain, ParentRequest, UseRegistry
-from app.herd.settings import MAX_COORDINATORS_TRIED
 from app.oci.key import Digest
-from tests.app.herd.network import DIGEST, NAMES, Network, ask
+from tests.app.herd.network import NAMES, Network, ask
 from tests.fake_clock import FakeClock
 
 
@@ -53,15 +52,6 @@ def test_a_suspected_coordinator_is_not_asked_again() -> None:
         network.sent.clear()
         it.send(ask(own))
         assert ((dead, "ParentRequest") in network.sent) is not is_suspected
-
-
-def test_no_coordinator_responds() -> None:
-    """If no coordinator responds, the next requests go to the registry without waiting."""
-    network = Network(*"abcdefgh")
-    network.down = set("abcdefgh")
-    last = network.nodes["a"].sharers.coordinators(DIGEST)[-1].name
-    assert [network.nodes[last].send(ask(last)) for _ in range(5)] == [None] * 5
-    assert len(network.sent) == MAX_COORDINATORS_TRIED
 
 
 def test_coordinators_share_the_work() -> None:

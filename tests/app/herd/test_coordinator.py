@@ -17,11 +17,9 @@ from app.herd.coordinator import (
 from app.herd.messages import ParentRequest, Report, UseParent, UseRegistry
 from app.herd.settings import (
     CHAIN_TIMEOUT_S,
-    FORK_DELAY_S,
     MAX_CHILDREN,
     MAX_OVERDUE_CHILDREN,
     MAX_SHORT_CHAIN,
-    MIN_HOP_BYTES,
     MIN_OVERDUE_S,
     PROGRESS_TTL_S,
     ROOT_CHECK_INTERVAL_S,
@@ -96,21 +94,6 @@ def test_small_content(bench: Bench) -> None:
     assert [bench.ask(f"n{number}") for number in range(20)] == [UseParent("a")] * 20
 
 
-@pytest.mark.parametrize(("size", "timeout_s", "fork"), [(10 * MIB, FORK_DELAY_S, "a"), (LARGE, CHAIN_TIMEOUT_S, "b")])
-def test_a_chain(bench: Bench, size: int, timeout_s: float, fork: str) -> None:
-    """Few nodes form a chain. It forks if its end gets no bytes, but for large content late, and near the end."""
-    bench.ask("a")
-    bench.report("a", 9 * MIB, size=size)
-    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a"), KeepWaiting()]
-    bench.report("b", MIB, size=size)
-    assert [bench.ask("c"), bench.ask("d")] == [UseParent("b"), KeepWaiting()]
-    for expected in KeepWaiting(), UseParent(fork):
-        bench.clock.now += 0.6 * timeout_s
-        for node, offset in ("a", 9 * MIB), ("b", MIB), ("c", 0):
-            bench.report(node, offset, size=size)
-        assert bench.ask("d") == expected
-
-
 def _crowd(bench: Bench) -> None:
     """Let too many nodes for a chain wait. The node `a` copies from the root, and has no child yet."""
     for node in ("root", *(f"x{number}" for number in range(MAX_SHORT_CHAIN))):
@@ -131,19 +114,6 @@ def test_limited_number_of_children(bench: Bench) -> None:
     assert [bench.ask(f"n{MAX_CHILDREN}"), bench.ask("x0")] == [UseParent("n0")] * 2
 
 
-@pytest.mark.parametrize("is_growing", [True, False])
-def test_a_long_wait(bench: Bench, is_growing: bool) -> None:
-    """A parent gets more children only if the tree has stopped growing, and then one at a time."""
-    _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a")] * MAX_CHILDREN
-    others = ("root", "b")
-    assert {bench.ask(node, avoid=others) for node in "def"} == {KeepWaiting()}
-    bench.clock.now += MIN_OVERDUE_S / 2
-    bench.report("b", MIB * is_growing)
-    bench.clock.now += MIN_OVERDUE_S / 2 + 0.01
-    assert [bench.ask(node, avoid=others) for node in "def"].count(UseParent("a")) == (not is_growing)
-
-
 def test_a_busy_parent(bench: Bench) -> None:
     """A parent may refuse its second child. It then gets no other one for a while, until a node is overdue."""
     _crowd(bench)
@@ -154,15 +124,6 @@ def test_a_busy_parent(bench: Bench) -> None:
         assert bench.may_refuse("c", avoid=("root",)) == ("a", True)
     bench.clock.now += 0.1
     assert bench.may_refuse("c", avoid=("root",)) == ("a", False)
-
-
-def test_a_busy_holder(bench: Bench) -> None:
-    """A node with the complete content may refuse even its first child, but only if another node has bytes too."""
-    bench.report("a", SIZE, complete=True)
-    assert bench.may_refuse("b") == ("a", False)
-    bench.report("b", SIZE, complete=True)
-    assert bench.may_refuse("c") == ("a", True)
-    assert bench.may_refuse("c") == ("b", True)
 
 
 def test_all_holders_are_busy(bench: Bench) -> None:
@@ -245,6 +206,17 @@ def test_layer_is_already_being_downloaded(bench: Bench) -> None:
     assert bench.ask("c", root="c") == UseParent("b")
 
 
+def test_a_node_has_one_source(bench: Bench) -> None:
+    """A child that goes to the registry frees its place. Nobody waits for a downloader that has become a child."""
+    bench.report("a", 9 * MIB)
+    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a"), KeepWaiting()]
+    bench.report("b", 0, upstream=True)
+    assert bench.ask("c") == UseParent("a")
+    bench.end("c")
+    assert bench.ask("b") == UseParent("a")
+    assert bench.ask("a", 9 * MIB) == UseRegistry()
+
+
 def test_parent_refuses_a_request(bench: Bench) -> None:
     """If a parent refuses a request, the child waits and asks it again. It does not start another download."""
     bench.ask("a")
@@ -264,15 +236,6 @@ def test_root_fails(bench: Bench) -> None:
     bench.report("b", 8 * MIB)
     assert bench.ask("a", 5 * MIB, root="a", avoid=("lost",)) == UseParent("b")
     assert bench.ask("b", 8 * MIB, root="a", avoid=("lost",)) == UseRegistry()
-
-
-def test_the_downloader_forgets_the_registry(bench: Bench) -> None:
-    """If the mirror of the downloading node restarts, the others wait for that node as long as it sends reports."""
-    bench.coordinator.report(Report(DIGEST, "a", MIB, SIZE, upstream=True, received=0, complete=False, ended=False))
-    ask = ParentRequest(DIGEST, "b", 0, "", (), "", 0, 0, registry="registry.example")
-    assert bench.coordinator.decide(ask) == KeepWaiting(confirm="a")
-    bench.clock.now += PROGRESS_TTL_S
-    assert bench.coordinator.decide(ask) == UseRegistry()
 
 
 def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
@@ -347,16 +310,6 @@ def test_slow_registry(bench: Bench) -> None:
     bench.report("a", 4 * MIB)
     assert bench.ask("b", 4 * MIB) == KeepWaiting()
     assert (bench.ask("b"), bench.last.max_gap_ms) == (UseParent("a"), 2500)
-
-
-def test_two_refusals_send_all_to_the_registry(bench: Bench) -> None:
-    """If the registry refuses two nodes, all nodes ask it themselves, since the credentials may be wrong."""
-    for node in ("a", "b"):
-        assert bench.ask(node) == UseRegistry()
-        assert bench.ask("c") == KeepWaiting()
-        bench.end(node)
-    assert bench.ask("c") == UseRegistry()
-    assert bench.ask("d") == UseRegistry()
 
 
 def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
@@ -507,79 +460,10 @@ def _slow_nodes(bench: Bench, speeds: dict[str, int], link_speed: int = 0) -> se
     return slow - {""}
 
 
-@pytest.mark.parametrize(
-    ("speeds", "slow"),
-    [
-        ((20, 1, 1, 1), ["b"]),
-        ((20, 20, 1, 1), ["c"]),
-        ((20, 20, 20, 1), []),
-        ((20, 16, 16, 16), []),
-        ((1, 1, 1, 1), []),
-        ((20, 11, 11, 11), ["b"]),
-    ],
-)
-def test_a_slow_child(bench: Bench, speeds: tuple[int, ...], slow: list[str]) -> None:
-    """A node that is much slower than its parent loses its children. The nodes behind it are not blamed."""
-    assert _slow_nodes(bench, dict(zip("abcd", speeds, strict=True))) == set(slow)
-
-
-def test_a_slow_node_moves_to_the_end(bench: Bench) -> None:
-    """Its child takes its place. Then it leaves its parent, and waits until the chain's end has overtaken it."""
-    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1, "d": 1}) == {"b"}
-    assert bench.ask("c", 10 * MIB) == UseParent("a")
-    report = Report(DIGEST, "b", 10 * MIB, LARGE, False, 0, complete=False, ended=False)
-    assert bench.coordinator.parent_to_leave(report) == "a"
-    assert bench.ask("b", 10 * MIB) == KeepWaiting()
-    assert bench.report("d", 11 * MIB)
-    assert bench.ask("b", 10 * MIB) == UseParent("d")
-
-
-@pytest.mark.parametrize(("lead", "leave"), [(0, "x/1"), (500, "")])
-def test_a_gate_gives_way(bench: Bench, lead: int, leave: str) -> None:
-    """A parent can't feed both its zone and another one. The zone gate leaves it, unless it is far ahead."""
-    bench.report("x/1", (lead + 1) * MIB, size=LARGE)
-    assert [bench.ask("y/1"), bench.ask("x/2")] == [UseParent("x/1")] * 2
-    for second in 1, 2:
-        bench.clock.now += 1
-        for node, offset in ("x/1", lead + 20 * second), ("x/2", 10 * second), ("y/1", lead + 10 * second):
-            bench.report(node, offset * MIB, size=LARGE)
-    report = Report(DIGEST, "y/1", (lead + 20) * MIB, LARGE, False, 0, complete=False, ended=False)
-    assert bench.coordinator.parent_to_leave(report) == leave
-
-
-def test_one_slow_download_of_a_fast_child(bench: Bench) -> None:
+@pytest.mark.parametrize(("link_speed", "slow"), [(20, set()), (1, {"b"})])
+def test_one_slow_download_of_a_fast_child(bench: Bench, link_speed: int, slow: set[str]) -> None:
     """A node keeps its children if one download is slow only because its other downloads use up its link."""
-    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, link_speed=20) == set()
-
-
-@pytest.mark.parametrize(
-    ("speeds", "slow"),
-    [
-        pytest.param((40, 20, 20, 20, 20), set(), id="half the speed"),
-        pytest.param((40, 26, 13, 13, 13), {"c"}, id="slower than its sibling"),
-        pytest.param((40, 20, 20, 20, 2), set(), id="a slow leaf"),
-        pytest.param((40, 4, 4, 4, 4), {"a"}, id="sends slowly"),
-        pytest.param((40, 20, 18, 9, 9), {"c"}, id="keeps up, but can't feed two children"),
-        pytest.param((40, 4, 36, 20, 20), set(), id="its sibling is a slow leaf"),
-    ],
-)
-def test_slow_nodes_in_a_tree(bench: Bench, speeds: tuple[int, ...], slow: set[str]) -> None:
-    """The node `a` has the children `b` and `c`, and `c` has `d` and `e`. A node that delays others is blamed."""
-    _crowd(bench)
-    assert [bench.ask("b"), bench.ask("c")] == [UseParent("a")] * 2
-    bench.report("c", MIB)
-    assert [bench.ask("d"), bench.ask("e")] == [UseParent("c")] * 2
-    for number in range(LARGE // MIN_HOP_BYTES):  # too many for a chain
-        bench.report(f"y{number}", 0)
-    blamed = set()
-    for second in range(1, 5):
-        bench.clock.now += 1
-        for node, speed in zip(("root", *"abcde"), (speeds[0], *speeds), strict=True):
-            offset = (9 + second * speed) * MIB
-            report = Report(DIGEST, node, offset, LARGE, node == "root", offset, complete=False, ended=False)
-            bench.coordinator.report(report)
-            blamed.add(bench.coordinator.parent_to_leave(report))
-    assert blamed - {""} == slow
+    assert _slow_nodes(bench, {"a": 20, "b": 1, "c": 1}, link_speed) == slow
 
 
 def test_depth(bench: Bench) -> None:
