@@ -112,6 +112,7 @@ class Bodies:
             return SplicedBody(fetch, self)
         if size <= VERIFIED_BYTES:
             # Bytes from a parent go to containerd at once, because children of this node may wait for them.
+            # Case: `test_a_small_layer_in_a_chain`.
             is_buffered = not fetch.is_shared and self.blobs.take(size)
             return self._buffered(fetch) if is_buffered else CopiedBody(_hashed(fetch))
         if self.recent.may_be_corrupt(digest):

@@ -258,7 +258,7 @@ class Fetch:
             return
         self._share.end_wait(None)
         if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
-            self._share.copies(source.name)
+            self._share.copies(source.name)  # Case: `test_children_of_a_holder`.
 
     def _accept(self, source: Candidate, member: Member, head: ResponseHead) -> Descriptor:
         """Return the descriptor that the response must match. Raises `PeerError`.
@@ -487,6 +487,7 @@ class Fetch:
     @property
     def needs_slot(self) -> bool:
         """A pull that has long got no byte needs it too: all slots may wait for layers that the root gets last."""
+        # Case: `test_all_slots_wait_for_minutes`.
         is_starved = self.idle_s > settings.IDLE_PULL_TIMEOUT_S - settings.SLOT_TIMEOUT_S
         return self.query.client.shares_slots and self._share is not None and (is_starved or self._share.needs_slot)
 

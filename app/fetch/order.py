@@ -38,11 +38,16 @@ def rank_of(part: Part, pull: Pull, others: Sequence[Pull], ingests: Collection[
         return Rank.DUE
     if not queued.issuperset(layers) and now < pull.layers_at + settings.QUEUE_TIMEOUT_S:
         return Rank.UNKNOWN
-    waits = [not (each.has_had_turn or each.is_complete) for each in layers[: layers.index(part)]]
+    return _rank_by_place(layers.index(part), layers, is_alone=not others)
+
+
+def _rank_by_place(place: int, layers: Sequence[Part], *, is_alone: bool) -> Rank:
+    """A layer is early if one far before it still waits, and very early if many do. Case: `test_first_layers_last`."""
+    waiting = [number for number, each in enumerate(layers[:place]) if not (each.has_had_turn or each.is_complete)]
     max_ahead = min(settings.MAX_LAYERS_AHEAD, len(layers) // 2)
-    if sum(waits) > max_ahead and not others:  # for other pulls, the layer may have to free its slot twice
+    if len(waiting) > max_ahead and is_alone:  # for other pulls, the layer may have to free its slot twice
         return Rank.VERY_EARLY
-    return Rank.EARLY if any(waits[:-max_ahead]) else Rank.DUE
+    return Rank.EARLY if waiting and place - waiting[0] > max_ahead else Rank.DUE
 
 
 def _is_ordered(layers: Sequence[Part], pull: Pull, others: Sequence[Pull]) -> bool:

@@ -41,7 +41,7 @@ class Plan:
 
     def step(self, event: PlanEvent) -> None:
         """Set the next `action`."""
-        is_deferred = isinstance(self.action, steps.Pause) and self.rounds.stage is RoundStage.SEARCH
+        is_deferred = isinstance(self.action, steps.Pause) and self.rounds.stage is RoundStage.SEARCH  # by `_begin`
         self.action = self._begin() if is_deferred else self._react(event) or self._next_action()
         self._acted_at = self._context.now
         if isinstance(self.action, steps.Open | steps.SendEmpty | steps.Leave):

@@ -4,7 +4,7 @@ This module does no I/O: callers pass the responses and the time.
 
 - The first `width` candidates are asked at once. Until a peer reports that it has the content (a *hit*), the next
   `width` are asked as well: after each `resolve_timeout_s`, or as soon as all others have responded. More candidates
-  are added `retries` times at most.
+  are added `retries` times at most. Case: `test_frozen_candidates`.
 - The timeout only adds candidates. A late hit wins, too, since a slow peer may just be busy.
 - The search ends without a winner when all peers have responded without a hit, and at `deadline_s` in any case.
 - For a digest, the first hit wins. For a tag, hits can have different digests. So all hits of the first
@@ -18,9 +18,6 @@ from math import inf
 from app.fetch.settings import HOLDER_TIMEOUT_S
 from app.peers.probe import Answer, Full, Hit, Miss, ProbeFailure
 from gossip.membership import Member
-
-#: The responses of peers that may have the content, the likeliest first. `None` stands for no response yet.
-_LIKELY = (Hit, type(None), Full, ProbeFailure)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +36,7 @@ class Won:
 
     winner: Member
     hit: Hit
-    others: tuple[Member, ...]  # may have the content too, the likeliest first
+    others: tuple[Member, ...]  # may have the content too
     conflict: bool  # whether some peers have another digest for the tag
 
 
@@ -110,5 +107,5 @@ class Race:
         conflicting = {name for name, hit in hits.items() if hit.descriptor.digest != hits[best].descriptor.digest}
         winner = next(member for member in self._order if member.name == best)
         rest = [member for member in self._order if member.name not in {best, *conflicting}]
-        others = [member for kind in _LIKELY for member in rest if isinstance(self._answers.get(member.name), kind)]
+        others = [member for member in rest if not isinstance(self._answers.get(member.name), Miss)]
         return Won(winner, hits[best], tuple(others), bool(conflicting))

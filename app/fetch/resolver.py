@@ -90,11 +90,11 @@ class Resolver:
         health, ranked = self.peers.health, self._candidates(query.key, known, last)
         is_whole = query.start == 0 and isinstance(query.key.reference, Digest)
         if is_whole and len(ranked) == 1 and zone(ranked[0]) == self.zone:
-            return Searched(ranked), None
+            return Searched(ranked), None  # Case: `test_a_single_candidate`.
         asked = [
             each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.UNRESPONSIVE
         ]
-        skipped = [each for each in ranked if each not in asked]
+        skipped = [each for each in ranked if each not in asked]  # Case: `test_holders_behind_a_firewall`.
         began, verdict = self.clock(), self._race(query, asked)
         if isinstance(verdict, Lost):
             failed = [(member, _failure_in(answer)) for member, answer in verdict.rest]
@@ -136,7 +136,7 @@ class Resolver:
         """Return the candidates in their order. After a long pause, the gossip may still count `last` as failed."""
         matching = self.directory.sample(key.fingerprint, MAX_RANKED)
         if not matching and last is not None and not self.directory.has_filter(last):
-            matching = [last]
+            matching = [last]  # Case: `test_the_only_holder_fails_in_an_outage`.
         return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
 
     def _race(self, query: Query, order: Sequence[Member]) -> Won | Lost:

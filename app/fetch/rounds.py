@@ -3,14 +3,15 @@
 The holders stand in a queue, and each has one turn in a round. One that fails goes to the end of the queue, or drops
 out. A holder that is due always comes first. When none is, the round goes through its stages:
 
-       ┌────────── a source fails ─────────┐
-       ▼                                   │
-    SEARCH ──► WAIT (`wait.py`) ──► PAUSE ─┴─► the next round; or the registry, if the queue is empty
+    SEARCH ──► WAIT (`wait.py`) ──► PAUSE or IN_LINE ──► the registry, if the queue is empty
+       ▲        ▲                     │
+       │        └── the next round ───┘
+       └── from any stage: a source fails, or the last holder drops out
 """
 
 from collections import Counter
 from collections.abc import Collection
-from enum import IntEnum, auto
+from enum import Enum, auto
 from math import inf
 from random import Random
 
@@ -23,12 +24,13 @@ from app.source import SMALL_BYTES
 from gossip.membership import Member
 
 
-class RoundStage(IntEnum):
+class RoundStage(Enum):
     """What a request does when no holder is due."""
 
     SEARCH = auto()
     WAIT = auto()
     PAUSE = auto()
+    IN_LINE = auto()  # like `PAUSE`, but the coordinator still looks for a parent
 
 
 class HolderRounds:
@@ -38,7 +40,7 @@ class HolderRounds:
         self, request: ContentRequest, context: FetchContext, health: PeerHealth, excluded: Collection[str]
     ) -> None:
         self._request, self._context, self._health = request, context, health
-        self._pending = set(RoundStage)  # it always has `PAUSE`
+        self.stage = RoundStage.SEARCH
         #: The source whose body is open: a parent, or a holder of the queue.
         self.source: Candidate | None = None
         #: A holder is in only one of `queue`, `_far` and `dropped`, and never leaves `dropped`.
@@ -49,15 +51,9 @@ class HolderRounds:
         self.fallback_reason = FallbackReason.PEERS_FAILED if excluded else None
         self._breaks: Counter[str] = Counter()
         self._stalled_since = inf  # from when on the request has waited for its holders in vain
-        self._round_at = context.now
-        self._pause_s = 0.0  # the longest pause before this round; 0 in the first one
-        #: Whether the last wait has ended with a coordinator that still looks for a parent. Then busy holders may
-        #: refuse: if all nodes that have waited forced them, a holder on a slow link could feed none of them.
-        self._is_in_line = False
-
-    @property
-    def stage(self) -> RoundStage:
-        return min(self._pending)
+        #: Whether a busy holder must accept the request: after a round, unless a coordinator still looks for a parent.
+        #: If all nodes in line forced it, a slow link could feed none of them. Case: `test_hosts_wait_in_line`.
+        self._is_forced = False
 
     @property
     def known(self) -> list[str]:
@@ -70,6 +66,7 @@ class HolderRounds:
     @property
     def named_holder(self) -> Candidate | None:
         """The holder to name to the coordinator, so that it does not send this node to the registry."""
+        # Case: `test_hosts_wait_in_line`. Case: `test_a_parent_replaces_a_frozen_holder`.
         busy = (each for each in self.queue if each.failure is SourceFailure.BUSY)
         slow = (each for each in self.queue if each.failure is SourceFailure.SLOW)
         return next(iter((*busy, *self._far, *slow)), None) if self._context.total else None
@@ -88,8 +85,8 @@ class HolderRounds:
                 holder.is_due = False
                 return Copy() if holder is self.source else self.open(holder)
             self._drop(holder)
-        if len(self.known) >= settings.MAX_HOLDERS:
-            self._pending.discard(RoundStage.SEARCH)
+        if self.stage is RoundStage.SEARCH and len(self.known) >= settings.MAX_HOLDERS:
+            self.stage = RoundStage.WAIT
         if self.stage is not RoundStage.SEARCH:
             for holder in [each for each in self.queue if not self._check_holder(each)]:
                 self._drop(holder)
@@ -97,45 +94,42 @@ class HolderRounds:
 
     def next_round(self, rng: Random) -> Copy | Pause | None:
         """Begin the next round. The pauses are random, so that many nodes don't ask a busy holder at the same time."""
-        is_quick = self._context.now - self._round_at < self._pause_s + settings.MIN_ROUND_DELAY_S
-        self._pause_s = min(max(2 * self._pause_s * is_quick, settings.MIN_ROUND_DELAY_S), settings.MAX_ROUND_DELAY_S)
-        self._round_at = self._context.now
-        self._pending.add(RoundStage.WAIT)
-        if self.is_delivering:
+        self._is_forced, self.stage = self.stage is not RoundStage.IN_LINE, RoundStage.WAIT
+        if self.is_delivering:  # Case: `test_only_a_slow_holder_delivers`.
             return Copy()
         for holder in self.queue:
             holder.is_due = True
-        return None if self.source is not None else Pause(rng.uniform(0.0, self._pause_s))
+        return None if self.source is not None else Pause(rng.uniform(0.0, settings.MAX_ROUND_DELAY_S))
 
     def open(self, source: Candidate) -> Open:
         """The time limit is short while another holder may deliver. Otherwise it grows with the time spent in vain."""
         if source.parent is not None:
             return Open(source, 2 * settings.HOLDER_TIMEOUT_S, is_forced=not source.parent.may_refuse)
         others = [each.failure for each in self.queue if each is not source]
-        is_forced = self._pause_s > 0 and not self._is_in_line
-        if None in others or SourceFailure.BUSY in others:
-            return Open(source, settings.HOLDER_TIMEOUT_S, is_forced)
+        if None in others or SourceFailure.BUSY in others:  # Case: `test_holders_freeze`.
+            return Open(source, settings.HOLDER_TIMEOUT_S, self._is_forced)
         waited_s = max(0.0, self._context.now - self._stalled_since)
+        # The only holder may lack CPU time, which the model has no limit for: `holder-cpu-50m` of `bench.slowdown`.
         min_s = settings.HOLDER_TIMEOUT_S if self._request.is_lookup or others else 2 * settings.HOLDER_TIMEOUT_S
         limit_s = max(min_s, min(waited_s, settings.LAST_HOLDER_TIMEOUT_S - waited_s))
         is_awaited = self._health.is_delivering(source.name) or self._context.registry_has_failed
-        return Open(source, limit_s, is_forced, is_awaited)
+        return Open(source, limit_s, self._is_forced, is_awaited)  # Case: `test_a_congested_holder`.
 
     def searched(self, event: Searched, began_at: float) -> None:
         """Queue the holders that a search has found."""
-        self._pending.discard(RoundStage.SEARCH)
+        self.stage = RoundStage.WAIT
         own, has_failed = self._request.zone, self.fallback_reason is FallbackReason.PEERS_FAILED
+        # Small content is not worth a further hop. Case: `test_small_layers_from_another_zone`.
         stays_near = self._request.may_share and own and self._context.total > SMALL_BYTES and not has_failed
         for member in event.holders[: settings.MAX_HOLDERS]:
-            is_far = stays_near and zone(member) not in ("", own)
+            is_far = stays_near and zone(member) not in ("", own)  # Case: `test_a_holder_in_another_zone`.
             (self._far if is_far else self.queue).append(Candidate(member.name, member))
         for member, failure in event.failed:
             self._put_back(Candidate(member.name, member, is_due=False), Failed(failure), began_at)
 
     def waited(self, *, is_in_line: bool) -> None:
         """Record that the wait has ended without a parent."""
-        self._pending.discard(RoundStage.WAIT)
-        self._is_in_line = is_in_line
+        self.stage = RoundStage.IN_LINE if is_in_line else RoundStage.PAUSE
         if not self.queue:
             self._use_far_holders()
 
@@ -144,17 +138,18 @@ class HolderRounds:
         if event.gained >= PROOF_BYTES:
             self._stalled_since, began_at = inf, self._context.now
         if source.parent is not None:  # the coordinator may name it again, since it may only lack further bytes
-            self.source, self._pending = None, set(RoundStage)
+            self.source, self.stage = None, RoundStage.SEARCH
             self._count_break(source, event)
             self.fallback_reason = FallbackReason.PEERS_FAILED if self._breaks[source.name] else self.fallback_reason
             return
         self.queue.remove(source)
         self._put_back(source, event, began_at)
+        # A holder that delivers gives way only to an untried one. Case: `test_only_a_slow_holder_delivers`.
         if event.failure is SourceFailure.SLOW and event.gained >= PROOF_BYTES:
-            for holder in self.queue:  # a holder that delivers gives way only to one that has never had a turn
+            for holder in self.queue:
                 holder.is_due = holder.failure is None
-        if event.failure is not SourceFailure.ABSENT:
-            self._pending.add(RoundStage.SEARCH)
+        if event.failure is not SourceFailure.ABSENT:  # Case: `test_a_better_holder_appears`.
+            self.stage = RoundStage.SEARCH
 
     def _put_back(self, holder: Candidate, event: Failed, stalled_since: float) -> None:
         """Put a holder that has failed at the end of the queue, or let it drop out."""
@@ -166,7 +161,7 @@ class HolderRounds:
             self.fallback_reason = self.fallback_reason or FallbackReason.BUSY
             return
         self.fallback_reason = FallbackReason.PEERS_FAILED
-        self._use_far_holders()
+        self._use_far_holders()  # Case: `test_the_near_holder_freezes`.
         if event.failure in (SourceFailure.CLOSED, SourceFailure.WRONG):
             self._count_break(holder, event)
 
@@ -179,13 +174,16 @@ class HolderRounds:
     def _check_holder(self, holder: Candidate) -> bool:
         """Return whether a holder gets another turn. This may begin a check of the registry."""
         context, health = self._context, self._health
+        # This node's other downloads may occupy the slot. Case: `test_the_own_download_has_the_upload_slot`.
         if holder.failure is SourceFailure.BUSY and health.is_delivering(holder.name):
-            self._stalled_since = context.now  # this node's other downloads may occupy the slot
+            self._stalled_since = context.now
         if holder.failure is not None and self._has_timed_out:
             return False
+        # Case: `test_holders_behind_a_firewall`.
         if health.state(holder.name) is PeerState.UNRESPONSIVE and holder is not self.source:
             is_recent = health.unresponsive_s(holder.name) < settings.LOST_HOLDER_TIMEOUT_S
             return context.registry_has_failed or (is_recent and not context.check_registry())
+        # Case: `test_a_frozen_holder_of_the_manifest`.
         return not (self._request.is_lookup and holder.failure is SourceFailure.SLOW and context.check_registry())
 
     @property
@@ -194,15 +192,14 @@ class HolderRounds:
 
     def _drop(self, source: Candidate) -> None:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:
-            self._health.timed_out(source.name)
+            self._health.timed_out(source.name)  # for the next layers; see `large-packets-lost` in the fault matrix
         self.queue = [each for each in self.queue if each is not source]
         self.dropped[source.name] = None
         if source.failure is not SourceFailure.BUSY:
             self.fallback_reason = FallbackReason.PEERS_FAILED
         self._use_far_holders()
         if not self.queue:  # the coordinator must hear that no holder is left
-            self._stalled_since = inf
-            self._pending.add(RoundStage.WAIT)
+            self._stalled_since, self.stage = inf, RoundStage.SEARCH
         if source is self.source:
             self.source = None
 

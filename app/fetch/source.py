@@ -205,4 +205,4 @@ class Relay:
         part.origin, part.left_at, part.fallback_reason = Origin.REGISTRY, self.source.attempts.clock(), reason
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
-            share.take_over()
+            share.take_over()  # Case: `test_a_pull_that_was_handed_back_is_shared`.

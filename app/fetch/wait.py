@@ -88,7 +88,8 @@ class ParentWait:
             case WaitState.PAUSED, _ if self.context.needs_slot:
                 self.slot_until = min(self.slot_until, now + settings.SLOT_TIMEOUT_S)
             case WaitState.PAUSED, _ if not self.avoids_parent and len(self.rounds.known) < settings.MAX_HOLDERS:
-                return Search(self.rounds.known)  # for holders that the coordinator does not know
+                # The coordinator does not know all holders. Case: `test_a_holder_outside_the_herd`.
+                return Search(self.rounds.known)
         return None
 
     def _next_ask(self) -> Ask:
@@ -126,16 +127,9 @@ class ParentWait:
         )
 
 
-def _has_slow_holder(wait: ParentWait) -> bool:
-    holder = wait.rounds.named_holder
-    return holder is not None and holder.failure is SourceFailure.SLOW
-
-
 def _is_parent_lost(wait: ParentWait) -> bool:
-    is_late = wait.health.unresponsive_s(wait.parent) > settings.LOST_PARENT_TIMEOUT_S
-    return wait.failure not in (SourceFailure.ABSENT, SourceFailure.BUSY) and (
-        is_late or wait.parent == wait.ask.holder
-    )
+    has_responded = wait.failure in (SourceFailure.ABSENT, SourceFailure.BUSY)
+    return not has_responded and wait.health.unresponsive_s(wait.parent) > settings.LOST_PARENT_TIMEOUT_S
 
 
 #: All conditions that end a wait without a body. The first row of the state that applies decides.
@@ -143,7 +137,7 @@ _ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
     WaitState.READY: [
         # The open body grows, or the coordinator would hear of no holder although some are left.
         (WaitEnd.NOT_NEEDED, lambda it: it.rounds.is_delivering or (it.rounds.queue and not it.rounds.named_holder)),
-        # containerd needs the download slot, or will soon cancel the pull.
+        # containerd needs the download slot, or will soon cancel the pull. Case: `test_all_slots_wait_for_minutes`.
         (WaitEnd.REQUEUED, lambda it: it.is_head_early() and it.may_free_slot(counted=1)),
         (WaitEnd.GIVEN_UP, lambda it: it.context.now >= it.slot_until and it.context.needs_slot),
         (
@@ -164,8 +158,6 @@ _ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
         (WaitEnd.GIVEN_UP, lambda it: it.parent in it.rounds.dropped),
         # The content ends before the requested byte.
         (WaitEnd.GIVEN_UP, lambda it: isinstance(it.advice, AskAgain) and 0 < it.advice.total <= it.context.offset),
-        # A slow holder is better than no parent.
-        (WaitEnd.GIVEN_UP, lambda it: isinstance(it.advice, AskAgain) and _has_slow_holder(it)),
     ],
     WaitState.REFUSED: [
         (WaitEnd.PARENT_LOST, _is_parent_lost),
@@ -175,8 +167,9 @@ _ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
         (WaitEnd.GIVEN_UP, lambda it: it.parent == it.ask.holder and it.refusals >= settings.MAX_BUSY_REFUSALS),
     ],
     WaitState.PAUSED: [
+        # containerd needs the download slot. Case: `test_waiting_layers_free_their_slots`.
         (WaitEnd.REQUEUED, lambda it: it.size and not it.is_head_early() and it.may_free_slot()),
-        # A busy holder may have room by now.
-        (WaitEnd.IN_LINE, lambda it: it.rounds.queue and not (it.avoids_parent or it.context.needs_slot)),
+        # A busy or slow holder may deliver by now. Case: `test_a_holder_thaws`. Case: `test_one_upload_slot`.
+        (WaitEnd.IN_LINE, lambda it: it.rounds.queue and not it.avoids_parent),
     ],
 }

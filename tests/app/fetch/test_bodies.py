@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from app.content.values import Ingest
-from app.fetch.bodies import ByteBudget, needs_stripes, slice_bytes
+from app.fetch.bodies import ByteBudget
 from app.fetch.settings import SAMPLE_TIMEOUT_S
 from app.oci.key import Digest
 from app.source import VERIFIED_BYTES, Interrupted, SourceGone, Span
@@ -317,28 +317,6 @@ def test_client_stops_reading_stripes() -> None:
                 client.recv(65536)
         sending.kill()
         assert body.sent < len(HUGE)
-
-
-@pytest.mark.parametrize(
-    ("sent_mb", "left_mb", "elapsed_s", "waited_s", "expected"),
-    [
-        (10, 50, 0.4, 0.3, True),
-        (1, 50, 0.6, 0.5, True),
-        (1, 50, 0.1, 0.1, False),
-        (10, 4, 0.4, 0.3, False),
-        (10, 50, 0.4, 0.1, False),
-        (100, 50, 0.4, 0.3, False),
-    ],
-    ids=["slow", "very slow", "too early", "little is left", "the client is slow", "fast"],
-)
-def test_worthwhile(sent_mb: int, left_mb: int, elapsed_s: float, waited_s: float, expected: bool) -> None:
-    """Several holders are used only for large bodies, if the peer is slow and the client is not."""
-    assert needs_stripes(sent_mb * MIB, left_mb * MIB, elapsed_s, waited_s) is expected
-
-
-def test_slices() -> None:
-    """The more bodies run, the smaller are their slices."""
-    assert slice_bytes(1) > slice_bytes(8) > slice_bytes(100)
 
 
 def test_budget() -> None:

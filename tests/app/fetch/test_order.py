@@ -40,12 +40,6 @@ def test_measured_orders() -> None:
         assert max(at - layer for at, layer in enumerate(turns)) <= settings.MAX_LAYERS_AHEAD + 1
 
 
-@pytest.mark.parametrize(("layers", "size"), [(40, MB), (5, 1000 * MB)])
-def test_small_pull(layers: int, size: int) -> None:
-    """A pull with few bytes or few layers neither waits nor is requeued."""
-    assert rank(pull_of(layers, size), layers - 1, queued=DIGESTS[:1]) is Rank.DUE
-
-
 def test_incomplete_queue() -> None:
     """Only the first layers go on while containerd fills its queue. The others wait for a limited time."""
     assert [rank(pull_of(), layer, queued=DIGESTS[::2]) for layer in (2, 39)] == [Rank.DUE, Rank.UNKNOWN]

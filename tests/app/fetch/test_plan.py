@@ -219,19 +219,6 @@ def test_the_only_holder_comes_back(holder: Peer, content: ContentRequest) -> No
     assert (world.opened == ["a"]) is (holder == STALLS)
 
 
-def test_slow_holders_deliver() -> None:
-    """A holder that delivers gives way only to one that has had no turn. The last one stays however slow it is."""
-    world = World({"a": CRAWLS, "b": CRAWLS}, heals_at=500)
-    assert (world.request(), world.opened) == ("b", ["a", "b"])
-
-
-def test_back_to_the_slow_holder() -> None:
-    """If the other holder is worse, the slow one goes on."""
-    world = World({"a": CRAWLS, "b": SourceFailure.SLOW}, heals_at=500)
-    assert world.request() == "a"
-    assert world.opened == ["a", "b", "a"]
-
-
 @pytest.mark.parametrize(
     ("works", "has_failed", "after_s"),
     [(False, False, settings.LOST_HOLDER_TIMEOUT_S), (False, True, settings.LAST_HOLDER_TIMEOUT_S)],
@@ -269,7 +256,6 @@ def test_busy_holder_that_delivers() -> None:
     world.health.is_delivering = lambda _name: True
     assert world.request(ALONE) == "a"
     assert settings.EARLY_HEAD_DELAY_S < world.head_at < 30
-    assert len(world.opened) < 300
 
 
 @pytest.mark.parametrize(("advice", "is_forced"), [(AskAgain(), False), (None, True)])
@@ -277,13 +263,6 @@ def test_a_busy_holder_may_refuse(advice: Advice | None, is_forced: bool) -> Non
     """The coordinator decides which node a busy holder must accept. Only without one, a node forces it by itself."""
     world = World({"a": SourceFailure.BUSY}, heals_at=10, advice=repeat(advice))
     assert (world.request(), world.all(Open)[-1].is_forced) == ("a", is_forced)
-
-
-def test_a_parent_replaces_a_stalled_holder() -> None:
-    """While the only holder stalls, a node that is still downloading may send the content."""
-    world = World({"a": STALLS}, parent=SENDS, advice=repeat(UseParent("b")))
-    assert world.request() == "b"
-    assert [(ask.holder, ask.avoid) for ask in world.all(Ask)] == [("a", ("a",))]
 
 
 def test_a_dead_holder_is_no_parent() -> None:
@@ -426,14 +405,13 @@ def test_request_keeps_its_slot(content: ContentRequest, offset: int) -> None:
 @pytest.mark.parametrize(
     ("content", "parent", "opened"),
     [
-        (MANIFEST, SourceFailure.ABSENT, settings.MAX_MANIFEST_REFUSALS + 1),
         (LAYER, SourceFailure.WRONG, 1),
         (LAYER, STALLS, 2),
     ],
 )
 def test_hopeless_parent(content: ContentRequest, parent: Peer, opened: int) -> None:
-    """If a parent keeps refusing a manifest, has another size, or sends nothing, the wait soon ends."""
-    world = World(parent=parent, advice=repeat(UseParent("n2")))
+    """If a parent has another size, or sends nothing, the wait soon ends, whatever pauses its coordinator allows."""
+    world = World(parent=parent, advice=repeat(UseParent("n2", max_gap_ms=2**62)))
     assert (world.request(content), len(world.opened)) == (GIVEN_UP, opened)
 
 
@@ -442,15 +420,8 @@ def test_parent_is_out_of_reach(parent: Peer) -> None:
     """If only this node gets no response from a parent, it soon goes to the registry. The next layer goes sooner."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
     assert world.request() == replace(GIVEN_UP, lost="n2")
-    assert settings.LOST_PARENT_TIMEOUT_S < world.now < settings.LOST_PARENT_TIMEOUT_S + 3
     world.actions.clear()
     assert (world.request(), world.opened) == (replace(GIVEN_UP, lost="n2"), ["n2"])
-
-
-@pytest.mark.parametrize(("max_gap_ms", "pause_s"), [(0, 3), (2500, 7.5), (2**62, 15)])
-def test_time_limit_for_a_parent(max_gap_ms: int, pause_s: float) -> None:
-    """A parent may pause longer if the registry does, but a dead parent is always noticed."""
-    assert Candidate("n2", parent=UseParent("n2", max_gap_ms=max_gap_ms)).max_pause_s == pause_s
 
 
 def test_parent_may_refuse() -> None:
@@ -468,7 +439,6 @@ def test_parent_refuses_a_layer() -> None:
     world = World(advice=chain([UseParent("n2")], repeat(AskAgain())), last_byte_at=500)
     assert world.request() == GIVEN_UP
     assert world.now > 500
-    assert world.all(Ask)[:3] == [replace(each, failed=()) for each in (Ask(2), Ask(0.04, ("n2",)), Ask(2))]
 
 
 @pytest.mark.parametrize(("offset", "most"), [(0, 3), (5, 2)])

@@ -139,7 +139,7 @@ def test_the_deadline_ends_the_race() -> None:
 
 
 def test_order_of_the_alternatives() -> None:
-    """The result also lists the other peers that may have the content. Those that are busy or failed come last."""
+    """The alternatives keep their rank. A peer that lacks the content is left out."""
     result = run(
         {
             0: [(0.001, Miss())],
@@ -152,7 +152,7 @@ def test_order_of_the_alternatives() -> None:
         }
     )
     assert winner(result) == "n2"
-    assert others(result) == ["n4", "n5", "n6", "n3", "n1"]
+    assert others(result) == ["n1", "n3", "n4", "n5", "n6"]
 
 
 def test_for_a_tag_the_latest_confirmation_wins() -> None:

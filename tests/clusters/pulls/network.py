@@ -47,6 +47,7 @@ class Machine:
     #: The share of its speed that the link has at the moment.
     quality: float = 1.0
     is_cut: bool = False
+    has_firewall: bool = False
     #: The address of a machine to which there is no route.
     blocked: str = ""
     #: The registry refuses to send blobs to it.
@@ -126,7 +127,7 @@ class Endpoint:
         """Send a SYN. Like the kernel, repeat it each second until it arrives."""
         other = self.machine if host.startswith("127.") else NETWORK.machines.get(host)
         self.is_connecting = True
-        if self.is_closed or other is None:
+        if self.is_closed or other is None or (other.has_firewall and other is not self.machine):
             return
         if self.machine.reaches(other):
             KERNEL.call_later(2 * self._latency_s(other), self._establish, other, (host, port))

@@ -78,7 +78,7 @@ def build(image: Image) -> Blob:
         return Blob.of(media_type, text.encode(), children=children)
 
     def manifest(platform: str) -> Blob:
-        settings = {"os": "linux", "architecture": platform, "author": image.name}
+        settings = {"os": "linux", "architecture": platform, "author": image.copy_of or image.name}
         config = Blob.of(f"{_OCI}config.v1+json", json.dumps(settings).encode())
         layers = [
             Blob.of(f"{_OCI}layer.v1.tar", f"{name} {platform}".encode(), size) for name, size in image.named_layers()

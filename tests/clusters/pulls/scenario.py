@@ -49,6 +49,10 @@ class Host:
     wavers: float = 0.0
     #: The order in which containerd 2 requests many layers. Without it, each pull draws one of the `ORDERS`.
     order: Sequence[int] = ()
+    #: What a message needs on its link. A full queue in a router makes that seconds.
+    latency_s: float = 0.0002
+    #: Other hosts can't connect to it, although the gossip works.
+    has_firewall: bool = False
 
 
 @dataclass(frozen=True)
@@ -60,9 +64,11 @@ class Image:
     base: Sequence[int] = ()
     #: With an index, each platform has its own layers.
     has_index: bool = False
+    #: The name of an image that has the same content in another repository.
+    copy_of: str = ""
 
     def named_layers(self) -> list[tuple[str, int]]:
-        parts = ("base", self.base), (self.name, self.layers)
+        parts = ("base", self.base), (self.copy_of or self.name, self.layers)
         return [(f"{name} {number}", size) for name, sizes in parts for number, size in enumerate(sizes)]
 
 

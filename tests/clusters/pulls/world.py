@@ -108,6 +108,7 @@ class Computer:
     def __init__(self, world: "World", number: int, host: Host) -> None:
         self.name, self._world, folder = f"n{number}", world, world.folder / f"n{number}"
         self.machine = Machine(_address(number), host.link, host.receives, host.options.get("zone", ""))
+        self.machine.latency_s, self.machine.has_firewall = host.latency_s, host.has_firewall
         self.containerd = Containerd(host, self.machine, folder / "content", _TOKEN, Random(world.rng.random()))
         options = {
             "node_name": self.name,
