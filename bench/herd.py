@@ -93,7 +93,7 @@ class Case:
     #: Whether the pulls of the first node (with `fail`: of the root) can't succeed, so that they are not counted.
     is_lost: bool = False
     #: The case fails if the column `uplink` of its row `herd` is higher.
-    most_uplink: float = 1.1
+    max_uplink: float = 1.1
 
     def scaled(self, divisor: int) -> "Case":
         """Return this case with slower links, and with smaller layers except for the small image."""
@@ -160,7 +160,7 @@ CASES = {
     "half-later": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2)),
     "staggered": Case(4, [_IMAGE], start_s=lambda node, _: 10 / 3 * node),
     "seeded": Case(7, [_IMAGE], held=[0], links=400),
-    "seeded-overrated": Case(7, [_IMAGE], held=[0], links=400, was_unlimited=True, most_uplink=1.5),
+    "seeded-overrated": Case(7, [_IMAGE], held=[0], links=400, was_unlimited=True, max_uplink=1.5),
     "seeded-small-layers": Case(7, [[3] * 20], held=[0], links=200),
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
     "base-unpacked": Case(4, [_IMAGE], start_s=_in_turn, unpacked=6),
@@ -173,12 +173,12 @@ CASES = {
     "pulled-again": Case(4, [_IMAGE], fail=_pull_again),
     "containerd-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].containerd.process.kill(), is_lost=True),
     "root-cut": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].namespace.cut(), is_lost=True),
-    "root-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 0), is_second=True, most_uplink=1.3),
-    "root-slows": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 4), is_second=True, most_uplink=1.3),
+    "root-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 0), is_second=True, max_uplink=1.3),
+    "root-slows": Case(4, [_IMAGE], start_s=_in_turn, slow=(0, 4), is_second=True, max_uplink=1.3),
     "child-slow": Case(4, [_IMAGE], start_s=_in_turn, slow=(1, 0)),
     "child-slows": Case(4, [[100] * 3], start_s=_in_turn, slow=(1, 4)),
-    "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill(), most_uplink=2.05),
-    "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror, most_uplink=1.3),
+    "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill(), max_uplink=2.05),
+    "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror, max_uplink=1.3),
     "coordinator-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[-1].rykte.kill()),
 }
 _MORE_ROWS = {"without": "without mirrors", "ideal": "with an uplink for each node", "off": "with --no-herd"}
@@ -387,7 +387,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: S
     """Run one case and print its rows. `rows` selects some of `_MORE_ROWS`. Return the number of failures."""
     failed: list[int] = []
     # With chunks, even a single node makes the registry send a layer several times.
-    most_uplink = inf if any(release.in_chunks for release in releases) else case.most_uplink
+    max_uplink = inf if any(release.in_chunks for release in releases) else case.max_uplink
 
     def show(what: str, case: Case, *, mirrors: bool = False) -> None:
         for _ in range(rounds):
@@ -398,7 +398,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: S
             if mirrors and case.is_second:
                 pull_all(lab, Case(1, case.images, uplink=case.uplink))
             result = pull_all(lab, case)
-            failed.append(result.failed + (what == "herd" and result.uplink > most_uplink))
+            failed.append(result.failed + (what == "herd" and result.uplink > max_uplink))
             seconds = (result.on_disk_s, result.done_s, result.late_s, result.still_s)
             cpu = (result.mirrors_cpu_s, result.containerds_cpu_s, result.idle)
             row = "{:9.2f} {:8.2f} {:7.2f} {:6.1f} {:13.2f} {:17.2f} {:5.0%}".format(*seconds, *cpu)

@@ -38,7 +38,7 @@ class FakeUpstream:
         self.result = CheckResult.SILENT
         self.registries.referred(tag)
         self.clock.now += ANSWER_TIMEOUT_S
-        assert self.registries.is_down(tag)
+        assert self.registries.confirm_outage(tag)
 
     def is_pulling(self, tag: Key) -> bool:
         return tag in self.pulling

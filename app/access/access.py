@@ -171,13 +171,14 @@ class Access:
 
 
 @dataclass(eq=False)
-class Gate:
+class AccessLayer:
     """The outermost layer of the registry port. Refuses every request without a valid credential.
 
-    The 401 has no body. With `--open`, the gate refuses nothing, but its responses to signed requests still carry a
-    proof.
+    The 401 has no body. With `--open`, the access layer refuses nothing, but its responses to signed requests still
+    carry a proof.
 
-    Behind the gate, `Rykte-Forwarded-By` marks the requests of other mirrors. With `--open`, clients can forge it.
+    Behind the access layer, `Rykte-Forwarded-By` marks the requests of other mirrors. With `--open`, clients can forge
+    it.
     """
 
     access: Access

@@ -31,7 +31,7 @@ _MAX_IMAGE_PROBES = 64  # peers whose filters match, and that are asked for the 
 _MAX_PART_PROBES = 8  # the same for each of its parts
 #: Real images have at most 127 layers.
 _MAX_EXPLAINED_PARTS = 256
-_HOLDER_TIMEOUT_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 _SOURCES = ("local", "peers", "registry")
 
 #: The nodes that were asked, each with the digest that it has confirmed.
@@ -176,8 +176,8 @@ class Explainer:
         key = Key(image.registry, image.repository, digest)
         request = request_of(Query(Kind.MANIFEST, key))
         for member in self._candidates(key, is_manifest=True)[:_MAX_PART_PROBES]:
-            with suppress(PeerError), closing(self.peers.get(member, *request, _HOLDER_TIMEOUT_S)) as stream:
-                content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _HOLDER_TIMEOUT_S)
+            with suppress(PeerError), closing(self.peers.get(member, *request, _PROBE_TIMEOUT_S)) as stream:
+                content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _PROBE_TIMEOUT_S)
                 if Digest.of(content, digest.algorithm) == digest:
                     return to_manifest(content)
         return None
@@ -201,7 +201,7 @@ class Explainer:
 
     def _has(self, member: Member, key: Key) -> bool:
         with suppress(PeerError):
-            head = self.peers.head(member, *request_of(Query(Kind.BLOB, key)), _HOLDER_TIMEOUT_S)
+            head = self.peers.head(member, *request_of(Query(Kind.BLOB, key)), _PROBE_TIMEOUT_S)
             return isinstance(read_answer(key, head), Hit)
         return False
 

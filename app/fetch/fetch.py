@@ -505,9 +505,8 @@ class Fetch:
 
     @property
     def registry_has_failed(self) -> bool:
-        return (
-            self._pull is not None and self._pull.deadline.state is DeadlineState.WAIVED
-        ) or self.services.registries.has_failed(self._key)
+        is_waived = self._pull is not None and self._pull.deadline.state is DeadlineState.WAIVED
+        return is_waived or self.services.registries.is_down(self._key)
 
     @property
     def _key(self) -> Key:

@@ -10,6 +10,7 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 | `settings.py` | the limits |
 | `messages.py` | the requests to a coordinator or a root, and their replies |
 | `coordinator.py` | the coordinator's rules (pure); `server.py` runs them, and `client.py` reaches the right node |
+| `members.py` | which members share downloads, and which one coordinates a digest |
 | `share.py` | what one request of containerd asks and tells its coordinator; `app/fetch/plan.py` decides when |
 | `roots.py` | which node is the root of each image that this node pulls |
 | `reporter.py` | tells coordinators how far this node's downloads are |
@@ -20,6 +21,6 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 1. A parent has strictly more bytes than its child, so no node waits for itself.
 2. A coordinator's state can be lost at any time, since the next reports restore it.
 3. Each wait ends before containerd gives up: after five minutes without a byte, or four responses without one.
-4. The limits here only ask whether another node is alive. Whether the registry would be faster is asked in one place,
-   by the deadline of `app/pulls`.
+4. The herd replaces parents and roots that are dead or slow. Only the deadline of `app/pulls` asks whether the registry
+   would be faster than the peers.
 """

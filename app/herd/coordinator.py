@@ -4,8 +4,8 @@ This module does no I/O. The *coordinator* of a digest is one of the live nodes,
 how many bytes each node has. If a node asks where to get the content, the first of these rules that matches applies:
 
 1. Another node has more bytes, and capacity for a child: that node becomes the parent.
-2. Another node downloads from the registry: wait.
-3. Another node has more bytes: wait until it has capacity. Case: `test_one_holder_on_slow_links`.
+2. Two downloads from the registry have just ended without a byte: the node tries the registry itself.
+3. Another node downloads from the registry, or has more bytes: wait. Case: `test_one_holder_on_slow_links`.
 4. The image's root will download it later: wait.
 5. Otherwise the node downloads from the registry. If it asks for a manifest or index, it becomes the image's root.
 
@@ -105,7 +105,7 @@ class _NodeProgress:
         """Update the speeds after a report. They include one piece that containerd may not have written yet."""
         since, offset, received_before = self.measured or (now, self.offset, received)
         is_only_sample = self.state is _NodeState.COMPLETE and self.speed is None and now > since
-        is_over = now - since >= settings.SPEED_INTERVAL_S or is_only_sample
+        is_over = is_only_sample or now - since >= settings.SPEED_INTERVAL_S
         if is_over:
             self.speed = (max(0, self.offset - offset) + PIECE_BYTES) / (now - since)
             self.speed_in_all = (max(0, received - received_before) + PIECE_BYTES) / (now - since)

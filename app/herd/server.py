@@ -62,9 +62,8 @@ class CoordinatorServer:
         self._confirming: set[Digest] = set()
         self._held = 0
         self._pauses = Backpressure()
-        self._silent_since: LimitedDict[str, float] = LimitedDict(
-            settings.MAX_HELD_REQUESTS
-        )  # roots that may restart or pause
+        #: Roots that may restart or pause.
+        self._silent_since: LimitedDict[str, float] = LimitedDict(settings.MAX_HELD_REQUESTS)
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.

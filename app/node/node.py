@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from app import __version__
-from app.access.access import Access, Gate
+from app.access.access import Access, AccessLayer
 from app.access.key_file import KeyFile, KeyFileError
 from app.admin import pull_history
 from app.admin.api import Api
@@ -130,9 +130,9 @@ class Node:
         self._pull_histories = pull_history.PullHistories(self.membership, self.peers.post, time.time)
         self._reports = Reports(self._status, self.pulls, self._pull_histories, time.monotonic, time.time)
         self._api = self._make_api()
-        gate = self._make_gate()
-        self.registry_app = RedirectLayer(self._check, gate)
-        self.admits, self.refused = self.registry_app.admits, gate.refused
+        access_layer = self._make_access_layer()
+        self.registry_app = RedirectLayer(self._check, access_layer)
+        self.admits, self.refused = self.registry_app.admits, access_layer.refused
         self.admin_app: WsgiApp = self._make_admin_app()
 
     # -- the Service that the worker runs --
@@ -381,7 +381,7 @@ class Node:
         if self._retention is not None:
             self._retention.requested(query)
 
-    def _make_gate(self) -> Gate:
+    def _make_access_layer(self) -> AccessLayer:
         config, herd = self._config, self._herd
         local = LocalSource(
             self.store,
@@ -414,7 +414,7 @@ class Node:
             pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_HISTORY_BYTES),
             **herd.services,
         }
-        return Gate(
+        return AccessLayer(
             self._access,
             FastLayer(content, MessageLayer(services, app)),
             self.metrics,

@@ -1,1 +1,1 @@
-"""The client side of HTTP between mirrors: connection pools, deadlines, and one set of errors."""
+"""The client side of HTTP between mirrors: connection pools, deadlines, errors, and the peers' health and tags."""

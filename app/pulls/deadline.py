@@ -6,8 +6,8 @@
        │     ON_TIME, RETURNED     │
        └─────────────┬─────────────┘
         OTHER_CLIENT ├─► EXEMPT ─┐
-                     │           ▼ REFUSED
-             REFUSED └───────► WAIVED
+                     │           ▼ UNSENT
+              UNSENT └───────► WAIVED
 
 `attempts.py` judges the time and the client. `table.py` sees what the registry does with a part that was left to it.
 """
@@ -31,7 +31,7 @@ class DeadlineEvent(Enum):
     LATE = auto()  # the pull lags too much, the registry works, and this node may be a canary
     ON_TIME = auto()  # it no longer lags too much: the image is larger than was known, or the registry slower
     RETURNED = auto()  # containerd is back with a part that the registry has begun to send: a connection broke
-    REFUSED = auto()  # the registry has sent nothing of a part that a peer may have
+    UNSENT = auto()  # the registry has sent nothing of a part that a peer may have
     OTHER_CLIENT = auto()  # the client is not containerd, so it may not continue at the registry
 
 
@@ -40,7 +40,7 @@ _TRANSITIONS = {
     DeadlineEvent.LATE: ({DeadlineState.RUNNING}, DeadlineState.EXPIRED),
     DeadlineEvent.ON_TIME: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
     DeadlineEvent.RETURNED: ({DeadlineState.EXPIRED}, DeadlineState.RUNNING),
-    DeadlineEvent.REFUSED: (set(DeadlineState), DeadlineState.WAIVED),
+    DeadlineEvent.UNSENT: (set(DeadlineState), DeadlineState.WAIVED),
     DeadlineEvent.OTHER_CLIENT: ({DeadlineState.RUNNING, DeadlineState.EXPIRED}, DeadlineState.EXEMPT),
 }
 

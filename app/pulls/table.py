@@ -158,7 +158,7 @@ class Pulls:
         if part.origin is not None:
             self.advance(pull, part, start)
         if part.fallback_reason is FallbackReason.DEADLINE:
-            pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.REFUSED)
+            pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.UNSENT)
         pull.active_at, part.requested_at = now, part.requested_at or now
         pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
         part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
@@ -260,7 +260,7 @@ class Pulls:
         for pull in self.running:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
             if is_same and pull.registry == key.registry and pull.is_refused:
-                pull.deadline.apply(DeadlineEvent.REFUSED)
+                pull.deadline.apply(DeadlineEvent.UNSENT)
             pull.is_kept = pull.is_kept and pull.key.repository != key.repository
 
     def _of_manifest(self, key: Key, digest: Digest) -> Pull:
@@ -305,7 +305,7 @@ class Pulls:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
         is_retry = earlier and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _FAILED_PULL_TTL_S
         if earlier and is_retry and (earlier.is_refused or earlier.deadline.state is DeadlineState.WAIVED):
-            pull.deadline.apply(DeadlineEvent.REFUSED)
+            pull.deadline.apply(DeadlineEvent.UNSENT)
         self._limit_running(_MAX_RUNNING - 1)
         self.running.append(pull)
         return pull

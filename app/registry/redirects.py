@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from app.access.access import Gate
+from app.access.access import AccessLayer
 from app.oci.key import is_check_registry
 from app.source import ResponseBody
 from app.upstream.check import RegistryCheck
@@ -12,18 +12,18 @@ from app.upstream.check import RegistryCheck
 
 @dataclass(frozen=True, slots=True)
 class RedirectLayer:
-    """Stands before the gate, since a check has no token: that would follow the redirect. It serves no content."""
+    """Comes before `AccessLayer`, since a check has no token: that would follow the redirect. It serves no content."""
 
     check: RegistryCheck
-    gate: Gate
+    access_layer: AccessLayer
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
-        """See `Gate.admits`."""
-        return self.check.is_running(environ) or self.gate.admits(environ)
+        """See `AccessLayer.admits`."""
+        return self.check.is_running(environ) or self.access_layer.admits(environ)
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
         if not is_check_registry(environ.get("QUERY_STRING", "").removeprefix("ns=")):
-            return self.gate(environ, start_response)
+            return self.access_layer(environ, start_response)
         # No request is marked as `ADMITTED`, or whoever knows the digest could keep all connections of the port busy.
         # containerd would leave the connection open, where it counts against the limit of its address.
         headers = [("Content-Length", "0"), ("Connection", "close")]

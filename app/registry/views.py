@@ -70,7 +70,7 @@ class MessageLayer:
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
         prefix, _, what = environ["PATH_INFO"].rpartition("/")
         service = self.services.get(prefix)
-        # Only mirrors may send messages. `Gate` removes this header from requests with containerd's credential.
+        # Only mirrors may send messages. `AccessLayer` removes this header from requests with containerd's credential.
         if service is None or environ["REQUEST_METHOD"] != "POST" or "HTTP_RYKTE_FORWARDED_BY" not in environ:
             return self.app(environ, start_response)
         answer, max_bytes = service

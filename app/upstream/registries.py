@@ -132,10 +132,10 @@ class Registries:
         return result is not CheckResult.WORKS and self.has_failed_pull(tag)  # the attempt may only have been slow
 
     def is_suspect(self, tag: Key) -> bool:
-        """Return at once whether `is_down` could be true."""
+        """Return at once whether `confirm_outage` could be true."""
         return self._of(tag).is_suspect(tag, self.clock())
 
-    def is_down(self, tag: Key) -> bool:
+    def confirm_outage(self, tag: Key) -> bool:
         """Return whether the registry is down for this tag. While that is not decided, wait for up to 27 s."""
         health, ends = self._of(tag), self.clock() + _TAG_HOLD_TIMEOUT_S
         if not self.is_suspect(tag):
@@ -150,7 +150,7 @@ class Registries:
             gevent.sleep(0.0 if health.is_down(tag, self.clock()) else CHECK_INTERVAL_S)
         return False
 
-    def has_failed(self, key: Key) -> bool:
+    def is_down(self, key: Key) -> bool:
         """Return whether the checks so far show an outage for this key. Begins none."""
         return self._of(key).is_down(key, self.clock())
 

@@ -78,7 +78,7 @@ class TagRule:
         """Decide who resolves this tag. After a failed pull, this may wait for checks of the registry."""
         if self._is_fixed(tag):
             return TagRoute.FIRST
-        is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.is_down
+        is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.confirm_outage
         return TagRoute.LATEST if self._is_held(tag) and is_lost(tag) else TagRoute.REGISTRY
 
     def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[TagRoute, str]:
@@ -86,7 +86,7 @@ class TagRule:
 
         `is_held`: a node would give the tag. `is_down`: other nodes have found the registry down.
         """
-        is_down |= self.registries.is_suspect(tag) and self.registries.has_failed(tag)
+        is_down |= self.registries.is_suspect(tag) and self.registries.is_down(tag)
         if is_held and self._is_fixed(tag):
             return TagRoute.FIRST, "the tag matches --fixed-tags"
         if is_held and self._falls_back(tag) and self.registries.last_check(tag) is not CheckResult.WORKS:

@@ -136,7 +136,7 @@ def _missed_bars(case: Case, baseline: Baseline | None, run: Run) -> list[str]:
     bars = {
         "FAILED": any(not each.ok and not (is_slow and each.status == _TIMED_OUT) for each in run.outcomes.values()),
         "SLOW": is_slow,
-        "TRAFFIC": run.copies > case.most_copies,
+        "TRAFFIC": run.copies > case.max_copies,
         "MEMORY": run.growth_mb > case.max_growth_mb,
     }
     return [name for name, is_missed in bars.items() if is_missed]
@@ -154,7 +154,7 @@ def _figures(case: Case, baseline: Baseline | None, run: Run) -> str:
         without = allowed = idle = "-"
     outcome = run.outcomes[node]
     seconds = f"n{node} {without:>4} >{outcome.seconds:5.1f}{'+' if outcome.status == _TIMED_OUT else ' '}"
-    copies = f"{run.copies:.2f}" + (f" / {case.most_copies:.2f}" if case.most_copies < inf else "")
+    copies = f"{run.copies:.2f}" + (f" / {case.max_copies:.2f}" if case.max_copies < inf else "")
     return f"{seconds}{allowed:>8}  {copies:13}{idle:>3} >{run.idle:4.0%}   "
 
 

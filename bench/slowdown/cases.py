@@ -55,7 +55,7 @@ class Case:
     time_bar: Literal["holds", "exempt", "none"] = "holds"
     #: How often a node may try its pull.
     attempts: int = 1
-    most_copies: float = inf
+    max_copies: float = inf
     #: How much memory a mirror may gain during the pulls.
     max_growth_mb: float = inf
 
@@ -90,8 +90,8 @@ def _without_time_bar(case: Case) -> Case:
 
 # The root's own pull is slow without mirrors too, and waiting for it would take long.
 _SLOW_ROOT = Case([6] * 4, [Pull(0, is_judged=False), *_together(3)[1:]], [Event("link", 0, 10)])
-_FAST = replace(_herd(nodes=4), most_copies=1.15)
-_THIN = Case([2.5] * 6, _together(4), uplink=50, links=200, most_copies=1.05)
+_FAST = replace(_herd(nodes=4), max_copies=1.15)
+_THIN = Case([2.5] * 6, _together(4), uplink=50, links=200, max_copies=1.05)
 
 CASES = {
     "holder-1mbit-8-layers": _hit(Event("link", 0, 1), layers=[2] * 8),
@@ -114,12 +114,12 @@ CASES = {
     "own-worker-frozen": _hit(Event("freeze_worker", 1)),
     "own-mirror-frozen": _hit(Event("freeze", 1)),
     "fast-registry": _FAST,
-    "fast-registry-60-layers": replace(_FAST, layers=[0.5] * 60, most_copies=1.5),
+    "fast-registry-60-layers": replace(_FAST, layers=[0.5] * 60, max_copies=1.5),
     "fast-registry-held": replace(_FAST, pulls=_together(5)[1:], holders=[0]),
     "thin-uplink": _THIN,
     "thin-uplink-first-image": replace(_THIN, has_history=False),
     "thin-uplink-12mbit-first-image": replace(_THIN, layers=[1] * 5, pulls=_together(3), uplink=12, has_history=False),
-    "thin-uplink-held": replace(_THIN, pulls=_together(4)[1:], holders=[0], most_copies=0),
+    "thin-uplink-held": replace(_THIN, pulls=_together(4)[1:], holders=[0], max_copies=0),
     "registry-down": _without_time_bar(_hit(Event("link", 0, 6), Event("stop_registry", 0), layers=[4, 4])),
     "registry-refuses": _without_time_bar(_hit(Event("link", 0, 6), Event("refuse", 1, 403), layers=[8])),
     "registry-down-2mbit": _without_time_bar(_hit(Event("link", 0, 2), Event("stop_registry", 0), layers=[1.5] * 4)),
@@ -133,7 +133,7 @@ CASES = {
 def huge_layer(size_gb: float) -> Case:
     """Return the case in which three nodes share one large layer."""
     case = Case([size_gb * 1000], _together(3), uplink=400, links=0, has_history=False)
-    return replace(case, time_bar="none", most_copies=1.05, max_growth_mb=50)
+    return replace(case, time_bar="none", max_copies=1.05, max_growth_mb=50)
 
 
 def mixture(seed: int) -> Case:

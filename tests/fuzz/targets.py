@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 import msgspec
 
-from app.access.access import PLATFORM, Access, Gate, containerd_token, http_key, password
+from app.access.access import PLATFORM, Access, AccessLayer, containerd_token, http_key, password
 from app.access.key_file import parse_keys
 from app.admin import overview, reports
 from app.admin.bounds import read_document
@@ -286,7 +286,7 @@ def _secret(_environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
     return [b"secret"]
 
 
-_GATE = Gate(_ACCESS, _secret, Metrics(), float, str, is_open=False)
+_GATE = AccessLayer(_ACCESS, _secret, Metrics(), float, str, is_open=False)
 
 
 def documents(data: bytes) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, Gate
+from app.access.access import Access, AccessLayer
 from app.access.key_file import read_http_keys
 from app.telemetry.metrics import Metrics
 
@@ -35,7 +35,9 @@ def main() -> None:
     access, metrics = Access(read_http_keys(Path(sys.argv[2])), time.time), Metrics()
 
     def app(environ: dict[str, Any], start_response: Any) -> Any:
-        return Gate(access, _respond, metrics, time.monotonic, lambda: environ["HTTP_HOST"])(environ, start_response)
+        return AccessLayer(access, _respond, metrics, time.monotonic, lambda: environ["HTTP_HOST"])(
+            environ, start_response
+        )
 
     WSGIServer(("0.0.0.0", int(sys.argv[1])), app).serve_forever()
 

@@ -11,7 +11,7 @@ import gevent
 import pytest
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, Gate
+from app.access.access import Access, AccessLayer
 from app.content.containerd.api import ContainerdApi
 from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
 from app.registry.redirects import RedirectLayer
@@ -90,7 +90,7 @@ class Scene:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = RegistryCheck(api.try_pull, lambda: self.node.containerd.certs, lambda _token: False)
-        gate = Gate(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
+        gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
         layer = RedirectLayer(self.check, gate)
         with self.node.namespace.entered():
             port = Listener(

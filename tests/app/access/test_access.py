@@ -16,7 +16,7 @@ from app.access.access import (
     PROOF,
     TAG_AGE,
     Access,
-    Gate,
+    AccessLayer,
     containerd_token,
     content_digest,
     http_key,
@@ -48,7 +48,7 @@ class Mirror:
         self.metrics = Metrics()
         self.head: tuple[str, dict[str, str]] = ("", {})
         self._time = 0.0
-        self.gate = Gate(
+        self.gate = AccessLayer(
             Access(keys, lambda: now),
             self._serve,
             self.metrics,

@@ -8,7 +8,7 @@ from typing import Any
 
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, Gate
+from app.access.access import Access, AccessLayer
 from app.oci.key import Digest
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
@@ -46,7 +46,7 @@ class Registry:
         self.refusal = b""  # the body of responses with 404
         self.asked: list[tuple[str, str]] = []
         self.agents: set[str] = set()
-        self.gate: Gate | None = None
+        self.gate: AccessLayer | None = None
         self._server = WSGIServer(("127.0.0.1", 0), self._answer, log=None)
         self._server.start()
         self.url = f"http://127.0.0.1:{self._server.server_port}"
@@ -64,7 +64,7 @@ class Registry:
     def close(self, key: bytes) -> None:
         """From now on, serve only clients with this key."""
         access = Access([key], time.time)
-        self.gate = Gate(access, self._serve, Metrics(), float, lambda: self.url[7:], is_open=False)
+        self.gate = AccessLayer(access, self._serve, Metrics(), float, lambda: self.url[7:], is_open=False)
 
     def _serve(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         reference = environ["PATH_INFO"].rpartition("/")[2]

@@ -64,7 +64,7 @@ class FakeRegistries:
     def can_deliver(self, _key: Key) -> bool:
         return self.works
 
-    def has_failed(self, _key: Key) -> bool:
+    def is_down(self, _key: Key) -> bool:
         return not self.works
 
 

@@ -14,7 +14,7 @@ def after(*events: DeadlineEvent) -> Deadline:
     return deadline
 
 
-@pytest.mark.parametrize("event", [DeadlineEvent.REFUSED, DeadlineEvent.OTHER_CLIENT])
+@pytest.mark.parametrize("event", [DeadlineEvent.UNSENT, DeadlineEvent.OTHER_CLIENT])
 def test_a_pull_that_would_fail_is_never_handed_back(event: DeadlineEvent) -> None:
     """If the registry refuses a pull, or its client can't go there, no other events make the deadline expire."""
     for before, *later in product(DeadlineEvent, repeat=3):

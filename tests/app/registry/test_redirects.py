@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from app.access.access import Access, Gate
+from app.access.access import Access, AccessLayer
 from app.oci.key import CHECK_REGISTRY, parse_image_name
 from app.registry.redirects import RedirectLayer
 from app.source import ADMITTED
@@ -31,7 +31,7 @@ def test_only_a_running_check_is_redirected(tmp_path: Path) -> None:
         request(name.partition("@")[2], "a.test")
         return ""
 
-    gate = Gate(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
+    gate = AccessLayer(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
     layer = RedirectLayer(RegistryCheck(pull, lambda: tmp_path, lambda _token: False), gate)
     layer.check(parse_image_name("a.test/app:v1"), 1.0)
     assert seen[:2] == [(True, False, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]

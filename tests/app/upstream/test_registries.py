@@ -36,7 +36,7 @@ def test_a_healthy_registry_is_not_checked(upstream: FakeUpstream) -> None:
     pull(upstream, gets_digest=True)
     upstream.pulling.add(TAG)
     pull(upstream, gets_digest=False)
-    assert not upstream.registries.is_down(TAG)
+    assert not upstream.registries.confirm_outage(TAG)
     assert upstream.checked == []
     assert upstream.registries.summary() == {"a.test": "up"}
 
@@ -65,9 +65,9 @@ def test_why_a_pull_got_no_digest(upstream: FakeUpstream, result: CheckResult, w
 def test_the_tag_is_checked_in_an_outage(upstream: FakeUpstream, result: CheckResult) -> None:
     """Even in an outage, a tag stays with the registry unless its own check fails."""
     upstream.go_down(parse_image_name("a.test/tenant:broken"))
-    assert upstream.registries.has_failed(MANIFEST)
+    assert upstream.registries.is_down(MANIFEST)
     upstream.result = result
-    assert not upstream.registries.is_down(TAG)
+    assert not upstream.registries.confirm_outage(TAG)
 
 
 @pytest.mark.parametrize(
