@@ -311,7 +311,7 @@ class SplicedBody:
                 if not self.sent:
                     # The first bytes wake the client up. Let it run now: on a machine with few processors, it would
                     # otherwise run after this process has sent all that is there, which takes twice as long (measured).
-                    os.sched_yield()
+                    os.sched_yield()  # see `hit at a peer: layer` of `bench.dataplane`
                 self.sent += count
                 if fetch.left:
                     scheduler.wait()
@@ -390,6 +390,7 @@ def slice_bytes(running: int) -> int:
 
     Measured: one body costs a fifth less CPU with 1 MiB than with 512 KiB, and eight cost half as much with 512 KiB as
     with 256 KiB. More bodies get smaller slices, since unprivileged users have some 64 MiB for all their pipes.
+    See the `relaying` rows of `bench.dataplane`.
     """
     return (1024 if running <= 3 else 512 if running <= 32 else 256) * 1024
 

@@ -342,7 +342,7 @@ class Fetch:
         transfer = self._transfer
         must_leave = self._share is not None and self.is_shared and self._share.must_leave(transfer.source.name)
         try:
-            count = None if must_leave else self._take(transfer, take)
+            count = None if must_leave else self._take(transfer, take)  # Case: `test_a_slow_child`.
         except PeerError as error:
             self.reject(error)
             return 0

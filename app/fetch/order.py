@@ -32,10 +32,10 @@ def rank_of(part: Part, pull: Pull, others: Sequence[Pull], ingests: Collection[
     """
     queued = {part, *(each for digest, each in pull.parts.items() if each.origin is not None or digest in ingests)}
     needed = [each for each in pull.parts.values() if each.is_layer and (each in queued or not each.is_complete)]
-    # containerd skips the first layers if it has them unpacked. It downloads all others.
+    # containerd skips the first layers if it has them unpacked. It downloads all others. Case: `test_skipped_base`.
     layers = list(dropwhile(lambda each: each not in queued, needed))
     if part.has_had_turn or part in needed[:DOWNLOAD_SLOTS] or not _is_ordered(layers, pull, others):
-        return Rank.DUE
+        return Rank.DUE  # the first layers don't wait for the queue. Case: `test_incomplete_queue`.
     if not queued.issuperset(layers) and now < pull.layers_at + settings.QUEUE_TIMEOUT_S:
         return Rank.UNKNOWN
     return _rank_by_place(layers.index(part), layers, is_alone=not others)
@@ -46,13 +46,13 @@ def _rank_by_place(place: int, layers: Sequence[Part], *, is_alone: bool) -> Ran
     waiting = [number for number, each in enumerate(layers[:place]) if not (each.has_had_turn or each.is_complete)]
     max_ahead = min(settings.MAX_LAYERS_AHEAD, len(layers) // 2)
     if len(waiting) > max_ahead and is_alone:  # for other pulls, the layer may have to free its slot twice
-        return Rank.VERY_EARLY
+        return Rank.VERY_EARLY  # Case: `test_other_pulls`.
     return Rank.EARLY if waiting and place - waiting[0] > max_ahead else Rank.DUE
 
 
 def _is_ordered(layers: Sequence[Part], pull: Pull, others: Sequence[Pull]) -> bool:
     """Return whether the pull is large, and loses little if its layers move behind those of later pulls."""
     size = sum(each.size for each in layers)
-    later = sum(each.missing for each in others if each.began_at > pull.began_at)
+    later = sum(each.missing for each in others if each.began_at > pull.began_at)  # Case: `test_an_earlier_pull`.
     is_large = len(layers) >= settings.MIN_ORDERED_LAYERS and size >= settings.MIN_ORDERED_BYTES
     return is_large and later <= settings.MAX_OVERTAKING_SHARE * size

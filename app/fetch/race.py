@@ -4,7 +4,7 @@ This module does no I/O: callers pass the responses and the time.
 
 - The first `width` candidates are asked at once. Until a peer reports that it has the content (a *hit*), the next
   `width` are asked as well: after each `resolve_timeout_s`, or as soon as all others have responded. More candidates
-  are added `retries` times at most. Case: `test_frozen_candidates`.
+  are added `retries` times at most. Case: `test_frozen_candidates`. Case: `test_the_number_of_peers_is_limited`.
 - The timeout only adds candidates. A late hit wins, too, since a slow peer may just be busy.
 - The search ends without a winner when all peers have responded without a hit, and at `deadline_s` in any case.
 - For a digest, the first hit wins. For a tag, hits can have different digests. So all hits of the first

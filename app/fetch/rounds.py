@@ -53,7 +53,7 @@ class HolderRounds:
         self._stalled_since = inf  # from when on the request has waited for its holders in vain
         #: Whether a busy holder must accept the request: after a round, unless a coordinator still looks for a parent.
         #: If all nodes in line forced it, a slow link could feed none of them. Case: `test_hosts_wait_in_line`.
-        self._is_forced = False
+        self._is_forced = False  # Case: `test_a_busy_holder_may_refuse`.
 
     @property
     def known(self) -> list[str]:
@@ -167,7 +167,7 @@ class HolderRounds:
 
     def _count_break(self, source: Candidate, event: Failed) -> None:
         self._breaks[source.name] = 0 if event.gained >= settings.MIN_USEFUL_BYTES else self._breaks[source.name] + 1
-        is_spared = source.parent is None and self._context.registry_has_failed
+        is_spared = source.parent is None and self._context.registry_has_failed  # Case: `test_a_holder_breaks_off`.
         if event.failure is SourceFailure.WRONG or (self._breaks[source.name] >= settings.MAX_BREAKS and not is_spared):
             self._drop(source)
 

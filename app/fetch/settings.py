@@ -19,6 +19,7 @@ MIN_PROGRESS_BYTES = 128 * _KIB
 #: `PROGRESS_TTL_S`, and at most `NODE_STALL_TIMEOUT_S` of the herd's settings. Case: `test_a_registry_with_long_gaps`.
 PARENT_GAP_FACTOR = 3.0
 #: A source drops out if it breaks off this often in a row, each time after less than `MIN_USEFUL_BYTES`.
+#: Case: `test_a_holder_breaks_off`.
 MAX_BREAKS = 2
 #: A body that ends early was worth its request if it has brought this much. containerd writes as much at once.
 MIN_USEFUL_BYTES = _MIB
@@ -39,7 +40,7 @@ LOST_HOLDER_TIMEOUT_S = 3.0
 #: the cause is probably the way from this node. Case: `test_a_root_behind_a_firewall`.
 LOST_PARENT_TIMEOUT_S = 2 * PROGRESS_TTL_S
 #: Time limit for a wait for a parent that is unlikely to succeed: a source has dropped out, a parent refuses, or the
-#: content is no known layer.
+#: content is no known layer. Case: `test_short_wait`. Case: `test_parent_refuses_a_layer`.
 SHORT_WAIT_TIMEOUT_S = 20.0
 #: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
 #: private one. Case: `test_the_same_image_in_two_repositories`.
@@ -58,7 +59,7 @@ MAX_EMPTY = 2
 EARLY_HEAD_DELAY_S = 15.0
 #: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
 #: minutes (`image_pull_progress_timeout`). The limit is high, because all download slots of a child may wait for
-#: layers that the root downloads later.
+#: layers that the root downloads later. Case: `test_other_layers_arrive`.
 IDLE_PULL_TIMEOUT_S = 180.0
 #: A request that should end, but can't get another empty response, waits this long: a parent may have its layer.
 #: Case: `test_waiting_layers_free_their_slots`.

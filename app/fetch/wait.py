@@ -79,10 +79,11 @@ class ParentWait:
             case WaitState.ADVISED, AskAgain(pause_ms=pause_ms):
                 # A coordinator that already holds too many requests responds at once, so wait here instead. Wait longer
                 # if it asks for that, unless another parent or a download slot is needed.
+                # Case: `test_between_two_requests`. Case: `test_containerd_needs_its_slot`.
                 wanted_s = 0.0 if self.ask.avoid or self.context.needs_slot else min(pause_ms / 1000, MAX_PAUSE_S)
                 return Pause(max(wanted_s, self.asked_at + self.ask.hold_s - now))
             case WaitState.REFUSED, UseParent() as parent:
-                self.avoided[parent.node] = now + self._delay_s
+                self.avoided[parent.node] = now + self._delay_s  # Case: `test_a_parent_is_not_ready`.
                 self.refusals += not parent.may_refuse
                 self.refused_until = min(self.refused_until, now + settings.SHORT_WAIT_TIMEOUT_S)
             case WaitState.PAUSED, _ if self.context.needs_slot:
@@ -96,6 +97,7 @@ class ParentWait:
         context, rounds, holder = self.context, self.rounds, self.rounds.named_holder
         failing = (each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY)
         avoid = (*rounds.dropped, *failing, *(name for name, until in self.avoided.items() if until > context.now))
+        # Case: `test_waiting_layers_free_their_slots`. Case: `test_the_same_image_in_two_repositories`.
         hold_s = max(settings.MIN_HOLD_S, 0.0 if self.may_free_slot() else self.slot_until - context.now)
         hold_s = min(hold_s, self._delay_s if avoid else MAX_HOLD_S)  # an avoided parent may deliver soon
         return Ask(hold_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(rounds.dropped))

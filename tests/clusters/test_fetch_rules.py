@@ -191,7 +191,7 @@ def test_a_registry_with_long_gaps(run: Run) -> None:
     assert requests(run(herd([host()] * 3, [5 * MB], uplink=0.15 * MB))) < 23
 
 
-@pytest.mark.parametrize(("chunks", "max_s"), [(False, 2), (True, 11)], ids=["by empty responses", "none is left"])
+@pytest.mark.parametrize(("chunks", "max_s"), [(False, 2), (True, 9)], ids=["by empty responses", "none is left"])
 def test_waiting_layers_free_their_slots(run: Run, chunks: bool, max_s: float) -> None:
     """A host gets an image of which it is the root, while the layers of another one wait for a stuck root."""
     images = [Image("a", [5 * MB] * 3), Image("b", [20 * MB], has_index=True)]
@@ -231,6 +231,13 @@ def test_a_larger_pull_follows(run: Run) -> None:
     """The layers of the first pull don't move behind it."""
     images, pulls = [Image("a", [6 * MB] * 12), Image("b", [50 * MB] * 4)], [Pull(0, "a"), Pull(0, "b", 0.001)]
     assert run(Scenario([host(containerd=NEW, order=ORDERS[11])], images, pulls)).pulls[0].seconds < 5
+
+
+def test_an_earlier_pull(run: Run) -> None:
+    """It is ahead in the root's queue anyway. So the layers are ordered, and the child keeps up."""
+    hosts = [host(25 * MB, containerd=NEW, order=ORDERS[11]), host()]
+    images = [Image("a", [30 * MB]), Image("b", [8 * MB] * 9)]
+    assert run(Scenario(hosts, images, [Pull(0, "a"), Pull(0, "b", 0.1), Pull(1, "b", 0.15)])).pulls[-1].seconds < 5.2
 
 
 # -- bodies --

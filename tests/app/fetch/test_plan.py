@@ -250,6 +250,14 @@ def test_lookup(works: bool) -> None:
     assert world.request(ContentRequest(is_manifest=True, is_lookup=True)) == (FAILED if works else "a")
 
 
+@pytest.mark.parametrize(("for_s", "is_outage", "end"), [(0.01, False, "a"), (5, False, FAILED), (5, True, "a")])
+def test_a_holder_breaks_off(for_s: float, is_outage: bool, end: Action | str) -> None:
+    """One broken body does not send the request to the registry. More do so at once, unless the registry has failed."""
+    world = World({"a": BREAKS}, heals_at=for_s, registry_works=not is_outage, registry_has_failed=is_outage)
+    assert world.request(ALONE) == end
+    assert is_outage or world.now < 1
+
+
 def test_busy_holder_that_delivers() -> None:
     """The wait for an upload slot lasts as long as the holder sends other content. containerd gets its head in time."""
     world = World({"a": SourceFailure.BUSY}, heals_at=100)
@@ -429,6 +437,14 @@ def test_parent_may_refuse() -> None:
     world = World(advice=chain([UseParent("n2", may_refuse=True)] * 20, [UseParent("n2"), UseRegistry()]))
     assert world.request(MANIFEST) == Leave(FallbackReason.FIRST, WaitEnd.UPSTREAM)
     assert [action.is_forced for action in world.all(Open)] == [False] * 20 + [True]
+
+
+def test_a_parent_is_not_ready() -> None:
+    """A parent refuses a manifest until containerd has recorded it. The request neither gives up, nor pauses long."""
+    world = World(heals_at=0.3)
+    world.advice = iter(lambda: AskAgain(pause_ms=9000) if world.all(Ask)[-1].avoid else UseParent("n2"), None)
+    assert world.request(MANIFEST) == "n2"
+    assert world.now < 1
 
 
 def test_parent_refuses_a_layer() -> None:
