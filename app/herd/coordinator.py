@@ -6,7 +6,7 @@ how many bytes each node has. If a node asks where to get the content, the first
 1. Another node has more bytes, and capacity for a child: that node becomes the parent.
 2. Two downloads from the registry have just ended without a byte: the node tries the registry itself.
 3. Another node downloads from the registry, or has more bytes: wait. Case: `test_one_holder_on_slow_links`.
-4. The image's root will download it later: wait.
+4. The image's root will download it later: wait. Case: `test_one_root_for_all_layers`.
 5. Otherwise the node downloads from the registry. If it asks for a manifest or index, it becomes the image's root.
 
 Each node is in one state for each digest, and only `_HerdTable.move` changes it:
@@ -167,7 +167,7 @@ class _HerdTable:
     #: The root that has agreed to download the content, and when it must be asked again.
     confirmed: str = ""
     confirmed_until: float = 0.0
-    #: The longest pause so far in any download from the registry.
+    #: The longest pause so far in any download from the registry. Case: `test_a_registry_with_long_gaps`.
     max_gap_s: float = 0.0
     #: When a node last got its first bytes from a source, and the shortest time that a node waited for the very first.
     started_at: float = 0.0

@@ -55,7 +55,10 @@ class Roots:
         known.node = node
 
     def is_pulled(self, pull: Pull, digest: Digest) -> bool:
-        """Return whether containerd downloads this part, or will do so, and other nodes may wait for that."""
+        """Return whether containerd downloads this part, or will do so, and other nodes may wait for that.
+
+        Only a real containerd skips the layers that it has unpacked: see `test_the_downloading_node_skips_a_layer`.
+        """
         return self._is_active(pull) and not (self._of(pull).is_handed_over or pull.parts[digest].is_skipped)
 
     def given_up(self, pull: Pull | None) -> None:
@@ -78,6 +81,7 @@ class Roots:
 
         Otherwise the deadline sends each child to the registry for its own copy. Case: `test_a_root_is_replaced`.
         Only an image's first root is replaced, so that slow nodes don't replace each other again and again.
+        Case: `test_each_root_would_be_slow`.
         """
         return pull is not None and pull.is_slow and self._of(pull).is_first
 

@@ -99,6 +99,7 @@ class CoordinatorServer:
         return member
 
     def _pause_ms(self) -> int:
+        """Pauses save CPU time, which the simulation does not model: see `test_thousands_of_nodes_send_messages`."""
         return int(1000 * self._pauses.next_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:

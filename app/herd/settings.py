@@ -11,9 +11,11 @@ NODE_STALL_TIMEOUT_S = 15.0
 #: Others stop waiting for a small download if its node gets no byte for this long. Case: `test_a_config_hangs`.
 SMALL_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
+#: They also stop waiting for a root whose pull stands still for this long. Case: `test_an_occupied_root`.
 DOWNLOAD_STALL_TIMEOUT_S = 60.0
 #: How long to wait for another process to catch up: for containerd to create a download's file or to record a
 #: manifest's repository, or for the gossip to make a new node known.
+#: Case: `test_a_new_manifest`. Case: `test_a_new_member`.
 SETTLE_TIMEOUT_S = 0.5
 #: Time between two checks of whether containerd has caught up.
 SETTLE_INTERVAL_S = 0.003
@@ -36,6 +38,7 @@ HERD_TTL_S = 30.0
 #: Maximum number of children of a node for one digest. They share its link.
 MAX_CHILDREN = 2
 #: Maximum number of children for content up to `SMALL_BYTES`, which hardly loads a link.
+#: Case: `test_a_small_layer_takes_one_hop`.
 MAX_SMALL_CHILDREN = 64
 #: Maximum number of children if the new one is overdue, or takes the place of a dead or slow one in a chain.
 MAX_OVERDUE_CHILDREN = 4
@@ -43,11 +46,12 @@ MAX_OVERDUE_CHILDREN = 4
 #: behind it, but one more hop costs only about a piece.
 MIN_HOP_BYTES = 4 * PIECE_BYTES
 #: A chain forks if no waiting node has got bytes for this long. That is enough to notice a dead node, and to hear that
-#: the chain's end has overtaken a node that waits for it.
+#: the chain's end has overtaken a node that waits for it. Case: `test_a_stuck_chain`. Case: `test_a_chain_forks`.
 CHAIN_TIMEOUT_S = PROGRESS_TTL_S + CHILD_REPORT_INTERVAL_S
 #: Up to this many nodes also form a chain for smaller layers, whose hops overlap. Case: `test_a_short_chain`.
 MAX_SHORT_CHAIN = 8
 #: In a tree, a node waits this long for a better parent than one that has a child already, or has just refused one.
+#: Case: `test_a_short_chain`. Case: `test_a_stuck_tree`.
 FORK_DELAY_S = 0.4
 #: A node is *overdue* if it has waited for this long, and meanwhile no node of its zone has begun to get bytes.
 MIN_OVERDUE_S = 2.0
@@ -60,6 +64,7 @@ MIN_SPEED_RATIO = 0.75
 #: A node can be slow only if it is this far behind its parent, since the two don't report at the same moment.
 MIN_BEHIND_S = 0.5
 #: A node can be slow only if it is this many bytes behind its parent, since files grow in whole pieces.
+#: Case: `test_coarse_measurements`.
 MIN_BEHIND_BYTES = 4 * PIECE_BYTES
 #: Minimum time over which a coordinator measures a node's speed.
 SPEED_INTERVAL_S = 1.0
@@ -68,6 +73,7 @@ SPEED_INTERVAL_S = 1.0
 
 #: Number of members that can be coordinators: those that started first, since all other nodes know them. New nodes,
 #: which often pull the same images at the same time, may not know each other yet.
+#: No simulated case has so many nodes that join: see `test_the_oldest_members_coordinate`.
 MAX_COORDINATORS = 32
 #: How often a node checks whether it can share downloads, and tells the others if that has changed.
 ANNOUNCE_INTERVAL_S = 5.0

@@ -45,7 +45,10 @@ class Share:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether other content needs a download slot: one from the registry does, and again for each of its chunks."""
+        """Whether other content needs a download slot: one from the registry does, and again for each of its chunks.
+
+        Case: `test_a_download_needs_a_slot`.
+        """
         others = (each for digest, each in self._reporter.downloads.items() if digest != self._digest)
         is_pending = any(each.pending_at is not None or (self._client.in_chunks and not each.parent) for each in others)
         return is_pending or self._roots.owes(self._own, besides=self.pull)
@@ -76,7 +79,7 @@ class Share:
         root = self._roots.root(self.pull)
         if not root and self.pull is not None and not (self._is_manifest or holder):
             root = self.replace_root("")
-        if root in failed and not holder:  # this node needs a root that can deliver
+        if root in failed and not holder:  # This node needs a root that can deliver. Case: `test_an_unreachable_root`.
             root = self.replace_root(root)
         fields = self._own, offset, root, avoid, holder, total, int(hold_s * 1000)
         advice = self._herd.client.ask(ParentRequest(self._digest, *fields, registry=self._registry))
@@ -129,7 +132,7 @@ class Share:
 
         A root that has not even got the manifest or the config is probably busy with another image, so it is replaced.
         Otherwise each waiting node would download the layers too (case `root-occupied` of `make bench-herd`).
-        If there was a parent, the root has done its part.
+        If there was a parent, the root has done its part. Case: `test_an_occupied_root`.
         """
         root = self._roots.root(self.pull)
         if lost and lost == root:

@@ -60,6 +60,25 @@ def test_a_chain_forks(run: Run) -> None:
     assert outcome.seconds[1] < 21
 
 
+def test_a_stuck_chain(run: Run) -> None:
+    """A host does not wait for a chain's end that needs 14 s for its first bytes."""
+    hosts = [_FAST, replace(_HOST, link=0.7 * MB), replace(_HOST, link=1.2 * MB)]
+    scenario = rollout(hosts, [13], Fault(Mishap.SLOW, 0, 14, host=1), at_s=[0, 0.2, 2])
+    assert run(replace(scenario, uplink=MB)).pulls[2].seconds < 19
+
+
+def test_a_stuck_tree(run: Run) -> None:
+    """The root soon gets a second child if its first one has nothing to pass on."""
+    scenario = rollout([_FAST, replace(_HOST, link=0.2 * MB), _FAST], [3])
+    assert run(replace(scenario, uplink=2 * MB)).pulls[2].seconds < 1.6
+
+
+def test_a_small_layer_takes_one_hop(run: Run) -> None:
+    """All waiting hosts get it from the root at once. The download takes 1 s, and a round trip 0.08 s."""
+    scenario = rollout([replace(_FAST, latency_s=0.02)] * 10, [0.1], at_s=[0] + [0.05] * 9)
+    assert run(replace(scenario, stream=0.1 * MB)).seconds[-1] < 1.5
+
+
 def test_many_held_layers(run: Run) -> None:
     """A busy host passes on the layers that it is receiving, and leaves complete ones to hosts that are free."""
     fleet = Fleet(8, [5] * 12, sends=25 * MB, receives=25 * MB, is_held=True)
@@ -96,12 +115,25 @@ def test_wavering_links(run: Run) -> None:
     assert outcome.seconds[2] < 23
 
 
+def test_coarse_measurements(run: Run) -> None:
+    """On slow links, one piece more or less changes a measured speed much. That does not reorder a chain."""
+    assert run(replace(rollout([replace(_HOST, link=MB, wavers=0.6)] * 4, [20]), seed=1)).seconds[-1] < 43
+
+
 def test_a_root_is_replaced(run: Run) -> None:
     """One child continues for a slow root. So the deadline does not send each child to the registry."""
     images = [Image("earlier", [20 * MB]), Image("app", [30 * MB] * 3)]
     pulls = [Pull(1, "earlier"), Pull(0, "app", 5), *(Pull(host, "app", 5.1) for host in (1, 2, 3))]
     hosts, slow = [Host(link=10 * MB), *[Host()] * 3], Fault(Mishap.SLOW, 4, 25, host=0)
     assert max(each.seconds for each in run(Scenario(hosts, images, pulls, [slow], 10 * MB)).pulls[2:]) < 22
+
+
+def test_each_root_would_be_slow(run: Run) -> None:
+    """If the registry itself has become slow, the second root stays. Each further one would share the uplink."""
+    images = [Image("earlier", [60 * MB]), Image("app", [15 * MB] * 3)]
+    pulls = [Pull(1, "earlier"), Pull(0, "app", 5), *(Pull(host, "app", 5.1) for host in (1, 2, 3))]
+    scenario = Scenario([Host()] * 4, images, pulls, uplink=40 * MB, later_uplink=3 * MB, rollout_at_s=4)
+    assert run(scenario).seconds[-1] < 42
 
 
 # -- zones --
@@ -136,6 +168,33 @@ def test_a_slow_zone(run: Run) -> None:
 # -- roots and coordinators --
 
 
+def test_one_root_for_all_layers(run: Run) -> None:
+    """The root does not come to depend on a slower host that requests some layers before it."""
+    hosts = [replace(_FAST, containerd=OLD), replace(_HOST, link=2 * MB)]
+    assert run(rollout(hosts, [2] * 6, at_s=[0, 0.05])).pulls[0].seconds < 3
+
+
+@pytest.mark.parametrize(("at_s", "busy_s", "max_s"), [(0.03, 30, 24), (0.005, 80, 70)], ids=["config", "layer"])
+def test_an_occupied_root(run: Run, at_s: float, busy_s: int, max_s: float) -> None:
+    """A host stops waiting for a root whose download slots another image has taken, before the config or the layer."""
+    images = [Image("large", [busy_s * MB // 10] * 3), Image("app", [10_000])]
+    pulls = [Pull(0, "large"), Pull(0, "app", at_s), Pull(1, "app", 1)]
+    assert run(Scenario([_FAST] * 2, images, pulls, stream=MB / 10)).pulls[2].seconds < max_s
+
+
+def test_an_unreachable_root(run: Run) -> None:
+    """A host that can't connect to the root does not wait for it again at each layer."""
+    host = replace(_FAST, containerd=OLD)
+    scenario = rollout([replace(host, has_firewall=True), host], [5] * 6, at_s=[0, 0.05])
+    assert run(replace(scenario, stream=MB)).pulls[1].seconds < 16.5
+
+
+def test_a_new_manifest(run: Run) -> None:
+    """No host is sent to the root before that may serve the manifest, so none has to ask twice."""
+    outcome = run(rollout([_FAST] * 4, [0.01], at_s=[0] + [0.005] * 3))
+    assert sum(" request method=" in line for line in outcome.log) < 27
+
+
 def test_all_are_refused(simulator: Simulator) -> None:
     """If the registry refuses all hosts, they don't find that out one by one. Each repeats its pull after 10 s."""
     faults = [Fault(Mishap.REFUSE, 0, 9, host) for host in range(7)]
@@ -164,6 +223,19 @@ def test_a_root_needs_a_slot(run: Run) -> None:
     images = [Image("slow", [MB] * 3), Image("app", [10_000])]
     pulls = [Pull(0, "slow"), Pull(1, "app", 0.11), Pull(1, "slow", 0.1)]
     assert run(Scenario([replace(_FAST, containerd=OLD), _FAST], images, pulls, stream=0.2 * MB)).pulls[1].seconds < 2
+
+
+def test_a_download_needs_a_slot(run: Run) -> None:
+    """Base layers that wait for another image's root free a slot for the layer that this host must download."""
+    images = [Image("a", [], base=[MB] * 3), Image("b", [MB], base=[MB] * 3)]
+    hosts, pulls = [replace(_FAST, containerd=OLD), _FAST], [Pull(0, "a"), Pull(1, "b", 0.2)]
+    assert run(Scenario(hosts, images, pulls, stream=0.2 * MB)).pulls[1].seconds < 7
+
+
+def test_a_new_member(run: Run) -> None:
+    """A host shares the download, although it asks before the gossip has told all coordinators of it."""
+    hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 4
+    assert run(rollout(hosts, [3] * 3, Fault(Mishap.RESTART, 0, 1, host=3), at_s=[0.8, 0.9, 0.9, 1.02])).copies < 1.01
 
 
 def test_dead_coordinators(run: Run) -> None:
