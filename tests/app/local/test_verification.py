@@ -157,7 +157,7 @@ def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[i
         return _hash_file(state, descriptor, offset, count)
 
     monkeypatch.setattr(verification, "_hash_file", hash_file)
-    monkeypatch.setattr(verification, "_LONG_STEP_S", long_s)
+    monkeypatch.setattr(verification, "_MAX_STEP_S", long_s)
     bench = Bench(FakeStore(has_files=True))
     assert bench.verdict(bench.store.put_blob(bytes(11 << 20))) is Verdict.RIGHT
     assert counts == steps

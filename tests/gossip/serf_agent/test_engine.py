@@ -102,7 +102,7 @@ class Shared:
 
 @pytest.fixture
 def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shared]:
-    monkeypatch.setattr(engine_module, "RETRY_S", (0.001, 0.01))
+    monkeypatch.setattr(engine_module, "RECONNECT_DELAYS_S", (0.001, 0.01))
     shared = Shared()
     yield shared
     shared.stop()

@@ -232,7 +232,7 @@ def test_problem_is_logged_once(following: Following) -> None:
 
 def test_unexpected_errors(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an unexpected error, the next attempt follows only after a longer pause."""
-    monkeypatch.setattr("app.content.containerd.store._RECONNECT_S", 0.0)
+    monkeypatch.setattr("app.content.containerd.store._RECONNECT_INTERVAL_S", 0.0)
     monkeypatch.setattr(following.api, "version", lambda _timeout_s: {}["a fault"])
     with structlog.testing.capture_logs() as logs:
         following.store.start(following.watcher)
@@ -296,7 +296,7 @@ def test_first_blob_of_a_fresh_node(
 
     The store looks this blob up by its digest. The next listing would be too late for other nodes that need the blob.
     """
-    monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_DELAY_S", 1_000)
     root = following.api.root
     shutil.rmtree(root / missing.format(algorithm), ignore_errors=True)
     following.start()
@@ -385,14 +385,14 @@ def test_listing_before_the_record(following: Following, size: int) -> None:
 def test_download_that_is_never_recorded(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """A later listing removes a download that containerd has refused."""
     digest = _download(following, b"refused")
-    monkeypatch.setattr("app.content.containerd.store._RECORDED_S", 0)
+    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 0)
     following.store._list()
     assert digest not in following.watcher.digests()
 
 
 def test_record_after_the_last_lookup(following: Following, monkeypatch: pytest.MonkeyPatch) -> None:
     """If containerd records a blob only after all lookups have failed, an early listing finds it."""
-    monkeypatch.setattr("app.content.containerd.store._RECORDED_S", 0)
+    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 0)
     following.start()
     following.until(lambda: following.store._is_watched and following.store._listing_at > time.monotonic() + 60)
     content = b"recorded late"
