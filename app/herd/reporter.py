@@ -214,6 +214,9 @@ class Reporter:
         """Report until the download is stuck or abandoned. Raises `OSError` when its file is gone."""
         total = ingest.total or 0
         is_small = total <= SMALL_BYTES  # others copy small content only when it is complete, so its reports can wait
+        pull = self._pulls.find(ingest.digest, download.registry)
+        is_layer = not is_small or (pull is not None and pull.parts[ingest.digest].is_layer)
+        timeout_s = settings.NODE_STALL_TIMEOUT_S if is_layer else settings.METADATA_STALL_TIMEOUT_S
         reported, reported_at = 0, self._clock() if is_small else -inf
         size, grew_at = -1, 0.0
         while self._store.problem is None and not file.abandoned:
@@ -224,7 +227,7 @@ class Reporter:
             if offset > size:
                 size, grew_at, self._grew_at = offset, now, now
             download.grown_to(offset)
-            if self._is_stuck(download, grew_at, is_small=is_small):
+            if self._is_stuck(download, grew_at, timeout_s):
                 return
             self._hand_over_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:
@@ -234,13 +237,11 @@ class Reporter:
             file.ignores_growth = not needs_next_byte  # waking up for each write would cost CPU time
             file.wait(settings.ROOT_REPORT_INTERVAL_S)
 
-    def _is_stuck(self, download: ReportedDownload, grew_at: float, *, is_small: bool) -> bool:
+    def _is_stuck(self, download: ReportedDownload, grew_at: float, timeout_s: float) -> bool:
         """Return whether the whole node has long got no byte, or this download has begun and then stalled."""
         now = self._clock()
         # Unreported copies from peers count too, since they can occupy all download slots.
-        is_silent = now - max(self._grew_at, self._pulls.received_at) > (
-            settings.SMALL_STALL_TIMEOUT_S if is_small else settings.NODE_STALL_TIMEOUT_S
-        )
+        is_silent = now - max(self._grew_at, self._pulls.received_at) > timeout_s
         return is_silent or (now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S and download.pending_at is None)
 
     def _report(

@@ -6,10 +6,10 @@ from app.source import PIECE_BYTES
 
 #: If no download of a node grows for this long, it probably can't reach the registry, and others stop waiting for it.
 #: containerd writes 1 MiB at once: with an uplink of 2 Mbit/s, three large downloads show nothing for 13 s.
-#: Case: `test_the_root_loses_the_registry`.
+#: Case: `test_the_root_loses_the_registry`. Case: `test_small_layers_on_a_thin_uplink`.
 NODE_STALL_TIMEOUT_S = 15.0
-#: Others stop waiting for a small download if its node gets no byte for this long. Case: `test_a_config_hangs`.
-SMALL_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
+#: The same for a small manifest or config, which containerd gets before the layers. Case: `test_a_config_hangs`.
+METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 #: They also stop waiting for a root whose pull stands still for this long. Case: `test_an_occupied_root`.
 DOWNLOAD_STALL_TIMEOUT_S = 60.0

@@ -250,3 +250,8 @@ def test_an_isolated_host(run: Run) -> None:
     """If no coordinator responds although the gossip sees no fault, a pull does not try all of them."""
     hosts, faults = [replace(_FAST, receives=125 * MB)] * 16, [Fault(Mishap.FREEZE, 0.9, 60, n) for n in range(15)]
     assert run(FleetScenario(hosts, [Image("app", [2 * MB] * 3)], [Pull(15, "app", 1)], faults)).seconds[-1] < 12
+
+
+def test_small_layers_on_a_thin_uplink(run: Run) -> None:
+    """The root's files show no byte for 10 s, since containerd writes whole pieces. The others go on waiting."""
+    assert run(replace(rollout([_FAST] * 3, [1] * 3), uplink=0.3 * MB)).copies < 1.01

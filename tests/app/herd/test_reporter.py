@@ -13,7 +13,7 @@ from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
 from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
 from app.herd.reporter import Reporter
-from app.herd.settings import NODE_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S, SETTLE_INTERVAL_S, SMALL_STALL_TIMEOUT_S
+from app.herd.settings import METADATA_STALL_TIMEOUT_S, NODE_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S, SETTLE_INTERVAL_S
 from app.oci.key import Digest
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
@@ -280,7 +280,7 @@ def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
         assert waiting.digest in bench.reporter.downloads
         bench.file.grow(grown)
         bench.pulls.look()
-        bench.clock.now += 0.8 * SMALL_STALL_TIMEOUT_S
+        bench.clock.now += 0.8 * METADATA_STALL_TIMEOUT_S
         waiting.path.touch()  # wakes the greenlet that follows the download
         let_reporter_run()
     while not bench.next_report().ended:
