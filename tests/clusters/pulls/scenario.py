@@ -237,11 +237,11 @@ class Outcome:
         if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > max_s:
             problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {max_s:.1f} s")
         options = scenario.hosts[0].options
-        # An upload limit makes the peers slow, so the deadline may expire. Without a deadline, it must cost no copy.
+        # An upload limit makes the peers slow, so a canary may leave. Without a deadline, it must cost no copy.
         is_throttled = "upload_rate" in options and options.get("max_slowdown") != "off"
-        shares = "herd" not in options and not is_throttled
         # Manifests and configs are not in `size`, and may come from the registry more than once.
-        if shares and not scenario.troubles and self.copies > 1.05 + 50_000 / scenario.size:
+        max_copies = (2 if is_throttled else 1.05) + 50_000 / scenario.size
+        if "herd" not in options and not scenario.troubles and self.copies > max_copies:
             problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
         return problems
 
