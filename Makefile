@@ -35,7 +35,7 @@ PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets) \
+LONGEST := tests/e2e/test_cluster.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets seeing herd_rules) \
   $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
 OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
@@ -76,9 +76,9 @@ setup: root $(VENV)/.test parts ## install everything that the tests need
 parts: root | $(BIN)/python
 	@tests/setup/parts.sh
 
-test: root ## run lint, unit, simulation, chart, docs, workflows, and pulls with real containerds
+test: root ## run lint, unit, chart, docs, workflows, and pulls with real containerds
 	@$(MAKE) --no-print-directory --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT:tests/app=$(APP)) $(SIMULATION) lint docs workflows)
+	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT:tests/app=$(APP)) lint docs workflows)
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" tests/setup/lint.sh
