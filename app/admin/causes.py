@@ -9,7 +9,7 @@ The sentences state only what was seen:
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, pairwise
 from statistics import median
 
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
 from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
-from app.source import PIECE_BYTES
+from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: A failover is the main cause if it may have cost this share of the download.
 _FAILOVER_SHARE = 0.25
@@ -78,14 +78,8 @@ def _outage(pull: PullInfo) -> str:
 
 
 def _failure(pull: PullInfo) -> str:
-    if pull.state != "failed":
-        return ""
-    if blobs := unsent(pull):
-        return f"The pull failed or was cancelled: {blobs}."
-    parts = [each for each in pull.parts if each.state == "failed" and each.source]
-    names = {"the registry" if each.source == "registry" else (each.peers or ["a peer"])[-1] for each in parts}
-    waiting = f" while it waited for {join_names(list(names))}" if names else ""
-    return f"The pull failed or was cancelled{waiting}. The pod's events have containerd's error, if there was one."
+    why = unsent(pull) or "the pod's events have containerd's error, if there was one"
+    return f"The pull failed or was cancelled: {why}." if pull.state == "failed" else ""
 
 
 class _Inquiry:
@@ -104,20 +98,22 @@ class _Inquiry:
         failover_s, failover = self._failover()
         if pull.seconds - pull.unread_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s):
             if receiver := self._slow_receiver():
-                return [receiver, self._hand_back()]
+                return [receiver]
             if hand_back := self._hand_back():
                 return [failover, hand_back]
             if failover_s > _FAILOVER_SHARE * pull.seconds:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
         moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
+        tag = "the tag" + ", which the registry resolves" * (pull.resolver == "registry")
+        pauses = "pauses in which the mirror saw no request of this pull"
         steps: list[tuple[float, Callable[[], str]]] = [
-            (pull.resolving_s, lambda: "the tag" + ", which the registry resolves" * (pull.resolver == "registry")),
+            (pull.resolving_s, lambda: self._queued((-pull.resolving_s, 0), "the tag") or tag),
             (
                 pull.unpacking_s or 0.0,
                 lambda: "unpacking, after the last byte had arrived (see docs/how-to/large-images.md)",
             ),
-            (pull.seconds - max(open_s, moving_s), lambda: "pauses in which the mirror saw no request of this pull"),
+            (pull.seconds - max(open_s, moving_s), lambda: self._queued((0, pull.seconds), "pauses") or pauses),
             (open_s - moving_s, self._waiting),
             (registry_s, self._from_registry),
             (moving_s - registry_s - pull.unread_s, self._from_peers),
@@ -131,6 +127,14 @@ class _Inquiry:
 
     # -- the steps --
 
+    def _queued(self, period: _Period, step: str) -> str:
+        """Name the node's other pulls if they had all download slots. The mirror can't see the wait for a slot."""
+        pull, at = self._pull, self._pull.began_at + sum(period) / 2
+        parts = ((it, part) for it in self._others if it.node == pull.node and it.id != pull.id for part in it.parts)
+        busy = [it.image for it, part in parts if 0 < (part.requested_s or 0) < at - it.began_at < _end_s(it, part)]
+        slots = f"containerd's download slots, which were busy with {join_names(list(set(busy)))}"
+        return f"{step}, or to the wait for {slots}" if len(busy) >= DOWNLOAD_SLOTS else ""
+
     def _slow_receiver(self) -> str:
         """Return a sentence if several senders had the image, and all were much slower than for other nodes."""
         pull, segments = self._pull, _layer_segments(self._pull)
@@ -141,9 +145,11 @@ class _Inquiry:
         sampled = [its for its in by_sender.values() if _moving_s(its) >= _MIN_SAMPLE_S]
         if len(sampled) < 2 or _stalled_s(segments) or self._suppliers((0, pull.seconds), 0.5):
             return ""
-        if any(_total_speed(segments, its) > _MAX_SLOW_SHARE * self._fastest(its[0].source)[0] for its in sampled):
+        # A node that pulls alone is compared with other times, but only if it has tried the registry too.
+        more = [it for it in self._others if it.digest == pull.digest] if pull.handed_back and not self._herd else []
+        if any(_total_speed(segments, it) > _MAX_SLOW_SHARE * self._fastest(it[0].source, more)[0] for it in sampled):
             return ""
-        (best, other), node = self._fastest(None), join_names([pull.node])
+        (best, other), node = self._fastest(None, more), join_names([pull.node])
         return (
             f"{node} got only {rate(_speed(segments))} from all its senders ({_senders(segments)}), while"
             f" {join_names([other])} got {rate(best)}: check the network and the load of {node}."
@@ -168,6 +174,9 @@ class _Inquiry:
         pull = self._pull
         requested = [each for each in pull.parts if each.requested_s is not None] or pull.parts
         part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.segments))
+        gaps = [(after.began_s - before.ended_s, before.source) for before, after in pairwise(part.segments)]
+        if max([(part.wait_s or 0.0, ""), *gaps])[1] == "registry":
+            return f"waiting, after containerd's own download had broken off: see its log on {join_names([pull.node])}"
         source = f" from {_senders(part.segments)}" if part.segments else ""
         if part.source == "registry":
             source = f" that was left to the registry{_reason(part)}"
@@ -205,9 +214,9 @@ class _Inquiry:
             return f"{text}, although {join_names([node])} got {rate(best)} from it"
         return f"{text}, down from {rate(usual)} in earlier pulls" if speed <= _MAX_SLOW_SHARE * usual else text
 
-    def _fastest(self, source: str | None) -> tuple[float, str]:
+    def _fastest(self, source: str | None, more: Sequence[PullInfo] = ()) -> tuple[float, str]:
         """Return the highest speed at which a node has got the image from this source, and that node."""
-        herd = chain([self._pull], *self._herd.values())
+        herd = chain([self._pull], more, *self._herd.values())
         return max((_solid_speed(_segments(each, source)), each.node) for each in herd)
 
     def _usual_speed(self) -> float:

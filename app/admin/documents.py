@@ -371,7 +371,7 @@ class PullInfo(Document, frozen=True):
     - `took_s` is the whole time. It is null if the mirror has not seen the beginning of the pull.
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
-    - `problem` says why containerd got no digest for the tag. Such a pull has failed, and has no parts.
+    - `problem` says why containerd got no digest or no manifest. Such a pull has failed, and has no layers.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 

@@ -441,6 +441,11 @@ class Pulls:
                 self._assume_done(part)
         if pull.awaits_manifest:
             pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
+        elif pull.is_containerd and (children := self._children(copy := replace(pull, parts={}))) and not copy.config:
+            ingests = set(self._store.ingests())  # a manifest that waits for a download slot has one
+            if not any(each in self._store.contents or each in ingests for each in children):
+                pull.outcome = PullOutcome.FAILED
+                pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
         if pull.received or pull.deadline.hand_backs or pull.problem:
             self._report(pull)
 

@@ -72,11 +72,11 @@ def test_no_sentence_without_the_beginning() -> None:
 
 
 def test_a_failed_pull() -> None:
-    """The sentence names the source of the unfinished layer, and does not claim to know why the pull has ended."""
-    pull = _pull([SegmentInfo("registry", 0, 4, MB)])
-    part = replace(pull.parts[0], state="failed", source="registry", from_registry=MB)
-    pull = replace(pull, state="failed", parts=[part])
-    assert cause(pull, []).startswith("The pull failed or was cancelled while it waited for the registry.")
+    """A sender that was delivering is not blamed: the node's disk may be full."""
+    pull = _pull([_sent("n2", 0, 4, 400)])
+    part = replace(pull.parts[0], state="failed", source="peers", peers=["n2"])
+    said = cause(replace(pull, state="failed", parts=[part]), [])
+    assert said.startswith("The pull failed or was cancelled: the pod's events have containerd's error")
 
 
 def test_the_first_cause_comes_before_a_hand_back() -> None:
@@ -134,3 +134,29 @@ def test_a_node_for_which_all_senders_are_slow(second: SegmentInfo, is_named: bo
     """One fast sender clears the node."""
     said = cause(_pull([_sent("n2", 0, 10, 10), second]), [_pull([_sent("n2", 0, 2, 20)], node="n3")])
     assert ("check the network and the load of n1" in said) == is_named
+
+
+@pytest.mark.parametrize(("ended_s", "is_named"), [(20, True), (11, False)])
+def test_a_slow_node_that_pulls_alone(ended_s: float, is_named: bool) -> None:
+    """It is compared with earlier pulls of the image, and the registry is not said to have become slower."""
+    pull = _pull([_sent("n2", 0, 10, 10), SegmentInfo("registry", 10, ended_s, 10 * MB)])
+    pull = replace(pull, handed_back=True, parts=[replace(pull.parts[0], fallback_reason="deadline")])
+    earlier = _pull([SegmentInfo("registry", 0, 2, 20 * MB)], node="n2"), _pull([_sent("n2", 0, 1, 20)], node="n3")
+    said = cause(pull, [replace(each, began_at=50) for each in earlier])
+    assert ("check the network and the load of n1" in said, "down from" in said) == (is_named, False)
+
+
+@pytest.mark.parametrize(("node", "layers", "is_named"), [("n1", 3, True), ("n1", 2, False), ("n2", 3, False)])
+def test_a_pull_behind_another(node: str, layers: int, is_named: bool) -> None:
+    """The time before the first request does not count against the registry if the node had no free download slot."""
+    large = _pull([_sent("n3", 1, 12, 50)], node=node)
+    parts = [replace(large.parts[0], requested_s=1)] * layers
+    large = replace(large, id="other", image="model:v1", began_at=88, parts=parts)
+    said = cause(_pull([_sent("n2", 0, 1, 2)], resolving_s=10), [large])
+    assert ("busy with model:v1" in said, "registry" in said) == (is_named, not is_named)
+
+
+def test_a_containerd_that_restarts() -> None:
+    """The pause after its own download is no wait for the peer that sends the rest."""
+    said = cause(_pull([SegmentInfo("registry", 0, 4, 10 * MB), _sent("n2", 14, 15, 20)]), [])
+    assert said == "10.0s of 15.0s went to waiting, after containerd's own download had broken off: see its log on n1."

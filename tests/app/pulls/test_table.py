@@ -386,3 +386,18 @@ def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
     scene.pulls.requested(Query(Kind.MANIFEST, key, begins_pull=True))
     scene.pulls.requested(Query(Kind.MANIFEST, key, start=0))
     assert [(pull.name, pull.resolve_s) for pull in scene.pulls.running] == [(key.image_name, 0)]
+
+
+@pytest.mark.parametrize("manifest", ["unwanted", "present", "queued"])
+def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
+    """It has failed, unless containerd has one of the manifests already, or has begun its download."""
+    index = build_index({"linux/arm64": IMAGE}).top
+    scene.request(index, kind=Kind.MANIFEST)
+    scene.commit(index)
+    if manifest == "present":
+        scene.store.put_blob(IMAGE.manifest.content)
+    elif manifest == "queued":
+        scene.grow(IMAGE.manifest, 0)
+    scene.wait(3)
+    (pull,) = scene.pulls.finished
+    assert (pull.outcome is PullOutcome.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
