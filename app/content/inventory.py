@@ -86,7 +86,7 @@ class Inventory:
         #: The `Blob.state` at which a blob was verified. An entry is removed with its blob.
         self.verified: dict[Digest, tuple[int, ...]] = {}
         self._entries: dict[str, _Entry] = {}
-        # Several names can mean the same key, such as `REG.test/x:1` and `reg.test/x:1`.
+        # Several names can mean the same key, such as `reg.test/x:1@DIGEST` and `reg.test/x@DIGEST`.
         self._by_key: dict[Key, dict[str, _Entry]] = {}
         self._trees: dict[Digest, _Tree] = {}  # by their targets
         self._naming: dict[Digest, list[_Tree]] = {}  # by their parts
@@ -113,8 +113,11 @@ class Inventory:
         return content.size
 
     def media_type(self, digest: Digest) -> str | None:
-        """Return the media type that the first image gives for the digest, or None if no image refers to it."""
-        return next((tree.parts[digest].media_type for tree in self._naming.get(digest, ())), None)
+        """Return a manifest's own type, or else that from the first image, a valid one if any. None without one."""
+        if not (trees := self._naming.get(digest)):
+            return None
+        tree = next((each for each in trees if each.state is _TreeState.VALID), trees[0])
+        return self.read_types.get(digest) or tree.parts[digest].media_type
 
     def resolve(self, key: Key) -> Image:
         """Return the image of a tag. Raises `NotFound`."""

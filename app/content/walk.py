@@ -18,7 +18,7 @@ from typing import Any
 from app.content.values import Descriptor
 from app.json_size import MAX_VALUES, count_values
 from app.oci.key import Digest, InvalidName
-from app.oci.media_types import IMAGE_TYPES, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
+from app.oci.media_types import IMAGE_TYPES, INDEX_TYPES, MANIFEST_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.oci.platform import platform_of
 
 # The same limit as containerd's (`MaxManifestSize` in its resolver): 4.2 MiB. containerd's factors are 1048 too.
@@ -78,10 +78,10 @@ def walk(target: Descriptor, read: ReadManifest) -> Walk:
     """Find all parts of the image. Stops at the first manifest that exceeds the budget. Raises whatever `read` raises.
 
     Missing manifests, such as those of other platforms, are parts, but their children are not. The same is true for
-    invalid manifests.
+    invalid manifests. A child has the media type of a manifest only if it was read as one: anybody can claim that.
     """
     parts, manifests, missing, weight = {target.digest: target}, {}, set(), 0
-    waiting = deque([target])
+    waiting, queued = deque([target]), {target.digest}
     while waiting:
         descriptor = waiting.popleft()
         if (manifest := read(descriptor.digest)) is None:
@@ -94,10 +94,10 @@ def walk(target: Descriptor, read: ReadManifest) -> Walk:
         # image, which peers would refuse if it had a manifest's type.
         parts[descriptor.digest] = Descriptor(descriptor.digest, descriptor.size, manifest.media_type)
         for child in manifest.children:
-            if child.digest in parts:
-                continue
-            parts[child.digest] = child
-            if manifest.is_index and child.media_type in _WALKED:
+            is_claim = child.media_type in MANIFEST_TYPES
+            parts.setdefault(child.digest, Descriptor(child.digest, child.size, "") if is_claim else child)
+            if manifest.is_index and child.media_type in _WALKED and child.digest not in queued:
+                queued.add(child.digest)
                 waiting.append(child)
     return Walk(parts, manifests, missing, weight)
 

@@ -170,7 +170,7 @@ class LayerRetention:
 
     def _is_manifest(self, digest: Digest) -> bool:
         named = self.store.inventory.media_type(digest)
-        return self.store.has_manifest(digest) if named is None else named in MANIFEST_TYPES
+        return named in MANIFEST_TYPES if named else self.store.has_manifest(digest)
 
     def _link_images(self, pulls: Sequence[Pull], blob: Digest) -> None:
         """Make room for the pulls that have this blob, and link their layers. Runs in its own greenlet."""

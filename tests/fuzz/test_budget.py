@@ -164,3 +164,11 @@ def test_real_images_fit() -> None:
     assert platforms.settle() == model.settle() == usual.settle() == {"1"}
     assert max(platforms.inventory.weight, model.inventory.weight) < MAX_IMAGE_WEIGHT / 2
     assert 2_000 * usual.inventory.weight < MAX_NODE_WEIGHT
+
+
+def test_a_manifest_that_is_also_listed_as_a_layer() -> None:
+    """It counts for the budget, since the list of images and the requests for its tag still read it."""
+    node = CountedNode()
+    hidden = [node.put_manifest(1_500) for _ in range(2)]
+    node.name("twice", node.put(manifests=entries(hidden, OCI_LAYER) + entries(hidden)))
+    assert (node.settle(), len(node.inventory.over_budget())) == (set(), 1)

@@ -1,6 +1,7 @@
 """Tests for the common part of all stores: lost blobs, media types, and reports to the watcher."""
 
 import gzip
+import json
 import random
 
 import pytest
@@ -10,11 +11,11 @@ from app.content.store import ContentStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.content.walk import MAX_MANIFEST_BYTES
 from app.oci.key import Digest
-from app.oci.media_types import OCI_MANIFEST
+from app.oci.media_types import DOCKER_SCHEMA1, MANIFEST_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
 from tests.contracts.content_store import BlobAdded, BlobRemoved, RecordingWatcher, Tagged, Untagged
 from tests.fake_store import MemoryContents
-from tests.images import TestBlob, TestImage, build_image
+from tests.images import OCI_LAYER, TestBlob, TestImage, build_image
 
 
 class CountingContents(MemoryContents):
@@ -189,3 +190,27 @@ def test_unreadable_blobs_return_after_ten_minutes(reader: CountingContents) -> 
     now[0] = 600.0
     store.end_listing(listing, [])
     assert store.contents.keys() == {unreadable.digest, remote.digest}
+
+
+@pytest.mark.parametrize("claimed", [OCI_INDEX, DOCKER_SCHEMA1, OCI_LAYER])
+@pytest.mark.parametrize("is_index", [False, True])
+def test_no_image_changes_the_types_of_another(
+    store: ContentStore, reader: CountingContents, claimed: str, is_index: bool
+) -> None:
+    """A tenant's image comes first, and lists the parts of another with a wrong type, which clients would refuse."""
+    listed = [blob.as_json(mediaType=claimed) for blob in build_image([b"layer"]).blobs.values()]
+    document = {"manifests": listed} if is_index else {"config": listed[0], "layers": listed}
+    _put(store, reader, hostile := TestBlob(json.dumps(document).encode(), ""))
+    store.inventory.put_image(Image("tenant.test/app:1", hostile.descriptor, 0.0))
+    store.announce()
+    image = _image(store, reader)
+    assert store.inventory.media_type(image.digest) == store.stat(image.digest).media_type == OCI_MANIFEST
+    assert MANIFEST_TYPES.isdisjoint(store.stat(blob.digest).media_type for blob in (image.config, *image.layers))
+
+
+def test_a_name_for_the_layer_of_another_image(store: ContentStore, reader: CountingContents) -> None:
+    """A tenant's registry gives a layer as a manifest. That pull fails, but containerd keeps the name."""
+    _put(store, reader, layer := TestBlob(b"layer", OCI_MANIFEST))
+    store.inventory.put_image(Image("tenant.test/app:1", layer.descriptor, 0.0))
+    _image(store, reader)
+    assert store.stat(layer.digest).media_type == OCI_LAYER
