@@ -25,7 +25,7 @@ _REF_POLL_INTERVAL_S = 0.002
 _REF_TRIES = 50
 # A `ref` ends with a text like `layer-sha256:<hex>` during a pull, and `tar-blobs/sha256/<hex>` during an import.
 _DIGEST_AT_END = re.compile(r"([a-z0-9]+)[:/]([0-9a-f]+)\Z")
-_PULL = re.compile(r"/(?:index|manifest|config|layer)-[a-z0-9]+:[0-9a-f]+\Z")
+_PULL = re.compile(r"[^/]+/[0-9]+/(index|manifest|config|layer)-[a-z0-9]+:[0-9a-f]+")
 
 
 class Downloads:
@@ -35,7 +35,7 @@ class Downloads:
         self._prefix = f"{namespace}/"
         self._digests: dict[Path, Digest] = {}
         self._others: LimitedDict[Path, Digest] = LimitedDict(_MAX_INGESTS)  # the downloads that are not shared
-        self._pulled: set[Path] = set()  # the shared downloads that belong to pulls
+        self._pulled: dict[Path, str] = {}  # the shared downloads that belong to pulls -> their kinds
         self._inherited: set[Path] = set()  # the downloads that an earlier containerd process has begun
         self._unread: dict[Path, int] = {}  # new directories -> how many more times to look for their `ref`
 
@@ -68,8 +68,8 @@ class Downloads:
             if (digest := _digest_at_end(ref)) is not None:
                 is_shared = ref.startswith(self._prefix) and directory not in self._inherited
                 (self._digests if is_shared else self._others)[directory] = digest
-                if is_shared and _PULL.search(ref):
-                    self._pulled.add(directory)
+                if is_shared and (pull := _PULL.fullmatch(ref)):
+                    self._pulled[directory] = pull[1]
         return _REF_POLL_INTERVAL_S if any(self._unread.values()) else None
 
     def ended(self, directory: Path) -> None:
@@ -77,7 +77,7 @@ class Downloads:
         self._digests.pop(directory, None)
         self._others.pop(directory, None)
         self._unread.pop(directory, None)
-        self._pulled.discard(directory)
+        self._pulled.pop(directory, None)
         self._inherited.discard(directory)
 
     def forget(self) -> None:
@@ -97,9 +97,14 @@ class Downloads:
         return list(self._digests.values())
 
     def find(self, digest: Digest) -> Ingest | None:
-        """Return the download of this digest, or the one with most bytes if there are several."""
+        """Return the download of this digest. Of several, return that of a layer, or else the one with most bytes.
+
+        containerd has one download for each `ref`. With another kind, a tenant's image gets a second, with any bytes.
+        """
         self.read()
-        found = [_read_ingest(directory, digest) for directory, each in self._digests.items() if each == digest]
+        directories = [directory for directory, each in self._digests.items() if each == digest]
+        layers = [directory for directory in directories if self._pulled.get(directory) == "layer"]
+        found = [_read_ingest(directory, digest) for directory in layers or directories]
         return max((ingest for ingest in found if ingest), key=lambda ingest: ingest.offset, default=None)
 
 

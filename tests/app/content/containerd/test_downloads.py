@@ -132,7 +132,7 @@ def _found(ingests: Path) -> Ingest | None:
 
 def test_found(tmp_path: Path) -> None:
     """A running download is found by the digest in its `ref`. If there are several, the largest one is used."""
-    path = _write(tmp_path, "a", f"k8s.io/1/layer-{DIGEST}", b"abc", "10")
+    path = _write(tmp_path, "a", f"k8s.io/1/config-{DIGEST}", b"abc", "10")
     assert _found(tmp_path) == Ingest(DIGEST, str(path / "data"), 3, 10)
     path = _write(tmp_path, "b", f"k8s.io/2/prefix-registry.test/x@{DIGEST}", b"abcd", "ten")
     assert _found(tmp_path) == Ingest(DIGEST, str(path / "data"), 4, None)
@@ -162,3 +162,11 @@ def test_not_found(tmp_path: Path) -> None:
     (tmp_path / "e").write_bytes(b"not a directory")
     assert _found(tmp_path) is None
     assert _found(tmp_path / "nowhere") is None
+
+
+@pytest.mark.parametrize("kind", ["config-", "unknown-", "layer-name@", "layer-name/1/layer-"])
+def test_a_tenants_download_of_the_same_digest(tmp_path: Path, kind: str) -> None:
+    """An image can list another's layer under a second `ref`. Neither its bytes nor its size count for the layer."""
+    _write(tmp_path, "a", f"k8s.io/1/{kind}{DIGEST}", b"wrong bytes", "99")
+    path = _write(tmp_path, "b", f"k8s.io/2/layer-{DIGEST}", b"wan", "6")
+    assert _found(tmp_path) == Ingest(DIGEST, str(path / "data"), 3, 6)
