@@ -386,8 +386,9 @@ class Pulls:
                 continue
             if digest not in ingests:
                 # The store does not report a blob that it had before, or one of another namespace.
-                if self._store.reader.state(digest) is not None:
-                    self._complete(pull, part, part.size or part.offset)
+                if (state := self._store.reader.state(digest)) is not None:
+                    is_false = state and not self._store.reader.holds(digest, part.size)  # manifests can claim any size
+                    self._complete(pull, part, part.offset if is_false else part.size or part.offset)
             elif part.origin is Origin.REGISTRY and (ingest := self._store.ingest(digest)) is not None:
                 part.size = part.size or ingest.total or 0
                 self.advance(pull, part, ingest.offset)

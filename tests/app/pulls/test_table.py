@@ -12,7 +12,7 @@ from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query, wide_image
-from tests.images import TestImage, build_image, build_index
+from tests.images import TestBlob, TestImage, build_image, build_index, build_manifest
 
 FIRST, SECOND, THIRD = IMAGE.layers
 
@@ -401,3 +401,16 @@ def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
     scene.wait(3)
     (pull,) = scene.pulls.finished
     assert (pull.outcome is PullOutcome.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
+
+
+def test_a_false_size_is_not_counted(scene: PullScene) -> None:
+    """Go reads `Size` as the size. With the other one in its sum, no coordinator would accept the node's reports."""
+    layer = TestBlob(b"layer", FIRST.media_type)
+    top = build_manifest(IMAGE.config, [layer])
+    top = replace(top, content=top.content.replace(b'"size":5}', b'"size":%d,"Size":5}' % (2**63 - 1)))
+    pull = scene.begin(replace(IMAGE, top=top, manifests=(top,)))
+    scene.requested(query(Kind.BLOB, layer.digest))
+    scene.store.put_blob(layer.content)  # the table sees the file before the store reports it
+    scene.wait(3)
+    assert pull.outcome is PullOutcome.DONE
+    assert scene.pulls.received == scene.count("rykte_registry_bytes_total") < MB
