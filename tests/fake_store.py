@@ -127,7 +127,7 @@ class FakeStore(ContentStore):
     def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
         if (content := self.contents.get(manifest)) is not None:
             confirmations = dict(content.confirmations) | {tag.fingerprint: at}
-            self.inventory.put(manifest, replace(content, confirmations=frozenset(confirmations.items())))
+            self.inventory.put(manifest, replace(content, confirmations=confirmations))
 
     def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
         """Add only a name. Its content may be missing."""

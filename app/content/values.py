@@ -1,6 +1,7 @@
 """The values, errors and interfaces of the content stores. See `store.ContentStore`."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from app.oci.key import Digest
@@ -44,7 +45,7 @@ class ContentInfo:
     sources: frozenset[tuple[str, str]] = frozenset()  # the `(registry, repository)` pairs in containerd's labels
     committed_at: float | None = None  # when containerd stored it, by the wall clock: use it for sorting only
     #: For a manifest: `Key.fingerprint` of a tag, and when the registry last said that the tag means this manifest.
-    confirmations: frozenset[tuple[int, float]] = frozenset()
+    confirmations: Mapping[int, float] = field(default_factory=dict)
 
 
 class StoreError(Exception):

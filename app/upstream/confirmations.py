@@ -65,7 +65,7 @@ class Confirmations:
 
     def _saved(self, tag: Key, digest: Digest) -> float | None:
         content = self.store.contents.get(digest)
-        return None if content is None else dict(content.confirmations).get(tag.fingerprint)
+        return None if content is None else content.confirmations.get(tag.fingerprint)
 
     def _unseen(self, tag: Key, image: Image) -> float:
         """Return when a pull that no mirror saw has brought the manifest, if it was a pull of this tag.

@@ -477,7 +477,7 @@ def to_content(info: pb.Info) -> ContentInfo:
     prefix = _SOURCE_LABEL.encode()
     sources = _to_sources(frozenset((each.key, each.value) for each in info.labels if each.key.startswith(prefix)))
     labels = (_CONFIRMATION.fullmatch(to_text(label.key + b"=" + label.value)) for label in info.labels)
-    confirmations = frozenset((int(each[1], 16), float(each[2])) for each in labels if each)
+    confirmations = {int(each[1], 16): float(each[2]) for each in labels if each}
     return ContentInfo(info.size, sources, _seconds(info.created_at) or None, confirmations)
 
 

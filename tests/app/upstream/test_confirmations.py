@@ -1,5 +1,6 @@
 """When a tag counts as confirmed."""
 
+from collections import UserDict
 from dataclasses import replace
 
 import pytest
@@ -56,3 +57,20 @@ def test_an_old_tag_that_is_moved_by_hand() -> None:
     restarted, moved = Confirmations(store, lambda: NOW), Image("a.test:5000/app:moved", IMAGE.target, NOW)
     assert restarted.age_s(parse_image_name(moved.name), moved) is None
     assert restarted.age_s(TAG, Image(NAME, IMAGE.target, NOW)) == NOW - PULLED_AT
+
+
+def test_an_image_with_many_tags() -> None:
+    """A pull reads each saved time twice at most. Quadratic work would let the watchdog end the worker."""
+    store, reads = store_with("app"), []
+
+    class Counted(UserDict[int, float]):
+        def __getitem__(self, fingerprint: int) -> float:
+            reads.append(fingerprint)
+            return super().__getitem__(fingerprint)
+
+    for number in range(50):
+        store.put_name(f"{NAME}-{number}", IMAGE.target)
+    saved = Counted({tag.fingerprint: PULLED_AT for tag in store.inventory.tags(IMAGE.digest)})
+    store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
+    Confirmations(store, lambda: NOW).seen(IMAGE.digest)
+    assert len(saved) <= len(reads) <= 2 * len(saved)
