@@ -44,6 +44,8 @@ class Referral:
     is_answered: bool = False
     manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
     awaited: frozenset[Digest] = frozenset()  # those of unfinished pulls of the repository, which it needs only once
+    #: Those of this tag's unfinished pulls, and when these began. The tag may have moved since.
+    earlier: dict[Digest, float] = field(default_factory=dict)
     is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
@@ -105,6 +107,9 @@ class RegistryHealth:
         if known is None or known.is_overtaken:
             unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
             self.referrals[tag] = Referral(now, is_held, may_leave_no_trace, awaited=frozenset().union(*unfinished))
+            if known is not None:
+                earlier = known.earlier | dict.fromkeys(known.manifests if known.is_answered else (), known.at)
+                self.referrals[tag].earlier = dict(list(earlier.items())[-_MAX_ENTRIES:])
         else:
             known.attempts += 1
 

@@ -105,7 +105,7 @@ class Registries:
         if not referral.is_answered:
             health.pulled(tag, now)
         del health.referrals[tag]
-        return now - referral.at
+        return now - (referral.at if digest in referral.manifests else referral.earlier.get(digest, referral.at))
 
     def may_have_ended(self, tag: Key) -> None:
         """Record that a pull of this tag may have worked without a request. It then does not count as failed."""

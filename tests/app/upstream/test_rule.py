@@ -290,3 +290,18 @@ def test_the_hint_for_a_download(make: Make) -> None:
     assert bench.rule.hint(query, containerd=1) is None
     bench.wait()
     assert "does not send this manifest" in (bench.rule.hint(query, containerd=1) or "")
+
+
+@pytest.mark.parametrize(("is_downloaded_again", "age_s"), [(False, 101), (True, 1)])
+def test_a_slow_pull_keeps_its_time(make: Make, is_downloaded_again: bool, age_s: float) -> None:
+    """The tag may have moved meanwhile. Further attempts, as with a wrong password, don't make its image the latest."""
+    bench = make()
+    bench.attempt()
+    bench.download(OLD)
+    for _ in range(2):
+        bench.wait(50)
+        bench.attempt()
+    if is_downloaded_again:
+        bench.download(OLD)
+    bench.wait(1)
+    assert bench.record(OLD) == age_s
