@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from ipaddress import IPv6Address
 from typing import Self
 
 #: containerd pulls from this registry to check another one for the mirror (`app/upstream`). Its only host is the
@@ -138,6 +139,11 @@ def parse_registry(text: str) -> str:
     match = _REGISTRY.fullmatch(text) if len(text) <= _MAX_NAME else None
     if match is None or (match["port"] is not None and not 0 < int(match["port"]) < 65536):
         raise InvalidName("registry", text)
+    if text.startswith("["):
+        try:
+            IPv6Address(text[1 : text.index("]")])
+        except ValueError as error:
+            raise InvalidName("registry", text) from error
     return text
 
 

@@ -44,6 +44,7 @@ def test_image_name(name: str, registry: str, repository: str, reference: Digest
         f"docker.io/:1@{DIGEST}",
         "docker.io/library/nginx@sha256:0123",
         "docker.io/Library/nginx:1",
+        "[1]:5000/app:1",  # no URL can have this host
     ],
 )
 def test_invalid_image_name(name: str) -> None:
