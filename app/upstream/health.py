@@ -44,8 +44,6 @@ class Referral:
     is_answered: bool = False
     manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
     awaited: frozenset[Digest] = frozenset()  # those of unfinished pulls of the repository, which it needs only once
-    #: Those of this tag's unfinished pulls, and when these began. The tag may have moved since.
-    earlier: dict[Digest, float] = field(default_factory=dict)
     is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
@@ -78,6 +76,8 @@ class RegistryHealth:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES, lambda it: it.is_held or it.is_answered)
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
+        #: The manifests of unfinished pulls, and when the registry gave them for each tag. It may have moved since.
+        self.resolved_at: LimitedDict[Digest, dict[Key, float]] = LimitedDict(_MAX_ENTRIES)
         #: The names that have got no digest since a failed attempt, with the result of its check.
         self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last got a digest, and when one last began in vain.
@@ -107,9 +107,6 @@ class RegistryHealth:
         if known is None or known.is_overtaken:
             unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
             self.referrals[tag] = Referral(now, is_held, may_leave_no_trace, awaited=frozenset().union(*unfinished))
-            if known is not None:
-                earlier = known.earlier | dict.fromkeys(known.manifests if known.is_answered else (), known.at)
-                self.referrals[tag].earlier = dict(list(earlier.items())[-_MAX_ENTRIES:])
         else:
             known.attempts += 1
 
@@ -133,6 +130,7 @@ class RegistryHealth:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
+        self.resolved_at[digest] = {tag: each.at for tag, each in self.referrals.items() if digest in each.manifests}
 
     def pulled(self, tag: Key, now: float) -> None:
         """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""

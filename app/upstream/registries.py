@@ -96,7 +96,7 @@ class Registries:
         arguments say when containerd has changed the record, and when it stored the manifest.
         """
         health, now = self._of(tag), self.clock()
-        referral = health.referrals.get(tag)
+        referral, resolved_at = health.referrals.get(tag), health.resolved_at.pop(digest, {})
         if referral is None or changed_s_ago > now - referral.at:
             return None
         if not _explains(referral, digest, now, was_here=committed_s_ago > now - referral.at):
@@ -105,7 +105,7 @@ class Registries:
         if not referral.is_answered:
             health.pulled(tag, now)
         del health.referrals[tag]
-        return now - (referral.at if digest in referral.manifests else referral.earlier.get(digest, referral.at))
+        return now - resolved_at.get(tag, referral.at)
 
     def may_have_ended(self, tag: Key) -> None:
         """Record that a pull of this tag may have worked without a request. It then does not count as failed."""

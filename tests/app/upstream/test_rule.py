@@ -305,3 +305,17 @@ def test_a_slow_pull_keeps_its_time(make: Make, is_downloaded_again: bool, age_s
         bench.download(OLD)
     bench.wait(1)
     assert bench.record(OLD) == age_s
+
+
+def test_a_slow_pull_ends_after_that_of_the_new_image(make: Make) -> None:
+    """A refused attempt at that moment does not confirm the old image. A later pull of it does."""
+    bench = make()
+    for image in OLD, NEW:
+        bench.attempt()
+        bench.download(image)
+        bench.wait(50)
+    assert bench.record(NEW) == 50
+    for age_s in 101, 1:
+        bench.attempt()
+        bench.wait(1)
+        assert bench.record(OLD) == age_s
