@@ -442,13 +442,19 @@ class Pulls:
                 self._assume_done(part)
         if pull.awaits_manifest:
             pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
-        elif pull.is_containerd and (children := self._children(copy := replace(pull, parts={}))) and not copy.config:
-            ingests = set(self._store.ingests())  # a manifest that waits for a download slot has one
-            if not any(each in self._store.contents or each in ingests for each in children):
-                pull.outcome = PullOutcome.FAILED
-                pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
+        elif pull.is_containerd and self._ends_at_index(pull):
+            pull.outcome = PullOutcome.FAILED
+            pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
         if pull.received or pull.deadline.hand_backs or pull.problem:
             self._report(pull)
+
+    def _ends_at_index(self, pull: Pull) -> bool:
+        """Return whether containerd has an index, but none of its manifests, in any namespace or download."""
+        copy = replace(pull, parts={})  # the pull has ended, and must get no further parts
+        if not (manifests := self._children(copy)) or copy.config:
+            return False
+        store, ingests = self._store, set(self._store.ingests())
+        return not any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
 
     def _is_done(self, pull: Pull) -> bool:
         if not pull.is_containerd:
