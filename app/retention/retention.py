@@ -286,7 +286,7 @@ class LayerRetention:
                 if expected > 0:
                     if not (kept := self._kept()):
                         safe_s = inf  # the next layer wakes the task
-                    elif chosen := self._choose(kept, measured, expected):
+                    elif chosen := self._choose(kept, measured, expected, room.gap(disk) if disk else 0):
                         self._drop(chosen)
                 self._collect()
             except StoreError as error:
@@ -322,22 +322,28 @@ class LayerRetention:
         latest = {repository: digest for digest in by_age for repository in inventory.repositories(digest)}
         return {layer for digest in set(latest.values()) for layer in self._discarded[digest].layers}
 
-    def _choose(self, kept: Mapping[Digest, int], measured: float, expected: float) -> frozenset[Digest]:
+    def _choose(self, kept: Mapping[Digest, int], measured: float, expected: float, gap: int) -> frozenset[Digest]:
         """Return the layers to drop, for the shortage now and the one after the running downloads.
 
-        Layers of replaced images go first. Those that a pull holds make no room for it. So they go last, and only for
-        the measured shortage. Dropped layers that containerd is going to delete count as freed.
+        Layers of replaced images go first, and among them those that free at most `room.gap` too much. Those that a
+        pull holds make no room for it. So they go last, and only for the measured shortage. Dropped layers that
+        containerd is going to delete count as freed.
         """
         contents, (held, released), latest = self.store.contents, self._leased(), self._latest()
         leaving = {layer: contents[layer].size for layer in self._dropped() - kept.keys() if layer in contents}
         measured -= sum(leaving[layer] for layer in leaving.keys() & held)
         freed = sum(leaving[layer] for layer in (leaving.keys() & released) - held)
-        chosen, idle = [], kept.keys() - held
-        for layers, shortage in (idle - latest, expected), (idle & latest, expected), (kept.keys() & held, measured):
+        chosen, idle = set[Digest](), kept.keys() - held
+        for layers, shortage, max_excess in (
+            (idle - latest, expected, gap),
+            (idle - latest, expected, inf),
+            (idle & latest, expected, inf),
+            (kept.keys() & held, measured, inf),
+        ):
             order = {layer: (self.spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
             for layer in sorted(order, key=order.__getitem__, reverse=True):
-                if freed < shortage:
-                    chosen.append(layer)
+                if layer not in chosen and freed < shortage and freed + kept[layer] < shortage + max_excess:
+                    chosen.add(layer)
                     freed += kept[layer]
         return frozenset(chosen)
 

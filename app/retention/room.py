@@ -27,6 +27,15 @@ def shortage(disk: Disk, min_free_percent: int, download_bytes: int = 0) -> int:
     return reserve + min(download_bytes * _SPACE_PER_BYTE, _MAX_CLAIMED_BYTES) - disk.free
 
 
+def gap(disk: Disk) -> int:
+    """Return the bytes between the reserve and the kubelet's limit for removing unused images.
+
+    After a drop that frees this much more than the shortage, the kubelet removes nothing. If that repeats, unused
+    images fill the disk, and the layers of running ones must go.
+    """
+    return int(disk.size * (1 - _MARGIN_PERCENT) / 100)
+
+
 def safe_s(disk: Disk, min_free_percent: int) -> float:
     """Return the seconds in which the disk can't get fuller than the limit, whoever writes to it."""
     return (max(0, -shortage(disk, min_free_percent)) + disk.size * _MARGIN_PERCENT / 100) / _FILLS_BYTES_PER_S

@@ -364,6 +364,15 @@ def test_replaced_images_go_first(scene: Scene) -> None:
         assert (scene.has(*images), scene.retention.summary()["dropped_layers"]) == (left, reported)
 
 
+def test_a_drop_leaves_the_kubelet_its_turn(scene: Scene) -> None:
+    """The large layer has more copies. But without it, the disk would be too empty for the kubelet to remove images."""
+    large = scene.pull(_layer(b"a"), copies=5, repository="shop")
+    small, latest = (scene.pull(each * int(0.7 * PERCENT), repository="shop") for each in (b"b", b"c"))
+    scene.store.leave_free(25)
+    scene.retention.catch_up()
+    assert scene.has(large, small, latest) == [True, False, True]
+
+
 def test_rollback(scene: Scene) -> None:
     """An old release that is pulled again is the latest one."""
     images = [scene.pull(_layer(each), repository="shop") for each in (b"a", b"b", b"a")]
