@@ -113,7 +113,10 @@ class Inventory:
         return content.size
 
     def media_type(self, digest: Digest) -> str | None:
-        """Return a manifest's own type, or else that from the first image, a valid one if any. None without one."""
+        """Return a manifest's own type, or else that from the first image, a valid one if any.
+
+        Returns None if no image lists the blob, and "" if one does, but its claim about the type is unproven.
+        """
         if not (trees := self._naming.get(digest)):
             return None
         tree = next((each for each in trees if each.state is _TreeState.VALID), trees[0])

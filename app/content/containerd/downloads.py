@@ -10,14 +10,17 @@ which containerd notices only at the end. So these downloads are not shared, lik
 import re
 import time
 from contextlib import suppress
-from itertools import islice
+from heapq import nlargest
 from pathlib import Path
 
 from app.content.values import Ingest
-from app.limited_dict import LimitedDict
+from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
 
-_MAX_INGESTS = 1_000  # each pull has three at a time
+#: From version 2.1 on, containerd begins all layers of a pull at once.
+MAX_INGESTS = 4_000
+#: If there are more, old downloads with fewer bytes than this are forgotten first.
+_MIN_PROVEN_BYTES = 1 << 20
 _MAX_REF_BYTES = 4_096
 # A download's directory exists a moment before its `ref`: usually 1 ms, but 47 ms were measured on a busy machine.
 # After these tries, it is only looked for when something else changes, or a download is searched.
@@ -34,28 +37,29 @@ class Downloads:
     def __init__(self, namespace: str) -> None:
         self._prefix = f"{namespace}/"
         self._digests: dict[Path, Digest] = {}
-        self._others: LimitedDict[Path, Digest] = LimitedDict(_MAX_INGESTS)  # the downloads that are not shared
-        self._pulled: dict[Path, str] = {}  # the shared downloads that belong to pulls -> their kinds
+        #: The directories of each digest, with their kinds if they belong to pulls.
+        self._kinds: dict[Digest, dict[Path, str | None]] = {}
+        self._others: LimitedDict[Path, Digest] = LimitedDict(MAX_INGESTS)  # the downloads that are not shared
         self._inherited: set[Path] = set()  # the downloads that an earlier containerd process has begun
-        self._unread: dict[Path, int] = {}  # new directories -> how many more times to look for their `ref`
+        #: New directories -> how many more times to look for their `ref`.
+        self._unread: LimitedDict[Path, int] = LimitedDict(MAX_INGESTS)
 
     def __contains__(self, digest: Digest) -> bool:
-        return digest in self._digests.values()
+        return digest in self._kinds
 
     def scan(self, ingests: Path, started_at: float) -> None:
         """Forget all downloads, and add those that are running now. containerd has started at this wall-clock time."""
         self.forget()
         with suppress(OSError):  # there is no such directory until the first download
-            for directory in islice(ingests.iterdir(), _MAX_INGESTS):
+            newest = nlargest(MAX_INGESTS, ((_began_at(each), each) for each in ingests.iterdir()))
+            for began_at, directory in reversed(newest):
                 self.began(directory)
-                with suppress(OSError):  # a new download has no `ref` yet
-                    # `ref` is written once. If its time is in the future, the clock has started anew.
-                    if not started_at <= (directory / "ref").stat().st_mtime <= time.time():
-                        self._inherited.add(directory)
+                if not started_at <= began_at <= time.time():  # if it is in the future, the clock has started anew
+                    self._inherited.add(directory)
 
     def began(self, directory: Path) -> None:
-        """Add a download. It is ignored if there are 1,000 already."""
-        if directory not in self._digests and len(self._digests) + len(self._unread) < _MAX_INGESTS:
+        """Add a download. The next `read` finds its digest."""
+        if directory not in self._digests:
             self._unread.setdefault(directory, _REF_TRIES)
 
     def read(self) -> float | None:
@@ -65,36 +69,42 @@ class Downloads:
                 self._unread[directory] = max(tries - 1, 0)
                 continue
             del self._unread[directory]
-            if (digest := _digest_at_end(ref)) is not None:
-                is_shared = ref.startswith(self._prefix) and directory not in self._inherited
-                (self._digests if is_shared else self._others)[directory] = digest
-                if is_shared and (pull := _PULL.fullmatch(ref)):
-                    self._pulled[directory] = pull[1]
+            if (digest := _digest_at_end(ref)) is None:
+                continue
+            if not ref.startswith(self._prefix) or directory in self._inherited:
+                self._others[directory] = digest
+                continue
+            if len(self._digests) >= MAX_INGESTS:
+                self.ended(least_needed(self._digests, self._is_proven))
+            self._digests[directory] = digest
+            self._kinds.setdefault(digest, {})[directory] = pull[1] if (pull := _PULL.fullmatch(ref)) else None
         return _REF_POLL_INTERVAL_S if any(self._unread.values()) else None
 
     def ended(self, directory: Path) -> None:
         """Remove a download that was cancelled or committed. Committed content is in its final place by then."""
-        self._digests.pop(directory, None)
+        if (digest := self._digests.pop(directory, None)) is not None:
+            del self._kinds[digest][directory]
+            if not self._kinds[digest]:
+                del self._kinds[digest]
         self._others.pop(directory, None)
         self._unread.pop(directory, None)
-        self._pulled.pop(directory, None)
         self._inherited.discard(directory)
 
     def forget(self) -> None:
         self._digests.clear()
         self._others.clear()
         self._unread.clear()
-        self._pulled.clear()
+        self._kinds.clear()
         self._inherited.clear()
 
     def is_pulled(self, digest: Digest) -> bool:
-        return any(self._digests.get(directory) == digest for directory in self._pulled)
+        return any(self._kinds.get(digest, {}).values())
 
     def is_unshared(self, digest: Digest) -> bool:
         return digest in self._others.values() and digest not in self
 
     def digests(self) -> list[Digest]:
-        return list(self._digests.values())
+        return list(self._kinds)
 
     def find(self, digest: Digest) -> Ingest | None:
         """Return the download of this digest. Of several, return that of a layer, or else the one with most bytes.
@@ -102,10 +112,21 @@ class Downloads:
         containerd has one download for each `ref`. With another kind, a tenant's image gets a second, with any bytes.
         """
         self.read()
-        directories = [directory for directory, each in self._digests.items() if each == digest]
-        layers = [directory for directory in directories if self._pulled.get(directory) == "layer"]
+        directories = self._kinds.get(digest, {})
+        layers = [directory for directory, kind in directories.items() if kind == "layer"]
         found = [_read_ingest(directory, digest) for directory in layers or directories]
         return max((ingest for ingest in found if ingest), key=lambda ingest: ingest.offset, default=None)
+
+    def _is_proven(self, digest: Digest) -> bool:
+        ingest = _read_ingest(next(iter(self._kinds[digest])), digest)
+        return ingest is not None and ingest.offset >= _MIN_PROVEN_BYTES
+
+
+def _began_at(directory: Path) -> float:
+    try:
+        return (directory / "ref").stat().st_mtime  # it is written once
+    except OSError:  # a new download has no `ref` yet
+        return time.time()
 
 
 def _read_ingest(directory: Path, digest: Digest) -> Ingest | None:

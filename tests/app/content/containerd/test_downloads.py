@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from app.content.containerd.downloads import Downloads
+from app.content.containerd.downloads import MAX_INGESTS, Downloads
 from app.content.values import Ingest
 from app.oci.key import Digest
 
@@ -102,14 +102,14 @@ def test_forget(tmp_path: Path) -> None:
     assert DIGEST not in downloads
 
 
-def test_bounded(tmp_path: Path) -> None:
-    """At most a thousand downloads are known at a time."""
-    downloads = Downloads("k8s.io")
-    for number in range(1_000):
-        downloads.began(tmp_path / f"{number}")
-    _begin(downloads, tmp_path / "a", f"k8s.io/1/layer-{DIGEST}")
-    downloads.read()
-    assert DIGEST not in downloads
+def test_idle_downloads_make_way(tmp_path: Path) -> None:
+    """A tenant's downloads without bytes hide neither a running download nor a new one."""
+    downloads, digests = Downloads("k8s.io"), [Digest.of(b"%d" % number) for number in range(MAX_INGESTS + 10)]
+    downloads.began(_write(tmp_path, "a", f"k8s.io/1/layer-{DIGEST}", bytes(2 << 20)))
+    for digest in digests:
+        _begin(downloads, tmp_path / digest.hex, f"k8s.io/2/layer-{digest}")
+        downloads.read()
+    assert downloads.digests() == [DIGEST, *digests[11:]]
 
 
 def _write(parent: Path, name: str, ref: str | bytes, data: bytes | None, total: str | None = None) -> Path:
