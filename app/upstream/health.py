@@ -77,7 +77,7 @@ class RegistryHealth:
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
         #: The manifests of unfinished pulls, and when the registry gave them for each tag. It may have moved since.
-        self.resolved_at: LimitedDict[Digest, dict[Key, float]] = LimitedDict(_MAX_ENTRIES)
+        self.resolved_at: LimitedDict[Digest, dict[Key, float]] = LimitedDict(_MAX_ENTRIES, bool)
         #: The names that have got no digest since a failed attempt, with the result of its check.
         self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last got a digest, and when one last began in vain.
@@ -93,6 +93,13 @@ class RegistryHealth:
         """How much a full table needs this entry: most if a tag that a node has is still without a digest."""
         awaits_held = any(each.is_held and not each.is_answered for each in self.referrals.values())
         return 2 if awaits_held else int(self.is_proven)
+
+    @property
+    def entries(self) -> int:
+        """The number of names and digests in all tables."""
+        referrals = (*self.referrals.values(), *self._unrepeated.values())
+        manifests = sum(1 + len(each.manifests) + len(each.awaited) for each in referrals)
+        return manifests + sum(map(len, (*self.resolved_at.values(), self.resolved_at, self.causes, self._streaks)))
 
     # -- real pulls --
 
@@ -138,6 +145,15 @@ class RegistryHealth:
         self.is_proven = True
         self.causes.pop(tag, None)
         self._responded(tag, now)
+
+    def finished(self, tag: Key) -> None:
+        """Record that the tag's latest attempt has stored its image. Further manifests were those of other tags."""
+        at = self.referrals.pop(tag).at
+        for digest, tags in list(self.resolved_at.items()):
+            if tags.get(tag) == at:
+                del tags[tag]
+            if not tags:
+                del self.resolved_at[digest]
 
     def has_named(self, manifest: Key, now: float, within_s: float) -> bool:
         """Return whether the registry has named this manifest to an unfinished pull, and no check has failed since."""

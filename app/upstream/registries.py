@@ -34,6 +34,8 @@ _TAG_HOLD_TIMEOUT_S = 27.0
 _RESOLVE_TIMEOUT_S = 35.0
 #: Maximum number of registries, and of digests that the deadline asks about.
 _MAX_REGISTRIES = 256
+#: Maximum sum of `RegistryHealth.entries`, which then take about 20 MB. Beyond it, the largest registry is forgotten.
+MAX_TOTAL_ENTRIES = 20_000
 #: Maximum number of failing registries that are checked again and again; each takes 0.1 % of a core. The others are
 #: checked only while a request waits for the verdict.
 _MAX_FOLLOWED = 16
@@ -75,6 +77,9 @@ class Registries:
     # -- real pulls; see `RegistryHealth` --
 
     def referred(self, tag: Key, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:
+        entries = {registry: each.entries for registry, each in self._health.items()}
+        if sum(entries.values()) > MAX_TOTAL_ENTRIES:
+            del self._health[max(entries, key=entries.__getitem__)]
         health = self._health[tag.registry] = self._of(tag)
         health.is_proven = health.is_proven or self.has_image_from(tag.registry)
         health.referred(tag, self.clock(), is_held=is_held, may_leave_no_trace=may_leave_no_trace)
@@ -96,7 +101,7 @@ class Registries:
         arguments say when containerd has changed the record, and when it stored the manifest.
         """
         health, now = self._of(tag), self.clock()
-        referral, resolved_at = health.referrals.get(tag), health.resolved_at.pop(digest, {})
+        referral, resolved_at = health.referrals.get(tag), health.resolved_at.get(digest, {}).pop(tag, inf)
         if referral is None or changed_s_ago > now - referral.at:
             return None
         if not _explains(referral, digest, now, was_here=committed_s_ago > now - referral.at):
@@ -104,8 +109,8 @@ class Registries:
             return None
         if not referral.is_answered:
             health.pulled(tag, now)
-        del health.referrals[tag]
-        return now - resolved_at.get(tag, referral.at)
+        health.finished(tag)
+        return now - min(resolved_at, referral.at)
 
     def may_have_ended(self, tag: Key) -> None:
         """Record that a pull of this tag may have worked without a request. It then does not count as failed."""

@@ -7,6 +7,7 @@ import pytest
 
 from app.oci.key import Digest, Key, parse_image_name
 from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, REFERRAL_TTL_S
+from app.upstream.registries import MAX_TOTAL_ENTRIES
 from app.upstream.result import CheckResult
 from tests.fake_upstream import FakeUpstream
 
@@ -136,6 +137,20 @@ def test_invented_names_push_nothing_out(upstream: FakeUpstream, name: str) -> N
         upstream.registries.referred(parse_image_name(name.format(number)))
     upstream.clock.now += ANSWER_TIMEOUT_S
     assert upstream.registries.has_failed_pull(TAG)
+
+
+def test_the_largest_registry_makes_way(upstream: FakeUpstream) -> None:
+    """Each manifest of a repository may belong to each of its tags, so few pulls make many entries."""
+    registries, tags = upstream.registries, [parse_image_name(f"b.test/app:{number}") for number in range(200)]
+    failed = parse_image_name("b.test/other:v1")
+    for tag in TAG, failed, *tags:
+        registries.referred(tag, is_held=True)
+    for number in range(MAX_TOTAL_ENTRIES // len(tags)):
+        digest = Digest.of(bytes([number]))
+        registries.came_back(parse_image_name(f"b.test/app@{digest}"), digest)
+    registries.referred(tags[0])
+    upstream.clock.now += ANSWER_TIMEOUT_S
+    assert [registries.has_failed_pull(tag) for tag in (TAG, failed)] == [True, False]
 
 
 def test_only_a_registry_that_has_worked_is_down(upstream: FakeUpstream) -> None:

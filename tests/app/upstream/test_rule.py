@@ -319,3 +319,19 @@ def test_a_slow_pull_ends_after_that_of_the_new_image(make: Make) -> None:
         bench.attempt()
         bench.wait(1)
         assert bench.record(OLD) == age_s
+
+
+@pytest.mark.parametrize(("is_same_image", "age_s"), [(True, 101), (False, 1)])
+def test_two_tags_at_once(make: Make, is_same_image: bool, age_s: float) -> None:
+    """A slow pull keeps its time if the other tag is stored first. A tag that moves there later gets its own time."""
+    bench = make()
+    bench.attempt(), bench.attempt(UNHELD)
+    bench.download(OLD)
+    if not is_same_image:
+        bench.download(NEW)
+        bench.record(NEW)
+    bench.wait(100)
+    bench.attempt()
+    bench.wait(1)
+    bench.rule.recorded(UNHELD, Image(UNHELD.image_name, OLD.target, bench.clock.now))
+    assert bench.record(OLD) == age_s
