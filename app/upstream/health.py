@@ -99,7 +99,8 @@ class RegistryHealth:
         """The number of names and digests in all tables."""
         referrals = (*self.referrals.values(), *self._unrepeated.values())
         manifests = sum(1 + len(each.manifests) + len(each.awaited) for each in referrals)
-        return manifests + sum(map(len, (*self.resolved_at.values(), self.resolved_at, self.causes, self._streaks)))
+        times = sum(1 + len(tags) for tags in self.resolved_at.values())
+        return manifests + times + len(self.causes) + len(self._streaks)
 
     # -- real pulls --
 
