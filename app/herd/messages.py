@@ -62,7 +62,7 @@ class ParentRequest(_AboutDownload, frozen=True):
 
     `root` is the node that downloads this image from the registry, as far as `node` knows. `avoid`: parents that
     failed. `holder` has the complete content of `total` bytes, but gave `node` no upload slot. `hold_ms`: how long the
-    response may take.
+    response may take. `spare_ms`: see `Pull.spare_s`.
     """
 
     node: Name
@@ -72,6 +72,7 @@ class ParentRequest(_AboutDownload, frozen=True):
     holder: Name
     total: Count
     hold_ms: Count
+    spare_ms: Count = 0
 
     def __post_init__(self) -> None:
         _AboutDownload.__post_init__(self)

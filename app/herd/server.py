@@ -62,8 +62,8 @@ class CoordinatorServer:
         self._confirming: set[Digest] = set()
         self._held = 0
         self._pauses = Backpressure()
-        #: Roots that may restart or pause.
-        self._silent_since: LimitedDict[str, float] = LimitedDict(settings.MAX_HELD_REQUESTS)
+        #: Roots that may restart or pause, and until when they are awaited.
+        self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_HELD_REQUESTS)
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
@@ -116,6 +116,8 @@ class CoordinatorServer:
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
+                    self._coordinator.confirmed(ask.herd, decision.confirm)
+                    self._wake_next(ask.herd)
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
                 else:
@@ -147,13 +149,15 @@ class CoordinatorServer:
         """Ask the root once whether it will download the digest, for all nodes that wait.
 
         The root's containerd goes on while its mirror restarts or pauses. So a mirror that does not respond gets
-        `PROGRESS_TTL_S` to come back. After a restart, it responds under a new member name.
-        Case: `test_the_mirror_of_the_root_restarts`.
+        `PROGRESS_TTL_S` to come back. If its port is closed, its machine is up, and it also gets the pull's spare time.
+        After a restart, it responds under a new member name. Case: `test_the_mirror_of_the_root_restarts`.
         """
         sharers, wants = self._sharers, RootCheck(ask.digest, registry=ask.registry)
         old = sharers.member(root)  # a new process may not know it; its name is the node's name with a suffix
         member = sharers.member(sharers.member_name(root.rpartition("-")[0] if old is None else node_name(old))) or old
-        if member is None or member.name == ask.node:  # a restarted node must not wait for itself
+        if member is None:
+            return self._clock() < self._awaited_until.get(root, 0.0)
+        if member.name == ask.node:  # a restarted node must not wait for itself
             return False
         self._confirming.add(ask.herd)
         try:
@@ -163,16 +167,14 @@ class CoordinatorServer:
                 if is_own
                 else post(self._peers, member, wants, RootCheckReply, settings.ROOT_CHECK_TIMEOUT_S)
             )
-            self._silent_since.pop(root, None)
+            self._awaited_until.pop(root, None)
         except PeerError as error:
-            is_new = self._clock() - self._silent_since.setdefault(root, self._clock()) < settings.PROGRESS_TTL_S
-            reply = RootCheckReply(is_new and error.reason in ("refused", "closed", "timeout"))
+            spare_s = min(ask.spare_ms / 1000, settings.MAX_RESTART_S) if error.reason == "refused" else 0.0
+            until = self._awaited_until.setdefault(root, self._clock() + settings.PROGRESS_TTL_S + spare_s)
+            return self._clock() < until and error.reason in ("refused", "closed", "timeout")
         finally:
             self._confirming.discard(ask.herd)
         if reply.size is not None:  # don't wait for the root's own report
             done = Report(ask.digest, member.name, reply.size, reply.size, False, 0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))
-        if reply.is_pulled:
-            self._coordinator.confirmed(ask.herd, root)
-            self._wake_next(ask.herd)
         return reply.is_pulled

@@ -26,8 +26,11 @@ SETTLE_INTERVAL_S = 0.003
 #: report costs two nodes a millisecond of CPU time.
 ROOT_REPORT_INTERVAL_S = 0.5
 #: Another node takes over if no report arrives for this long. A pause of the download is no reason: only the node knows
-#: whether its other downloads use up the link. A restarting mirror has as long to come back.
+#: whether its other downloads use up the link.
 PROGRESS_TTL_S = 3.0
+#: A root's mirror gets at most this much longer to restart. After a second crash, the kubelet waits for 10 s.
+#: Case: `test_the_mirror_of_the_root_restarts_slowly`.
+MAX_RESTART_S = 12.0
 #: Time between two reports of a download from another node.
 CHILD_REPORT_INTERVAL_S = PROGRESS_TTL_S / 2
 #: A coordinator forgets a digest this long after the last message about it.

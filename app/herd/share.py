@@ -10,6 +10,7 @@ from app.herd.members import SharingMembers
 from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
+from app.herd.settings import MAX_RESTART_S
 from app.oci.key import Digest
 from app.pulls.record import Pull
 from app.source import Kind, Query
@@ -81,7 +82,8 @@ class Share:
             root = self.replace_root("")
         if root in failed and not holder:  # This node needs a root that can deliver. Case: `test_an_unreachable_root`.
             root = self.replace_root(root)
-        fields = self._own, offset, root, avoid, holder, total, int(hold_s * 1000)
+        spare_s = min(self.pull.spare_s, MAX_RESTART_S) if self.pull else 0.0
+        fields = self._own, offset, root, avoid, holder, total, int(hold_s * 1000), int(spare_s * 1000)
         advice = self._herd.client.ask(ParentRequest(self._digest, *fields, registry=self._registry))
         if isinstance(advice, UseParent | AskAgain) and self._is_manifest and advice.root != self._own:
             self._set_root(advice.root or root)

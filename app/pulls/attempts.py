@@ -140,6 +140,7 @@ class Attempts:
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
                 self.pulls.advance(pull, held.part, held.position())
+            pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
             if pull.silent_s and attempt.waits_for_containerd:
                 pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)  # in a longer tick, the mirror itself stood still
         self.pulls.look()

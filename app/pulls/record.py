@@ -176,6 +176,8 @@ class Pull:
     #: False for other clients. The mirror sees only what it sends them itself.
     is_containerd: bool = True
     deadline: Deadline = field(default_factory=Deadline)
+    #: A wait that the pull can afford: half of the time for the missing bytes, or less with a tight deadline.
+    spare_s: float = 0.0
     #: In this attempt, layer retention has linked the layers or given up. So further requests need not wait for it.
     is_kept: bool = False
     #: The registry sends this node much less than it usually sends.

@@ -121,6 +121,18 @@ def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
     assert run(replace(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 1)), seed=seed)).copies < 1.1
 
 
+@pytest.mark.parametrize("for_s", [5, 11])
+def test_the_mirror_of_the_root_restarts_slowly(run: Run, for_s: float) -> None:
+    """A long download waits for it, even after the gossip has given it up. A second download would share the uplink."""
+    images, crash = [Image("app", [15 * MB, 9 * MB, 5 * MB, 2 * MB])], Fault(Mishap.CRASH, 6, for_s)
+    assert run(herd([Host(NEW)] * 3, crash, images=images, uplink=MB)).copies < 1.1
+
+
+def test_a_short_download_does_not_await_a_restart(run: Run) -> None:
+    """Another host takes over after some seconds, even without a deadline."""
+    assert run(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 30))).seconds[-1] < 12
+
+
 def test_the_mirror_of_the_root_pauses(run: Run) -> None:
     """The root's containerd goes on meanwhile, so a pause of some seconds costs no second copy."""
     scenario = herd([Host(NEW)] * 6, Fault(Mishap.FREEZE, 0.5, 4, host=0), images=[Image("app", [10 * MB] * 6)])
