@@ -35,8 +35,9 @@ _MAX_SLOW_SHARE = 0.5
 _MIN_SAMPLE_S = 1.0
 #: What a node has seen of a peer, by the reason of the failover. For other reasons, the peer has "failed".
 _FAILURES = {
-    "closed": "{peer} broke off",
+    "closed": "The transfer from {peer} broke off",
     "corrupt": "{peer} sent wrong bytes",
+    "denied": "{node} and {peer} could not authenticate each other",
     "refused": "{node} could not connect to {peer}",
     "replaced": "{node} stopped waiting for {peer} to download the image",
     "stalled": "The transfer from {peer} to {node} stalled",
@@ -59,13 +60,14 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
 
 
 def unsent(pull: PullInfo) -> str:
-    """Return which blobs of a failed pull the registry has not begun to send, and the possible reasons. Or nothing."""
+    """Return which blobs of a failed pull have not begun to arrive, and the possible reasons. Or nothing."""
     blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
-    if not (kinds := [each.kind for each in blobs if each.state == "failed" and not each.from_registry]):
-        return ""
+    kinds = [each.kind for each in blobs if each.state == "failed" and not each.from_registry]
+    if not kinds or sum(each.state == "failed" and each.from_registry > 0 for each in blobs) >= DOWNLOAD_SLOTS:
+        return ""  # the others have only waited for a download slot
     if any(each.from_registry for each in blobs):
-        return f"the registry sent some blobs, but nothing of at least one {kinds[-1]}; it may lack or refuse that"
-    return "the registry sent no config or layer; its storage may be down, blocked by a firewall, or lack them"
+        return f"some blobs arrived from the registry, but at least one {kinds[-1]} did not; it may lack or refuse that"
+    return "no config or layer arrived from the registry; its storage may be down, blocked by a firewall, or lack them"
 
 
 def _outage(pull: PullInfo) -> str:
@@ -78,6 +80,8 @@ def _outage(pull: PullInfo) -> str:
 
 
 def _failure(pull: PullInfo) -> str:
+    if pull.state == "done" and pull.unpacking_s is None:
+        return "The download has ended, but the mirror has not seen the image unpacked: see the pod's events."
     why = unsent(pull) or "the pod's events have containerd's error, if there was one"
     return f"The pull failed or was cancelled: {why}." if pull.state == "failed" else ""
 
@@ -133,7 +137,7 @@ class _Inquiry:
         parts = ((it, part) for it in self._others if it.node == pull.node and it.id != pull.id for part in it.parts)
         busy = [it.image for it, part in parts if 0 < (part.requested_s or 0) < at - it.began_at < _end_s(it, part)]
         slots = f"containerd's download slots, which were busy with {join_names(list(set(busy)))}"
-        return f"{step}, or to the wait for {slots}" if len(busy) >= DOWNLOAD_SLOTS else ""
+        return f"{step}, or to the wait for {slots}" if pull.shares_slots and len(busy) >= DOWNLOAD_SLOTS else ""
 
     def _slow_receiver(self) -> str:
         """Return a sentence if several senders had the image, and all were much slower than for other nodes."""
@@ -212,7 +216,15 @@ class _Inquiry:
             text = f"{text} (it stalled for {duration(stalled_s)})"
         elif max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
             return f"{text}, although {join_names([node])} got {rate(best)} from it"
-        return f"{text}, down from {rate(usual)} in earlier pulls" if speed <= _MAX_SLOW_SHARE * usual else text
+        if speed > _MAX_SLOW_SHARE * usual:
+            return text
+        return f"{text}, down from {rate(usual)} in earlier pulls{self._rivals(count)}"
+
+    def _rivals(self, count: int) -> str:
+        """Name the other images that got over half as many bytes from registries meanwhile. They may share a link."""
+        whole, others = (0, self._pull.seconds), (each for each in self._others if each.digest != self._pull.digest)
+        images = {it.image for it in others if it.from_registry * self._overlap_s(it, whole) > it.seconds * count / 2}
+        return f", during the download of {join_names(list(images))}" if images else ""
 
     def _fastest(self, source: str | None, more: Sequence[PullInfo] = ()) -> tuple[float, str]:
         """Return the highest speed at which a node has got the image from this source, and that node."""
@@ -260,7 +272,9 @@ class _Inquiry:
             sent = f"{_senders(inflow)} sent {join_names(receivers)} {self._amount(inflow)}"
             return f". The image was still on its way: {sent}"
         roots = {each.node for each in suppliers if any(_is_root(part) for part in each.parts)}
-        return f". Meanwhile, {join_names(list(roots or nodes))} waited for {'the registry' if roots else 'it too'}"
+        return (
+            f". Meanwhile, no layer{' from the registry' * bool(roots)} arrived on {join_names(list(roots or nodes))}"
+        )
 
     def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[SegmentInfo]:
         """Yield what a supplier was getting in the period, but not from the nodes `inside`."""

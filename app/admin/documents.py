@@ -368,6 +368,7 @@ class PullInfo(Document, frozen=True):
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
       registry last confirmed the digest, or null if that is unknown.
     - `unread_s` is the part of `seconds` in which containerd read nothing, although the mirror had bytes for it.
+    - `shares_slots`: the pull shares containerd's download slots with the node's other pulls, as from version 2.1 on.
     - `took_s` is the whole time. It is null if the mirror has not seen the beginning of the pull.
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
@@ -399,6 +400,7 @@ class PullInfo(Document, frozen=True):
     resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
     digest_age_s: Amount | None = None
     unread_s: Amount = 0
+    shares_slots: bool = False
 
 
 class RolloutInfo(Document, frozen=True):

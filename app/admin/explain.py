@@ -224,6 +224,6 @@ def _without_parts(hidden: str | None) -> str:
     if hidden:
         return f"Its layers are unknown, since peers don't give its manifest: {hidden}."
     return (
-        f"Its layers are unknown, since no node has its manifest for {own_platform()}. It would come from the registry,"
-        " except for layers that it shares with other images."
+        f"Its layers are unknown, since no node offers its manifest for {own_platform()}. It would come from the"
+        " registry, except for layers that it shares with other images."
     )

@@ -9,7 +9,7 @@ from app.pulls.record import FallbackReason, Origin, Part, Pull
 
 _FALLBACK_TEXTS = {
     FallbackReason.NO_HOLDER: "no other node offered it",
-    FallbackReason.FIRST: "no other node offered it, so this node downloaded it for all",
+    FallbackReason.FIRST: "no other node offered it, so this node was chosen to download it",
     FallbackReason.PEERS_FAILED: "this node could not get it from its peers",
     FallbackReason.BUSY: "the nodes that had it were at their upload limit",
     FallbackReason.DEADLINE: "the pull had waited too long for its peers (--max-slowdown)",
@@ -52,6 +52,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         unpacking_s=unpacking_s,
         took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
         unread_s=round(min(pull.unread_s, seconds), 3),
+        shares_slots=pull.shares_slots,
         problem=pull.problem,
         resolver=pull.resolution.resolver,
         digest_age_s=None if pull.resolution.age_s is None else _count(pull.resolution.age_s),

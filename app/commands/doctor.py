@@ -34,6 +34,8 @@ _MAX_PARALLEL_EXAMINATIONS = 64
 _SHOWN = 5
 #: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
 _FULL_BYTES = 65_000
+#: Pulls can fail for reasons that the doctor does not examine, such as a certificate or a full disk.
+_SEE_PULLS = "; for failed pulls, see `rykte pulls`"
 
 
 def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -149,7 +151,7 @@ def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[Ex
 def _outages(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
     if outages := Outage.merge((each.outages, each.unreachable) for each in nodes):
         yield from outage_lines(outages)
-        yield Paragraph("Only images that the nodes share can be pulled, and their tags may be outdated.", indent=2)
+        yield Paragraph("The affected nodes get its images only from peers, and the tags may be outdated.", indent=2)
         yield Paragraph("Remedy: Check the registry, and the network between it and the nodes.", indent=2)
 
 
@@ -158,13 +160,13 @@ def _text(seen: ExaminationInfo) -> Iterator[Block]:
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
     if not seen.findings:
-        healthy = Paragraph("the mirror is healthy" if outages else "all is well", "green")
+        healthy = Paragraph(f"the mirror is healthy{_SEE_PULLS}", "green")
         yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else healthy
 
 
 def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
-    yield from (outages := list(_outages(nodes)))
+    yield from _outages(nodes)
     for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
         first = found[0][1]
         yield headline(first, at_fault(found))
@@ -174,5 +176,5 @@ def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
         blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.unchecked if each.topic == topic]
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
     is_healthy = not any(seen.findings or seen.unchecked for seen in nodes)
-    healthy = ", the mirrors are healthy" if outages else ", all is well"
+    healthy = f", the mirrors are healthy{_SEE_PULLS}"
     yield Paragraph(f"{counted(len(nodes), 'node')} examined{healthy if is_healthy else ''}")

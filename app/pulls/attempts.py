@@ -103,7 +103,6 @@ class Attempts:
         attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
         if not query.client.is_containerd:
             pull.deadline.apply(DeadlineEvent.OTHER_CLIENT)
-        attempt.lag.shares_slots = query.client.shares_slots
         return attempt
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
@@ -165,7 +164,7 @@ class Attempts:
 
     def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
         """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
-        if attempt.lag.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS and not attempt.held:
+        if pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS and not attempt.held:
             if not any(each.waits_for_containerd for each in self._attempts.values()):
                 attempt.lag.waited(passed_s, received)  # containerd can't send its requests
         elif attempt.held_at < inf and not attempt.waits_for_containerd:

@@ -44,7 +44,6 @@ class Lag:
     """How far one pull is behind."""
 
     pull: Pull
-    shares_slots: bool = False  # see `Client.shares_slots`
     spent_s: float = 0.0
     received: int = 0
     _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(settings.MAX_RIVALS))
@@ -88,7 +87,7 @@ class Lag:
         max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         queued_at = min(pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S)
         for other, rival in self._rivals.items():
-            is_ahead = self.shares_slots and other.began_at < queued_at
+            is_ahead = pull.shares_slots and other.began_at < queued_at
             max_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
             parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)

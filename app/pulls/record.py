@@ -175,6 +175,7 @@ class Pull:
     held: int = 0
     #: False for other clients. The mirror sees only what it sends them itself.
     is_containerd: bool = True
+    shares_slots: bool = False  # see `Client.shares_slots`
     deadline: Deadline = field(default_factory=Deadline)
     #: A wait that the pull can afford: half of the time for the missing bytes, or less with a tight deadline.
     spare_s: float = 0.0
@@ -239,6 +240,11 @@ class Pull:
         """Whether the manifest is left to the registry, which has sent nothing of it."""
         part = self.parts[self.manifest] if self.manifest else Part()
         return part.origin is Origin.REGISTRY and not (part.offset or part.is_complete)
+
+    @property
+    def is_at_index(self) -> bool:
+        """Whether containerd has got an index, and has requested none of its manifests."""
+        return self.is_containerd and bool(self.children) and self.config is None
 
     def open_parts(self) -> Iterator[tuple[Digest, Part]]:
         """Yield the parts that containerd still has to complete."""

@@ -35,6 +35,8 @@ PULL_IDLE_TIMEOUT_S = 2.0
 _PULL_PROGRESS_TIMEOUT_S = 300.0
 #: containerd 2 waits this long for the registry's response. It keeps the empty download of a refused manifest.
 _MANIFEST_TIMEOUT_S = 30.0
+#: A busy containerd may need this long to choose a manifest of an index. After that, the pull counts as failed.
+_INDEX_TIMEOUT_S = 10.0
 #: A pull whose layers are left to a remote snapshotter shows no progress. It counts as running for this long.
 _SNAPSHOTTER_TIMEOUT_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
@@ -148,7 +150,7 @@ class Pulls:
             self._looked_at = now
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
         self.running.sort(key=lambda each: each is pull)
-        pull.is_containerd = query.client.is_containerd
+        pull.is_containerd, pull.shares_slots = query.client.is_containerd, query.client.shares_slots
         self._part_requested(pull, digest, query)
 
     def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
@@ -207,10 +209,11 @@ class Pulls:
         if not self._unseen:
             return
         pull = Pull(replace(key, reference=top), key.image_name, top, now, parts={top: Part(is_complete=True)})
-        children = self._children(pull)
+        self._load_children(pull)
+        children = pull.children or ()
         if pull.config is None and (manifest := next(filter(self._store.contents.__contains__, children), None)):
             pull.index, pull.manifest, pull.children, pull.parts[manifest] = top, manifest, None, Part(is_complete=True)
-            self._children(pull)
+            self._load_children(pull)
         if unseen := {digest: self._unseen.pop(digest) for digest in pull.parts if digest in self._unseen}:
             for digest, part in pull.parts.items():
                 part.is_skipped = not part.is_complete
@@ -224,7 +227,7 @@ class Pulls:
         """Record that a client other than containerd has got a whole part. The store may never show it."""
         self._complete(pull, part, part.size)
         if manifest and pull.manifest is not None and part is pull.parts[pull.manifest]:
-            self._children(pull, manifest)
+            self._load_children(pull, manifest)
 
     def look(self) -> None:
         """Update the running pulls from containerd's files, and end those that are over."""
@@ -243,7 +246,9 @@ class Pulls:
             if self._follow_snapshotter(pull):
                 longest_s = _SNAPSHOTTER_TIMEOUT_S
             if not pull.held and now - pull.active_at >= longest_s:
-                self._end(pull)
+                self._load_children(pull)
+                if now - pull.active_at >= _INDEX_TIMEOUT_S or not pull.is_at_index:
+                    self._end(pull)
         for registry, sample in self.samples.items():
             sample.is_over = registry not in unseen
             sample.unseen = sum(sorted(unseen.get(registry, ()))[-DOWNLOAD_SLOTS:])
@@ -273,7 +278,7 @@ class Pulls:
                 if not (pull.parts[digest].is_complete or (pull.awaits_manifest and is_idle)):
                     return pull
                 self._end(pull)  # containerd has deleted the manifest, or never got it, so this is another attempt
-            elif digest in self._children(pull) and digest not in pull.parts:
+            elif not self._has(pull, digest) and digest in (pull.children or ()):
                 pull.index, pull.manifest, pull.key, pull.children = pull.manifest, digest, key, None
                 pull.parts[digest] = Part()
                 return pull
@@ -286,7 +291,7 @@ class Pulls:
             return found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
             pull = self._begin(found.key, found.manifest, found)
-            self._children(pull)
+            self._load_children(pull)
             return pull
         unknown = (each for each in self.running if each.manifest is None and _place(each.key) == _place(key))
         pull = next(unknown, None) or self._begin(key, None, found)
@@ -319,22 +324,22 @@ class Pulls:
 
     def _has(self, pull: Pull, digest: Digest) -> bool:
         if digest not in pull.parts and pull.outcome is None:
-            self._children(pull)
+            self._load_children(pull)
         return digest in pull.parts
 
-    def _children(self, pull: Pull, relayed: bytes = b"") -> Collection[Digest]:
-        """Return what the pull's manifest lists, and add its config and layers to the parts. Empty until it is here."""
+    def _load_children(self, pull: Pull, relayed: bytes = b"") -> None:
+        """Set `Pull.children` as soon as the manifest is here, and add its config and layers to the parts."""
         if pull.children is not None or pull.manifest is None:
-            return pull.children or ()
+            return
         try:
             if (content := relayed or self._read(pull.manifest)) is None:
-                return ()
+                return
             manifest = parse_manifest(content, str(pull.manifest))
         except MalformedManifest:
             pull.children = ()
-            return ()
+            return
         except StoreError:
-            return ()  # the next call tries again
+            return  # the next call tries again
         sizes = {child.digest: child.size for child in islice(manifest.children, _MAX_PARTS)}
         pull.children = sizes.keys()
         if not manifest.is_index:
@@ -342,7 +347,6 @@ class Pulls:
             for digest, size in sizes.items():
                 part = Part(size, is_layer=digest != pull.config, is_complete=digest in self._store.contents)
                 pull.parts.setdefault(digest, part)
-        return pull.children
 
     def _read(self, manifest: Digest) -> bytes | None:
         """Return a manifest for parsing, or None if it is missing or has to wait. Raises `StoreError`."""
@@ -441,20 +445,17 @@ class Pulls:
             for _, part in list(pull.open_parts()):
                 self._assume_done(part)
         if pull.awaits_manifest:
-            pull.problem = "left to the registry, which has not sent the manifest, as one does that limits the rate"
-        elif pull.is_containerd and self._ends_at_index(pull):
+            pull.problem = "left to the registry, but no manifest has arrived: check whether it limits the rate"
+        elif pull.is_at_index and not self._has_any(pull.children or ()):
             pull.outcome = PullOutcome.FAILED
             pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
         if pull.received or pull.deadline.hand_backs or pull.problem:
             self._report(pull)
 
-    def _ends_at_index(self, pull: Pull) -> bool:
-        """Return whether containerd has an index, but none of its manifests, in any namespace or download."""
-        copy = replace(pull, parts={})  # the pull has ended, and must get no further parts
-        if not (manifests := self._children(copy)) or copy.config:
-            return False
+    def _has_any(self, manifests: Collection[Digest]) -> bool:
+        """Return whether containerd has one of these manifests, in any namespace or download."""
         store, ingests = self._store, set(self._store.ingests())
-        return not any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
+        return any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
 
     def _is_done(self, pull: Pull) -> bool:
         if not pull.is_containerd:

@@ -12,7 +12,7 @@ class CheckResult(Enum):
 
     WORKS = "works"
     ERRS = "responds with an error"  # one that is not understood
-    DENIES = "demands a credential: the pull secret is missing or wrong, or the image's name or tag is"
+    DENIES = "demands a credential: check the pull secret, the name and the tag (Rykte can't see past the login)"
     LACKS = "lacks the image"
     LIMITS = "limits the rate"
     UNTRUSTED = "has a certificate that this node does not accept"

@@ -151,7 +151,7 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
             parts.append(PartInfo(digest, "layer", size, 0, "waiting"))
             continue
         peers, why = ([parent], None) if parent else ([], "first")
-        text = why and "no other node offered it, so this node downloaded it for all"
+        text = why and "no other node offered it, so this node was chosen to download it"
         began_s = (received - left - got) / (20 * MB)
         segment = SegmentInfo("peers" if parent else "registry", began_s, began_s + got / (20 * MB), got, peers)
         counts = (got, 0) if parent else (0, got)

@@ -37,7 +37,8 @@ _SENTENCES = {
     "20.0s of 20.0s went to the download: n2, n3 sent 60.0 MB at 3.0 MB/s; n3 took longest,"
     " with 20.0 MB at 1.0 MB/s.": (_pull([_sent("n2", 0, 1, 40)], [_sent("n3", 0, 20, 20)])),
     # Several holders have sent parts of the layer, and the dead one was tried again.
-    "n3 broke off after 4.0s; n2 sent the layer's other 64.0 MB in 16.0s, with 4.0s of waiting.": _pull(
+    "The transfer from n3 broke off after 4.0s; n2 sent the layer's other 64.0 MB in 16.0s,"
+    " with 4.0s of waiting.": _pull(
         [_sent("n2 n3 n4", 0, 4, 20), _sent("n2", 6, 10, 30), _sent("n2", 12, 20, 34)],
         failovers=[Failover("n3", 4, "closed"), Failover("n3", 11, "refused")],
     ),
@@ -83,7 +84,7 @@ def test_the_first_cause_comes_before_a_hand_back() -> None:
     """A hand-back does not hide the failover that has led to it."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline")]), [])
-    assert said.startswith("n2 broke off after 2.0s")
+    assert said.startswith("The transfer from n2 broke off after 2.0s")
     assert "left the rest to the registry" in said
 
 
@@ -152,7 +153,9 @@ def test_a_pull_behind_another(node: str, layers: int, is_named: bool) -> None:
     large = _pull([_sent("n3", 1, 12, 50)], node=node)
     parts = [replace(large.parts[0], requested_s=1)] * layers
     large = replace(large, id="other", image="model:v1", began_at=88, parts=parts)
-    said = cause(_pull([_sent("n2", 0, 1, 2)], resolving_s=10), [large])
+    small = _pull([_sent("n2", 0, 1, 2)], resolving_s=10)
+    assert "slots" not in cause(small, [large]), "before containerd 2.1, each pull has its own"
+    said = cause(replace(small, shares_slots=True), [large])
     assert ("busy with model:v1" in said, "registry" in said) == (is_named, not is_named)
 
 
@@ -160,3 +163,29 @@ def test_a_containerd_that_restarts() -> None:
     """The pause after its own download is no wait for the peer that sends the rest."""
     said = cause(_pull([SegmentInfo("registry", 0, 4, 10 * MB), _sent("n2", 14, 15, 20)]), [])
     assert said == "10.0s of 15.0s went to waiting, after containerd's own download had broken off: see its log on n1."
+
+
+def test_a_cancelled_pull_with_queued_layers() -> None:
+    """The registry is not suspected of lacking a layer that has had no download slot."""
+    queued = PartInfo("", "layer", 0, 0, "failed", "registry")
+    parts = [queued, *[replace(queued, from_registry=MB)] * 3]
+    assert "lack" not in cause(replace(_pull([_sent("n2", 0, 1, 1)]), state="failed", parts=parts), [])
+
+
+def test_an_image_that_is_not_unpacked() -> None:
+    """A complete download does not pass for a pull that has worked."""
+    assert "not seen the image unpacked" in cause(replace(_pull([_sent("n2", 0, 1, 1)]), unpacking_s=None), [])
+
+
+def test_a_key_that_is_not_accepted() -> None:
+    """Both nodes are named, since either may have the wrong one."""
+    pull = _pull([_sent("n2", 5, 6, 1)], failovers=[Failover("n3", 5, "denied")])
+    assert cause(pull, []).startswith("n1 and n3 could not authenticate each other")
+
+
+@pytest.mark.parametrize(("began_at", "is_named"), [(99, True), (107.9, False), (200, False)])
+def test_another_download_fills_the_uplink(began_at: float, is_named: bool) -> None:
+    """A registry that looks slower is named together with what was downloaded meanwhile."""
+    slow, fast = (_pull([SegmentInfo("registry", 0, seconds, 8 * MB)]) for seconds in (8, 1))
+    rival = replace(slow, image="model:v1", digest="other", began_at=began_at, from_registry=50 * MB)
+    assert ("during the download of model:v1" in cause(slow, [replace(fast, began_at=50), rival])) == is_named

@@ -100,7 +100,7 @@ def test_unknown_layers(bench: Bench, manifest: bytes | None) -> None:
     bench.blobs.update({str(OWN.digest): manifest} if manifest else {})
     explained = bench.explain()
     assert (explained.parts, explained.from_registry) == (None, None)
-    assert "no node has its manifest" in explained.summary
+    assert "no node offers its manifest" in explained.summary
 
 
 @pytest.mark.parametrize(

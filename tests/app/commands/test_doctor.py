@@ -25,7 +25,7 @@ def test_a_healthy_node(node: NodeApi) -> None:
     """For a healthy node, the command prints one line and exits with 0."""
     node.answers(_seen("n1"))
     result = _run("--api", node.url)
-    assert (result.exit_code, result.stdout) == (0, "all is well\n")
+    assert (result.exit_code, result.stdout) == (0, "the mirror is healthy; for failed pulls, see `rykte pulls`\n")
     result = _run("--api", node.url, "--json")
     assert (result.exit_code, json.loads(result.stdout)["healthy"]) == (0, True)
 
@@ -110,7 +110,10 @@ def test_every_node_examines_itself(cluster: list[NodeApi]) -> None:
     for number, node in enumerate(cluster, 1):
         node.answers(_seen(f"n{number}"))
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
-    assert (result.exit_code, result.stdout) == (0, "3 nodes examined, all is well\n")
+    assert (result.exit_code, result.stdout) == (
+        0,
+        "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+    )
     assert [node.asked for node in cluster] == [[(EXAMINATION, "")]] * 3
 
 
@@ -124,7 +127,7 @@ def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     first, second, *_, last = result.stdout.splitlines()
     assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
     assert "and 245 more" in second
-    assert last == "3 nodes examined, the mirrors are healthy"
+    assert last == "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`"
     assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
 
 
@@ -136,7 +139,10 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
     assert not _run(*arguments).stderr
     monkeypatch.setattr(doctor, "_FULL_BYTES", 47)
     result = _run(*arguments)
-    assert (result.exit_code, result.stdout) == (0, "3 nodes examined, all is well\n")
+    assert (result.exit_code, result.stdout) == (
+        0,
+        "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+    )
     assert "no room for more than 3 addresses" in result.stderr
 
 

@@ -75,7 +75,8 @@ def test_peers_at_half_the_expected_rate_are_fast_enough() -> None:
 )
 def test_rivals(rival: Pull, shares_slots: bool, work_s: float) -> None:
     """A pull may take longer by the time that the node's other pulls would take from it without the mirror."""
-    lag = Lag(pull_of(100 * MB), shares_slots)
+    lag = Lag(pull_of(100 * MB))
+    lag.pull.shares_slots = shares_slots
     wait(lag, work_s + SLACK_S, {rival: 0})
     assert used(lag) == pytest.approx(1)
 

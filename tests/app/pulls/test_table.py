@@ -374,7 +374,7 @@ def test_a_manifest_that_the_registry_does_not_send() -> None:
         scene.wait(pause_s)
     assert total(scene.metrics.pulls) == 2
     (pull,) = scene.pulls.finished
-    assert "has not sent the manifest" in (pull.problem or "")
+    assert "no manifest has arrived" in (pull.problem or "")
 
 
 def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
@@ -388,7 +388,7 @@ def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
     assert [(pull.name, pull.resolve_s) for pull in scene.pulls.running] == [(key.image_name, 0)]
 
 
-@pytest.mark.parametrize("manifest", ["unwanted", "present", "queued"])
+@pytest.mark.parametrize("manifest", ["unwanted", "present", "queued", "in another namespace", "late"])
 def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
     """It has failed, unless containerd has one of the manifests already, or has begun its download."""
     index = build_index({"linux/arm64": IMAGE}).top
@@ -398,7 +398,12 @@ def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
         scene.store.put_blob(IMAGE.manifest.content)
     elif manifest == "queued":
         scene.grow(IMAGE.manifest, 0)
-    scene.wait(3)
+    elif manifest == "in another namespace":
+        scene.store.damage(IMAGE.manifest.digest, IMAGE.manifest.content)  # a file that the store does not list
+    elif manifest == "late":
+        scene.wait(8)
+        scene.begin()
+    scene.wait(11)
     (pull,) = scene.pulls.finished
     assert (pull.outcome is PullOutcome.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
 
