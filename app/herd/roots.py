@@ -69,6 +69,11 @@ class Roots:
         """Return whether `node` is the root of another running pull. Case: `test_a_root_needs_a_slot`."""
         return any(self.root(pull) == node for pull in self.unfinished(besides))
 
+    @property
+    def held_requests(self) -> int:
+        """The number of containerd's requests that are open at the mirror. Each has a download slot."""
+        return sum(pull.held for pull in self._pulls.running)
+
     def unfinished(self, besides: Pull | None) -> list[Pull]:
         """Return the pulls of which containerd still has to download something, other than this one."""
         others = (pull for pull in self._pulls.running if pull is not besides and self._is_active(pull))

@@ -13,7 +13,7 @@ from app.herd.roots import Roots
 from app.herd.settings import MAX_RESTART_S
 from app.oci.key import Digest
 from app.pulls.record import Pull
-from app.source import Kind, Query
+from app.source import DOWNLOAD_SLOTS, Kind, Query
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
 
@@ -48,11 +48,13 @@ class Share:
     def needs_slot(self) -> bool:
         """Whether other content needs a download slot: one from the registry does, and again for each of its chunks.
 
-        Case: `test_a_download_needs_a_slot`.
+        Case: `test_a_download_needs_a_slot`. But unless the mirror holds all slots, a download without bytes may have
+        one, and only be slow. Case: `test_two_successors_on_a_thin_uplink`.
         """
-        others = (each for digest, each in self._reporter.downloads.items() if digest != self._digest)
-        is_pending = any(each.pending_at is not None or (self._client.in_chunks and not each.parent) for each in others)
-        return is_pending or self._roots.owes(self._own, besides=self.pull)
+        others = [each for digest, each in self._reporter.downloads.items() if digest != self._digest]
+        is_pending = self._roots.held_requests >= DOWNLOAD_SLOTS and any(each.pending_at is not None for each in others)
+        has_chunks = self._client.in_chunks and any(not each.parent for each in others)
+        return is_pending or has_chunks or self._roots.owes(self._own, besides=self.pull)
 
     @property
     def other_pulls(self) -> list[Pull]:

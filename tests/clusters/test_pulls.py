@@ -133,6 +133,13 @@ def test_a_short_download_does_not_await_a_restart(run: Run) -> None:
     assert run(herd([_NEW] * 3, Fault(Mishap.CRASH, 1, 30))).seconds[-1] < 12
 
 
+@pytest.mark.parametrize("seed", [4, 5])  # with these, each host takes over some layers
+def test_two_successors_on_a_thin_uplink(run: Run, seed: int) -> None:
+    """Their downloads show no byte for many seconds. They still wait for each other, and don't both get all layers."""
+    scenario = herd([_NEW] * 3, Fault(Mishap.CRASH, 8, 60), images=[Image("app", [4 * MB] * 3)], uplink=MB / 2)
+    assert run(replace(scenario, seed=seed)).copies < 2
+
+
 def test_the_mirror_of_the_root_pauses(run: Run) -> None:
     """The root's containerd goes on meanwhile, so a pause of some seconds costs no second copy."""
     scenario = herd([Host(NEW)] * 6, Fault(Mishap.FREEZE, 0.5, 4, host=0), images=[Image("app", [10 * MB] * 6)])

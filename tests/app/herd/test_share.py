@@ -81,8 +81,9 @@ def bench() -> Iterator[Bench]:
     ],
 )
 def test_other_download_needs_the_slot(bench: Bench, other: ReportedDownload, in_chunks: bool, is_needed: bool) -> None:
-    """A download from the registry needs a slot if it has not begun, or comes in chunks."""
+    """A download from the registry needs a slot if it has not begun while the mirror holds all, or has chunks."""
     bench.begin(IMAGE)
+    bench.pulls.running[-1].held = 3
     bench.reporter.downloads[OTHER] = other
     assert bench.share(in_chunks=in_chunks).needs_slot is is_needed
 
