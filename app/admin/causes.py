@@ -52,6 +52,8 @@ _Period = tuple[float, float]
 
 def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
+    if pull.problem:
+        return f"The name was {pull.problem}."
     if pull.took_s is None or not pull.parts:
         return None
     is_refused = unsent(pull) and pull.took_s < _MIN_COMPARED_S  # then the time would only distract
@@ -67,7 +69,7 @@ def unsent(pull: PullInfo) -> str:
         return ""  # the others have only waited for a download slot
     if any(each.from_registry for each in blobs):
         return f"some blobs arrived from the registry, but at least one {kinds[-1]} did not; it may lack or refuse that"
-    return "no config or layer arrived from the registry; its storage may be down, blocked by a firewall, or lack them"
+    return f"a {kinds[0]} did not arrive; the registry may lack it, or its storage may be down or blocked by a firewall"
 
 
 def _outage(pull: PullInfo) -> str:

@@ -46,10 +46,10 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     """Return the document for a result of `rollout_of`. The `unknown` nodes may have pulls that nobody reports."""
     incomplete = sorted({*unknown, *(each.node for each in pulls if each.took_s is None and not each.problem)})
     copies = sum(each.from_registry for each in pulls) / max(1, *(each.size for each in pulls))
-    total = f"The registry sent {copies:.1f} copies."
+    total = f"The registry sent {copies:.1f} copies." * any(not each.problem for each in pulls)
     if incomplete:
         total = f"The registry sent at least {copies:.1f} copies: the records of {join_names(incomplete)} have a gap."
-    return RolloutInfo(f"{_worst(pulls, others)} {total}".lstrip(), copies, incomplete, pulls)
+    return RolloutInfo(f"{_worst(pulls, others)} {total}".strip(), copies, incomplete, pulls)
 
 
 def _worst(attempts: Sequence[PullInfo], others: Sequence[PullInfo]) -> str:
@@ -59,7 +59,7 @@ def _worst(attempts: Sequence[PullInfo], others: Sequence[PullInfo]) -> str:
     first = {each.node: each for each in reversed(attempts)}
     if failed := [each for each in pulls if each.state == "failed"]:
         pull = failed[0]
-        why = f"The name was {pull.problem}." if pull.problem else cause(pull, others)
+        why = cause(pull, others)
         text = f"{join_names([each.node for each in failed])} did not get the image."
         return f"{text} {f'On {join_names([pull.node])}: ' * (len(failed) > 1)}{why}" if why else text
     pull = max(pulls, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from app.admin.causes import cause
 from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
+from app.admin.rollouts import describe_rollout
 from tests.app.admin.fakes import MB, fake_pull
 
 
@@ -189,3 +190,10 @@ def test_another_download_fills_the_uplink(began_at: float, is_named: bool) -> N
     slow, fast = (_pull([SegmentInfo("registry", 0, seconds, 8 * MB)]) for seconds in (8, 1))
     rival = replace(slow, image="model:v1", digest="other", began_at=began_at, from_registry=50 * MB)
     assert ("during the download of model:v1" in cause(slow, [replace(fast, began_at=50), rival])) == is_named
+
+
+def test_a_pull_without_a_manifest() -> None:
+    """Its index is no copy of the image, and nothing was unpacked."""
+    pull = replace(_pull([_sent("n2", 0, 1, 1)], unpacking_s=2), state="failed", problem="resolved to an index")
+    assert cause(pull, []) == "The name was resolved to an index."
+    assert describe_rollout([pull], [], ()).summary == "n1 did not get the image. The name was resolved to an index."
