@@ -20,7 +20,7 @@ A hint has no text of a registry, and says only what anybody learns who asks the
 
 from app.upstream.result import CheckResult
 
-_UNKNOWN = "gives no digest: check the login in the pull secret, or containerd's log on the node"
+_UNKNOWN = "gives no digest, and may need a login: check the pull secret, or containerd's log on the node"
 _BY_RESULT = {
     CheckResult.WORKS: "gives this image without a login, but has failed for this pull: check the pull secret",
     CheckResult.DENIES: "needs a login: check the pull secret, and the image's name",
