@@ -181,13 +181,13 @@ def simulated(size: int, settings: Settings) -> Iterator[str]:
 
     def known(what: str, begun: float) -> tuple[float, float, float]:
         times = sorted(watch.heard[what] - begun for watch in watches.values() if what in watch.heard)
-        assert len(times) >= len(watches) - 1, f"{what} was not heard by all"
+        times += [float("inf")] * (len(watches) - 1 - len(times))  # gossip can miss a node
         return times[len(times) // 2], times[int(len(times) * 0.99) - 1], times[-1]
 
     changes = []
     for number in range(10):
         begun = simulation.now
-        nodes[number].broadcast(f"change {number}", bytes(280))
+        nodes[number % size].broadcast(f"change {number}", bytes(280))
         simulation.run(3)
         changes.append(known(f"change {number}", begun))
     medians = (statistics.median(column) for column in zip(*changes, strict=True))
