@@ -188,7 +188,7 @@ class Fetch:
         elif action.end is WaitEnd.UPSTREAM:
             share.use_registry()
         elif action.end is WaitEnd.GIVEN_UP:
-            share.take_over(action.lost)
+            share.take_over()
 
     def close(self) -> None:
         """End the open body and the wait, without blaming anybody. Idempotent."""

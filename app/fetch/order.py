@@ -38,15 +38,15 @@ def rank_of(part: Part, pull: Pull, others: Sequence[Pull], ingests: Collection[
         return Rank.DUE  # the first layers don't wait for the queue. Case: `test_incomplete_queue`.
     if not queued.issuperset(layers) and now < pull.layers_at + settings.QUEUE_TIMEOUT_S:
         return Rank.UNKNOWN
-    return _rank_by_place(layers.index(part), layers, is_alone=not others)
+    return _rank_by_place(layers.index(part), layers)
 
 
-def _rank_by_place(place: int, layers: Sequence[Part], *, is_alone: bool) -> Rank:
+def _rank_by_place(place: int, layers: Sequence[Part]) -> Rank:
     """A layer is early if one far before it still waits, and very early if many do. Case: `test_first_layers_last`."""
     waiting = [number for number, each in enumerate(layers[:place]) if not (each.has_had_turn or each.is_complete)]
     max_ahead = min(settings.MAX_LAYERS_AHEAD, len(layers) // 2)
-    if len(waiting) > max_ahead and is_alone:  # for other pulls, the layer may have to free its slot twice
-        return Rank.VERY_EARLY  # Case: `test_other_pulls`.
+    if len(waiting) > max_ahead:
+        return Rank.VERY_EARLY
     return Rank.EARLY if waiting and place - waiting[0] > max_ahead else Rank.DUE
 
 

@@ -128,5 +128,4 @@ class Plan:
         self.rounds.waited(is_in_line=end is WaitEnd.IN_LINE)
         if self.rounds.queue and end is not WaitEnd.CANCELLED:
             return self._next_action()
-        end, lost = (WaitEnd.GIVEN_UP, wait.parent) if end is WaitEnd.PARENT_LOST else (end, "")
-        return steps.Leave(self.rounds.fallback_reason or _REASONS.get(end, FallbackReason.NO_HOLDER), end, lost)
+        return steps.Leave(self.rounds.fallback_reason or _REASONS.get(end, FallbackReason.NO_HOLDER), end)

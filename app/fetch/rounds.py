@@ -53,7 +53,7 @@ class HolderRounds:
         self._stalled_since = inf  # from when on the request has waited for its holders in vain
         #: Whether a busy holder must accept the request: after a round, unless a coordinator still looks for a parent.
         #: If all nodes in line forced it, a slow link could feed none of them. Case: `test_hosts_wait_in_line`.
-        self._is_forced = False  # Case: `test_a_busy_holder_may_refuse`.
+        self._is_forced = False  # Case: `test_a_busy_holder_refuses`.
 
     @property
     def known(self) -> list[str]:

@@ -31,7 +31,6 @@ class WaitEnd(StrEnum):
     GIVEN_UP = "given_up"
     NO_COORDINATOR = "no_coordinator"
     CANCELLED = "cancelled"
-    PARENT_LOST = auto()  # like `GIVEN_UP`, and this node can't reach the parent
     NOT_NEEDED = auto()  # the next round begins
     IN_LINE = auto()  # the holders get another round while the coordinator looks for a parent
     REQUEUED = auto()  # an empty response frees containerd's download slot
@@ -248,11 +247,10 @@ class SendEmpty:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Leave the request to the registry. `end` is None if it has not waited. `lost`: a parent that is out of reach."""
+    """Leave the request to the registry. `end` is None if it has not waited."""
 
     fallback_reason: FallbackReason
     end: WaitEnd | None = None
-    lost: str = ""
 
 
 Action: TypeAlias = Search | Open | Copy | Ask | Pause | ChangeRoot | SendHead | SendEmpty | Leave

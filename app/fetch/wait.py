@@ -146,7 +146,7 @@ _ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
             WaitEnd.GIVEN_UP,
             lambda it: it.context.idle_s >= settings.IDLE_PULL_TIMEOUT_S and it.is_older(settings.SLOT_TIMEOUT_S),
         ),
-        # Only a known layer gets an early head, so other content must not wait for long.
+        # Only a known layer gets an early head, so other content must not wait for long. Case: `test_an_occupied_root`.
         (WaitEnd.GIVEN_UP, lambda it: not it.request.is_layer and it.is_older(settings.SHORT_WAIT_TIMEOUT_S)),
         # The coordinator may count on a node that has dropped out here, or that keeps refusing.
         (WaitEnd.GIVEN_UP, lambda it: it.rounds.dropped and it.is_older(settings.SHORT_WAIT_TIMEOUT_S)),
@@ -162,7 +162,7 @@ _ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
         (WaitEnd.GIVEN_UP, lambda it: isinstance(it.advice, AskAgain) and 0 < it.advice.total <= it.context.offset),
     ],
     WaitState.REFUSED: [
-        (WaitEnd.PARENT_LOST, _is_parent_lost),
+        (WaitEnd.GIVEN_UP, _is_parent_lost),
         # The response is invalid, or has another size than containerd expects.
         (WaitEnd.GIVEN_UP, lambda it: it.failure is SourceFailure.WRONG),
         (WaitEnd.GIVEN_UP, lambda it: it.request.is_manifest and it.refusals >= settings.MAX_MANIFEST_REFUSALS),

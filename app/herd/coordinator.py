@@ -118,8 +118,7 @@ class _NodeProgress:
         That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
         download does not show that a node is slow. That needs real TCP: see the case `slow-links` of `make bench-herd`.
         """
-        behind_bytes = max(settings.MIN_BEHIND_BYTES, settings.MIN_BEHIND_S * (self.speed or 0.0))
-        if not (self.speed and other.speed) or parent.offset - self.offset < behind_bytes:
+        if not (self.speed and other.speed) or parent.offset - self.offset < settings.MIN_BEHIND_BYTES:
             return False
         minimum = settings.MIN_SPEED_RATIO * share
         return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
@@ -290,10 +289,10 @@ class _ParentSearch:
 
     def __init__(self, herd: _HerdTable, ask: ParentRequest, now: float) -> None:
         self._herd, self._ask, self._now = herd, ask, now
-        self._zone, self._waited_s = herd.rows[ask.node].zone, now - herd.rows[ask.node].since
+        self._zone = herd.rows[ask.node].zone
         self._is_overdue = herd.is_overdue(herd.rows[ask.node], now)
         #: For how long the node has waited while no other node began to get bytes.
-        self._stalled_s = min(self._waited_s, now - herd.started_at)
+        self._stalled_s = now - max(herd.rows[ask.node].since, herd.started_at)
         self._keeps_chain = herd.is_chain and self._stalled_s < settings.CHAIN_TIMEOUT_S
 
     def find(self) -> str:
@@ -332,7 +331,7 @@ class _ParentSearch:
             return True
         if self._now - row.refused_at < settings.FORK_DELAY_S and not self._is_overdue:
             return False  # Case: `test_a_busy_parent_is_left_alone`.
-        if row.verdict is _SpeedVerdict.SLOW and (self._keeps_chain or self._waited_s < settings.CHAIN_TIMEOUT_S):
+        if row.verdict is _SpeedVerdict.SLOW:
             return False  # Case: `test_a_slow_gate`.
         if self._keeps_chain:
             return herd.is_end(row, self._zone, self._now)
@@ -417,8 +416,6 @@ class Coordinator:
         if row.zone != child.zone or not herd.has_gate(child.zone, now):
             zone.gate = ask.node if row.zone != child.zone else parent
         herd.move(ask.node, _NodeState.ASSIGNED, now, parent)
-        if row.verdict is _SpeedVerdict.SLOW:  # there is no other parent
-            row.verdict = _SpeedVerdict.KEEPS_UP
         may_refuse = not (is_needed or is_overdue or herd.is_small)
         return UseParent(parent, self._roots.get(ask.herd, ""), child.depth, may_refuse, int(1000 * herd.max_gap_s))
 

@@ -169,7 +169,7 @@ class Reporter:
         """
         if (size := self._size(digest)) is not None:
             return size  # it may have been complete for long, so it does not show that this node still gets bytes
-        seen_at, looks = self._clock(), 0  # only `looks` shows that this process did not stand still
+        seen_at = self._clock()
         while self._store.problem is None and self._clock() - seen_at < settings.PROGRESS_TTL_S:
             if (size := self._size(digest)) is not None:
                 self._grew_at = self._clock()
@@ -177,11 +177,7 @@ class Reporter:
             if (ingest := self._store.ingest(digest)) is not None:
                 if self._watch(ingest, download):
                     return None
-                seen_at, looks = self._clock(), 0
-            elif (
-                looks := looks + 1
-            ) * settings.SETTLE_INTERVAL_S > settings.SETTLE_TIMEOUT_S and self._store.reader.state(digest) is None:
-                return None
+                seen_at = self._clock()
             gevent.sleep(settings.SETTLE_INTERVAL_S)
         return None
 

@@ -174,7 +174,7 @@ class CoordinatorServer:
             return self._clock() < until and error.reason in ("refused", "closed", "timeout")
         finally:
             self._confirming.discard(ask.herd)
-        if reply.size is not None:  # don't wait for the root's own report
+        if reply.size is not None:  # The root has no download to report. Case: `test_the_root_has_the_base`.
             done = Report(ask.digest, member.name, reply.size, reply.size, False, 0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))
         return reply.is_pulled

@@ -11,11 +11,11 @@ NODE_STALL_TIMEOUT_S = 15.0
 #: The same for a small manifest or config, which containerd gets before the layers. Case: `test_a_config_hangs`.
 METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
-#: They also stop waiting for a root whose pull stands still for this long. Case: `test_an_occupied_root`.
+#: They also stop waiting for a root whose pull stands still for this long.
+#: Case: `test_one_download_stalls`. Case: `test_an_occupied_root`.
 DOWNLOAD_STALL_TIMEOUT_S = 60.0
-#: How long to wait for another process to catch up: for containerd to create a download's file or to record a
-#: manifest's repository, or for the gossip to make a new node known.
-#: Case: `test_a_new_manifest`. Case: `test_a_new_member`.
+#: How long to wait for another process to catch up: for containerd to record a manifest's repository, or for the gossip
+#: to make a new node known. Case: `test_a_new_manifest`. Case: `test_a_new_member`.
 SETTLE_TIMEOUT_S = 0.5
 #: Time between two checks of whether containerd has caught up.
 SETTLE_INTERVAL_S = 0.003
@@ -64,8 +64,6 @@ OVERDUE_FACTOR = 3.0
 ROOT_CHECK_INTERVAL_S = 1.0
 #: A node is slow if it gets less than this part of what its parent could send it. A mistake only makes it a leaf.
 MIN_SPEED_RATIO = 0.75
-#: A node can be slow only if it is this far behind its parent, since the two don't report at the same moment.
-MIN_BEHIND_S = 0.5
 #: A node can be slow only if it is this many bytes behind its parent, since files grow in whole pieces.
 #: Case: `test_coarse_measurements`.
 MIN_BEHIND_BYTES = 4 * PIECE_BYTES

@@ -48,8 +48,8 @@ class Share:
     def needs_slot(self) -> bool:
         """Whether other content needs a download slot: one from the registry does, and again for each of its chunks.
 
-        Case: `test_a_download_needs_a_slot`. But unless the mirror holds all slots, a download without bytes may have
-        one, and only be slow. Case: `test_two_successors_on_a_thin_uplink`.
+        Case: `test_a_download_needs_a_slot`. Case: `test_each_chunk_needs_a_slot`. But unless the mirror holds all
+        slots, a download without bytes may have one, and only be slow. Case: `test_two_successors_on_a_thin_uplink`.
         """
         others = [each for digest, each in self._reporter.downloads.items() if digest != self._digest]
         is_pending = self._roots.held_requests >= DOWNLOAD_SLOTS and any(each.pending_at is not None for each in others)
@@ -131,19 +131,16 @@ class Share:
             self._set_root(self._own, is_first=True)
         self._reporter.follow(self._digest, self._registry)
 
-    def take_over(self, lost: str = "") -> None:
-        """Record that containerd downloads content that another node should have sent. `lost` is out of reach.
+    def take_over(self) -> None:
+        """Record that containerd downloads content that another node should have sent.
 
         A root that has not even got the manifest or the config is probably busy with another image, so it is replaced.
         Otherwise each waiting node would download the layers too (case `root-occupied` of `make bench-herd`).
         If there was a parent, the root has done its part. Case: `test_an_occupied_root`.
         """
-        root = self._roots.root(self.pull)
-        if lost and lost == root:
-            self._set_root(self._own)
         self._reporter.follow(self._digest, self._registry)
         if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):
-            self._reporter.spawn(self.replace_root, root)
+            self._reporter.spawn(self.replace_root, self._roots.root(self.pull))
 
     def cancelled(self) -> None:
         """Tell the coordinator that this node no longer waits."""

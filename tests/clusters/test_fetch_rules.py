@@ -201,6 +201,12 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool, max_s: float) -
     assert outcome.pulls[-1].seconds < max_s
 
 
+def test_a_busy_holder_refuses(run: Run) -> None:
+    """If all hosts forced the only holder, its link would feed none of them in time."""
+    fleet = Fleet(6, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+    assert run(fleet.scenario()).seconds[-1] < 15
+
+
 def test_all_slots_wait_for_minutes(run: Run) -> None:
     """Before containerd would cancel the pull, the child turns to the layers that the root is downloading."""
     hosts = [host(), host(containerd=NEW, order=_BACKWARDS)]

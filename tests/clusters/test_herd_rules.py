@@ -7,11 +7,13 @@ import pytest
 
 from tests.clusters.pulls import Run, Simulator
 from tests.clusters.pulls.fleet import Fleet, FleetScenario
+from tests.clusters.pulls.registry import build
 from tests.clusters.pulls.scenario import (
     MB,
     NEW,
     NO_DEADLINE,
     OLD,
+    STALLS_BODY,
     Fault,
     Host,
     Image,
@@ -230,6 +232,28 @@ def test_a_download_needs_a_slot(run: Run) -> None:
     images = [Image("a", [], base=[MB] * 3), Image("b", [MB], base=[MB] * 3)]
     hosts, pulls = [replace(_FAST, containerd=OLD), _FAST], [Pull(0, "a"), Pull(1, "b", 0.2)]
     assert run(Scenario(hosts, images, pulls, stream=0.2 * MB)).pulls[1].seconds < 7
+
+
+def test_each_chunk_needs_a_slot(run: Run) -> None:
+    """The same holds for each further chunk of that layer. Its download takes 10 s, and so does that of the base."""
+    images = [Image("a", [], base=[MB] * 3), Image("b", [30 * MB], base=[MB] * 3)]
+    hosts = [replace(_FAST, containerd=OLD, link=0.3 * MB), replace(_FAST, chunks=True)]
+    assert run(Scenario(hosts, images, [Pull(0, "a"), Pull(1, "b", 0.2)], stream=3 * MB, seed=1)).pulls[1].seconds < 20
+
+
+def test_one_download_stalls(run: Run) -> None:
+    """A host takes over a layer that stands still at the root, although the root's other layer arrives for 100 s."""
+    scenario = rollout([_FAST] * 2, [2, 30])
+    stall = RegistryFault(STALLS_BODY, 0, 130, build(scenario.images[0]).children[1].digest, every=1000)
+    assert run(replace(scenario, stream=0.3 * MB, registry_faults=[stall])).pulls[1].seconds < 108
+
+
+def test_the_root_has_the_base(run: Run) -> None:
+    """A mirror that has just started lacks the root's filter. It still gets the root's old layers at once."""
+    hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 3
+    images = [Image("a", [], base=[2 * MB] * 6), Image("b", [2 * MB], base=[2 * MB] * 6)]
+    pulls = [Pull(1, "a", 0.2), Pull(1, "b", 34.99), Pull(2, "b", 35.05)]
+    assert run(Scenario(hosts, images, pulls, [Fault(Mishap.RESTART, 0, 35, host=2)], seed=1)).pulls[2].seconds < 1
 
 
 def test_a_new_member(run: Run) -> None:

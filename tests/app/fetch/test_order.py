@@ -53,8 +53,8 @@ def test_skipped_base() -> None:
 
 
 @pytest.mark.parametrize(
-    ("layers", "began_at", "expected"), [(40, 1, Rank.DUE), (2, 1, Rank.EARLY), (40, -1, Rank.EARLY)]
+    ("layers", "began_at", "expected"), [(40, 1, Rank.DUE), (2, 1, Rank.VERY_EARLY), (40, -1, Rank.VERY_EARLY)]
 )
 def test_other_pulls(layers: int, began_at: float, expected: Rank) -> None:
-    """Beside another pull, a layer is requeued only once, and never behind a large pull that began later."""
+    """A layer is never requeued behind a large pull that began later."""
     assert rank(pull_of(), 39, [pull_of(layers, began_at=began_at)]) is expected

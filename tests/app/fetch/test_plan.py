@@ -427,9 +427,9 @@ def test_hopeless_parent(content: ContentRequest, parent: Peer, opened: int) -> 
 def test_parent_is_out_of_reach(parent: Peer) -> None:
     """If only this node gets no response from a parent, it soon goes to the registry. The next layer goes sooner."""
     world = World(parent=parent, advice=repeat(UseParent("n2")))
-    assert world.request() == replace(GIVEN_UP, lost="n2")
+    assert world.request() == GIVEN_UP
     world.actions.clear()
-    assert (world.request(), world.opened) == (replace(GIVEN_UP, lost="n2"), ["n2"])
+    assert (world.request(), world.opened) == (GIVEN_UP, ["n2"])
 
 
 def test_parent_may_refuse() -> None:

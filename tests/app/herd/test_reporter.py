@@ -13,7 +13,13 @@ from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
 from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
 from app.herd.reporter import Reporter
-from app.herd.settings import METADATA_STALL_TIMEOUT_S, NODE_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S, SETTLE_INTERVAL_S
+from app.herd.settings import (
+    METADATA_STALL_TIMEOUT_S,
+    NODE_STALL_TIMEOUT_S,
+    PROGRESS_TTL_S,
+    ROOT_REPORT_INTERVAL_S,
+    SETTLE_INTERVAL_S,
+)
 from app.oci.key import Digest
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
@@ -127,6 +133,9 @@ def test_cancelled_download(bench: Bench, end: str) -> None:
         bench.file.cancel()
     if end == "containerd is gone":
         bench.store.problem = end
+    if end == "never begun":
+        gevent.idle()
+        bench.clock.now += PROGRESS_TTL_S
     while not (report := bench.next_report()).ended:
         gevent.sleep(0)
     assert report.digest == digest

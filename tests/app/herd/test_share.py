@@ -10,13 +10,13 @@ from app.herd.messages import Advice, AskAgain, CurrentRoot, ParentRequest, Repl
 from app.herd.reporter import ReportedDownload, Reporter
 from app.herd.share import Share, ShareServices
 from app.oci.key import Digest, Key
-from app.source import Client, Kind, Query
+from app.source import Kind, Query
 from tests.app.herd.pulling import Pulling
 from tests.fake_peers import REGISTRY, REPOSITORY
 from tests.images import build_image
 
 CONTENT = b"new content"
-LAYER, OTHER = Digest.of(CONTENT), Digest.of(b"other")
+LAYER = Digest.of(CONTENT)
 IMAGE = build_image([CONTENT])
 
 
@@ -51,8 +51,8 @@ class Bench(Pulling):
         self.reporter = Reporter(self.store, self.pulls, self.roots, GrowthWatcher(), it, it, self.clock)
         self.sharing = ShareServices(it, it, self.roots, self.reporter, self.clock, self.metrics)
 
-    def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, *, in_chunks: bool = False) -> Share:
-        query = Query(kind, Key(REGISTRY, REPOSITORY, digest), start=0, client=Client(in_chunks=in_chunks))
+    def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB) -> Share:
+        query = Query(kind, Key(REGISTRY, REPOSITORY, digest), start=0)
         self.pulls.requested(query)
         return Share(self.sharing, query, digest, self.roots.pull_of(digest, REGISTRY))
 
@@ -69,30 +69,6 @@ def bench() -> Iterator[Bench]:
     bench = Bench()
     yield bench
     bench.reporter.stop()
-
-
-@pytest.mark.parametrize(
-    ("other", "in_chunks", "is_needed"),
-    [
-        (ReportedDownload(REGISTRY, pending_at=0), False, True),
-        (ReportedDownload(REGISTRY), False, False),
-        (ReportedDownload(REGISTRY), True, True),
-        (ReportedDownload(REGISTRY, "n2"), True, False),
-    ],
-)
-def test_other_download_needs_the_slot(bench: Bench, other: ReportedDownload, in_chunks: bool, is_needed: bool) -> None:
-    """A download from the registry needs a slot if it has not begun while the mirror holds all, or has chunks."""
-    bench.begin(IMAGE)
-    bench.pulls.running[-1].held = 3
-    bench.reporter.downloads[OTHER] = other
-    assert bench.share(in_chunks=in_chunks).needs_slot is is_needed
-
-
-def test_root_of_another_image(bench: Bench) -> None:
-    """The slot is needed while other nodes wait for another image from this node."""
-    bench.roots.set_root(bench.begin(build_image([b"other"])), "n1")
-    bench.begin(IMAGE)
-    assert bench.share().needs_slot
 
 
 @pytest.mark.parametrize("root", ["", "n2"])
@@ -117,14 +93,6 @@ def test_take_over(bench: Bench, digest: Digest, advice: Advice, root: str) -> N
     assert bench.reporter.downloads == {digest: ReportedDownload(REGISTRY, is_upstream=True, pending_at=0)}
     gevent.idle()
     assert bench.coordinator.root == bench.roots.root(pull) == root
-
-
-def test_root_is_out_of_reach(bench: Bench) -> None:
-    """If only this node can't reach the root, it no longer waits for it. The other nodes keep their root."""
-    pull, bench.coordinator.advice = bench.begin(IMAGE), UseParent("n2")
-    bench.ask().take_over(lost="n2")
-    gevent.idle()
-    assert (bench.roots.root(pull), bench.coordinator.root) == ("n1", "n2")
 
 
 @pytest.mark.parametrize("is_known", [True, False])

@@ -13,7 +13,7 @@ from gevent.socket import socket
 
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import TAIL_BYTES, ZEROS, Machine
-from tests.clusters.pulls.scenario import PLATFORMS, Image, RegistryFault
+from tests.clusters.pulls.scenario import PLATFORMS, STALLS_BODY, Image, RegistryFault
 
 ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
@@ -130,9 +130,13 @@ class Registry:
 
     def _respond(self, client: socket, request: str) -> None:
         method, path, _ = request.split(" ", 2)
+        stall = None
         for fault in [each for each in self.faults if re.search(each.path, path)]:
             self.faults[fault] += 1
             if (self.faults[fault] - 1) % fault.every == 0:
+                if fault.status == STALLS_BODY:
+                    stall = fault
+                    continue
                 while fault.status is None and fault in self.faults:
                     gevent.sleep(0.1)
                 client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
@@ -152,4 +156,6 @@ class Registry:
                 if self.breaks > breaks:
                     raise ConnectionAbortedError("the body ends early")
                 start += client.send(ZEROS[: blob.zeros - start])
+            while stall in self.faults:
+                gevent.sleep(0.1)
             client.sendall(blob.tail[start - blob.zeros :])

@@ -19,6 +19,8 @@ NO_DEADLINE = {"max_slowdown": "off"}
 ONE_SLOT = {"upload_rate": "1MB"}
 #: In place of a status: the registry ends the running bodies early, by FIN.
 BREAKS_BODIES = 0
+#: The same for a body whose last bytes come only when the fault ends.
+STALLS_BODY = 1
 
 
 def promised_s(without_s: float) -> float:
