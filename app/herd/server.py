@@ -116,8 +116,8 @@ class CoordinatorServer:
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
+                    # Wake nobody: nodes that name different roots would wake each other without end.
                     self._coordinator.confirmed(ask.herd, decision.confirm)
-                    self._wake_next(ask.herd)
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
                 else:

@@ -28,7 +28,7 @@ ROOT_REPORT_INTERVAL_S = 0.5
 #: Another node takes over if no report arrives for this long. A pause of the download is no reason: only the node knows
 #: whether its other downloads use up the link.
 PROGRESS_TTL_S = 3.0
-#: A root's mirror gets at most this much longer to restart. After a second crash, the kubelet waits for 10 s.
+#: A root's mirror gets at most this much longer to restart. A busy kubelet needs 10 s. Its back-off takes longer.
 #: Case: `test_the_mirror_of_the_root_restarts_slowly`.
 MAX_RESTART_S = 12.0
 #: Time between two reports of a download from another node.

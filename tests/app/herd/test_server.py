@@ -164,3 +164,11 @@ def test_node_has_just_joined(network: Network) -> None:
     node.start(Listener())
     node.join([network.members["a"].address])
     assert type(parse_message(answer.get(timeout=10), Advice)) is UseRegistry
+
+
+def test_nodes_that_wait_for_different_roots(network: Network) -> None:
+    """Each root is asked a few times at most. The held requests don't wake each other in a loop."""
+    network.nodes["a"].wanted = network.nodes["b"].wanted = RootCheckReply(True)
+    asks = ask("c", root="a", hold_ms=100), ask("d", root="b", hold_ms=100)
+    gevent.joinall([gevent.spawn(network.nodes[each.node].send, each) for each in asks], raise_error=True)
+    assert sum(what == "RootCheck" for _, what in network.sent) < 10
