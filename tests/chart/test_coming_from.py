@@ -56,6 +56,11 @@ def test_refusals_name_the_page():
     assert message.count("docs/how-to/from-spegel.md") == len(groups), message
 
 
+def test_node_port_is_not_spegels():
+    """Both charts are installed during a migration, and Kubernetes gives a NodePort to only one Service."""
+    assert VALUES["access"]["nodePort"] not in {30020, 30021}
+
+
 def test_named_metrics_exist():
     """All metrics on the page exist."""
     names = re.findall(r"\brykte_\w+", PAGE)

@@ -138,7 +138,7 @@ def test_node_port(render):
     """With a nodePort, the pod serves until kube-proxy sends no more requests. With a hostPort, it stops at once."""
     spec, installer, mirror = pod(render, NODE_PORT)
     assert "hostPort" not in mirror["ports"][0]
-    assert "--mirror=http://[$(HOST_IP)]:30020" in installer["args"]
+    assert "--mirror=http://[$(HOST_IP)]:30050" in installer["args"]
     assert mirror["lifecycle"] == {"preStop": {"sleep": {"seconds": 5}}}
     assert spec["terminationGracePeriodSeconds"] == 45
     assert "lifecycle" not in pod(render)[2]

@@ -127,4 +127,4 @@ def test_ipv6_address(render, tmp_path, major):
 def test_node_port_uses_the_nodes_own_address(render, tmp_path, host_ip, host):
     """With a NodePort, hosts.toml has the node's own address. Otherwise the content could cross the network twice."""
     run(render, NODE_PORT, tmp_path / "certs.d", host_ip)
-    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == [f"http://{host}:30020"]
+    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == [f"http://{host}:30050"]
