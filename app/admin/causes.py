@@ -19,8 +19,8 @@ from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
-#: A failover is the main cause if it may have cost this share of the download.
-_FAILOVER_SHARE = 0.25
+#: A failover or a stall is the main cause if it may have cost this share of the download.
+_MIN_CAUSE_SHARE = 0.25
 #: A sender is the main one if it has sent for this share of the time in which any peer has.
 _MAIN_SHARE = 0.6
 #: The speed of a smaller download shows the round trips rather than the sender.
@@ -68,7 +68,10 @@ def unsent(pull: PullInfo) -> str:
     if not kinds or sum(each.state == "failed" and each.from_registry > 0 for each in blobs) >= DOWNLOAD_SLOTS:
         return ""  # the others have only waited for a download slot
     if any(each.from_registry for each in blobs):
-        return f"some blobs arrived from the registry, but at least one {kinds[-1]} did not; it may lack or refuse that"
+        return (
+            f"some blobs arrived from the registry, but at least one {kinds[-1]} did not; it may lack or refuse that,"
+            " or the network may drop it (firewall, MTU)"
+        )
     return f"a {kinds[0]} did not arrive; the registry may lack it, or its storage may be down or blocked by a firewall"
 
 
@@ -107,7 +110,7 @@ class _Inquiry:
                 return [receiver]
             if hand_back := self._hand_back():
                 return [failover, hand_back]
-            if failover_s > _FAILOVER_SHARE * pull.seconds:
+            if failover_s > _MIN_CAUSE_SHARE * pull.seconds:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
         moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
@@ -170,10 +173,11 @@ class _Inquiry:
         waiting = f", after {duration(first_s - at_s)} of waiting" if first_s - at_s >= _MIN_SAMPLE_S else ""
         rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
         sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
-        before = f"{_senders(sent)} had sent only {size(_bytes(sent))}" if sent else "no peer had delivered"
+        got = f"only {size(_bytes(sent))} from {_senders(sent)}" if sent else "nothing from its peers"
+        why = self._origin((0, at_s)) or " (the cause can be at either end, or in the network)"
         return (
-            f"After {duration(at_s)}, {before}{self._origin((0, at_s))}. So the mirror left the rest to the registry,"
-            f" which sent {self._amount(rest)}{waiting}."
+            f"After {duration(at_s)}, {join_names([self._pull.node])} had got {got}{why}."
+            f" So the mirror left the rest to the registry, which sent {self._amount(rest)}{waiting}."
         )
 
     def _waiting(self) -> str:
@@ -205,13 +209,20 @@ class _Inquiry:
         is_slow = main and 0 < _speed(alone) <= _MAX_SLOW_SHARE * _solid_speed(rest)
         longest = f"; {main[0]} took longest, with {self._amount(alone)}" if is_slow else ""
         period = min((it.began_s for it in segments), default=0), max((it.ended_s for it in segments), default=0)
-        return f"the download: {_senders(segments)} sent {self._amount(segments)}{self._origin(period) or longest}"
+        origin, stalled_s = self._origin(period), _stalled_s(segments)
+        if not origin and stalled_s > _MIN_CAUSE_SHARE * _moving_s(segments):
+            return (
+                f"the download from {_senders(segments)}, which stood still for {duration(stalled_s)}:"
+                " containerd may have restarted or retried, or either end or the network may have stalled"
+            )
+        return f"the download: {_senders(segments)} sent {self._amount(segments)}{origin or longest}"
 
     def _amount(self, segments: Sequence[SegmentInfo]) -> str:
         """Return the bytes of the segments, and their speed together. A slow registry is compared with other pulls."""
         count, speed = _bytes(segments), _speed(segments)
         text = f"{size(count)} at {rate(speed)}" if speed else size(count)
-        if not _solid_speed(segments) or any(each.source == "peers" for each in segments):
+        is_measured = _solid_speed(segments) and _moving_s(segments) >= _MIN_SAMPLE_S
+        if not is_measured or any(each.source == "peers" for each in segments):
             return text
         (best, node), usual = self._fastest("registry"), self._usual_speed()
         if stalled_s := _stalled_s(segments):  # another node may have been fast only before or after it

@@ -254,9 +254,21 @@ def _running(pull: PullInfo) -> list[Cell]:
 def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
     saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
-    result, ago = Styled(pull.state, _STATE_STYLES.get(pull.state, "")), span(now_at - pull.began_at - pull.seconds)
-    times = _optional(pull.took_s), _optional(pull.unpacking_s)
+    result, ago = _result(pull), span(now_at - pull.began_at - pull.seconds)
+    times = _took(pull), _optional(pull.unpacking_s)
     return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
+
+
+def _result(pull: PullInfo) -> Styled:
+    """Return the state. A pull is not shown as done before it is unpacked, since that can still fail."""
+    is_packed = pull.state == "done" and pull.took_s is not None and pull.unpacking_s is None
+    state = "downloaded" if is_packed else pull.state
+    return Styled(state, _STATE_STYLES.get(state, ""))
+
+
+def _took(pull: PullInfo) -> str | None:
+    """Return the duration. Of a failed pull, the mirror sees the last byte or request, but not the end."""
+    return None if pull.took_s is None else ">" * (pull.state == "failed") + duration(pull.took_s)
 
 
 def _bar(pull: PullInfo) -> Line:
@@ -285,7 +297,7 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
         shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
         shares += ", no unpacking seen so far" * (pull.state == "done" and pull.unpacking_s is None)
-        state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
+        state = f"{_result(pull).text} after {_took(pull)} ({shares})"
     if pull.state == "running":
         left = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
         state = f"running for {duration(pull.seconds)}{left}"
@@ -295,7 +307,7 @@ def _story(pull: PullInfo) -> Iterator[Block]:
             ("image", pull.image),
             ("digest", pull.digest),
             ("node", pull.node),
-            ("state", Styled(state, _STATE_STYLES.get(pull.state, ""))),
+            ("state", Styled(state, _result(pull).style)),
             ("received", f"{size(pull.received)} of {size(pull.size)}{speed}"),
             ("peers", size(pull.from_peers)),
             ("registry", size(pull.from_registry)),
@@ -367,8 +379,7 @@ def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: 
         Column("STATE", optional=1),
     )
     rows: list[list[Cell]] = [
-        [it.id, it.node, axis.draw(pull_steps(it)), _optional(it.took_s), size(it.from_registry), it.state]
-        for it in found
+        [it.id, it.node, axis.draw(pull_steps(it)), _took(it), size(it.from_registry), _result(it)] for it in found
     ]
     title = Paragraph(f"{counted(len(found), 'pull')} of {short_name(max(each.image for each in found))}.")
     text: list[Block] = [title, BLANK, Paragraph(rollout.summary, "bold"), BLANK, Table(columns, rows), legend(found)]

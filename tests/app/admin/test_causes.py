@@ -93,7 +93,7 @@ def test_a_wait_after_the_hand_back() -> None:
     """The time until the registry's first bytes does not count against the peers."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", left_s=3)]), [])
-    assert said.startswith("After 3.0s, n2 had sent only")
+    assert said.startswith("After 3.0s, n1 had got only 4.0 MB from n2 (the cause can be at either end")
     assert said.endswith("which sent 1.0 MB at 1.0 MB/s, after 6.0s of waiting.")
 
 
@@ -108,7 +108,7 @@ def test_a_registry_that_is_slow_for_one_node() -> None:
     assert cause(slow, [earlier, fast]).endswith("at 1.0 MB/s, although n2 got 8.0 MB/s from it.")
 
 
-@pytest.mark.parametrize(("sent", "reason"), [(0, "blocked by a firewall"), (MB, "it may lack or refuse that")])
+@pytest.mark.parametrize(("sent", "reason"), [(0, "blocked by a firewall"), (MB, "refuse that, or the network")])
 def test_a_blob_that_the_registry_does_not_send(sent: int, reason: str) -> None:
     """Its storage is suspected only if it has sent no other blob."""
     part = PartInfo("", "layer", 0, 0, "failed", "registry")
@@ -164,6 +164,19 @@ def test_a_containerd_that_restarts() -> None:
     """The pause after its own download is no wait for the peer that sends the rest."""
     said = cause(_pull([SegmentInfo("registry", 0, 4, 10 * MB), _sent("n2", 14, 15, 20)]), [])
     assert said == "10.0s of 15.0s went to waiting, after containerd's own download had broken off: see its log on n1."
+
+
+@pytest.mark.parametrize(("gap_s", "is_named"), [(10, True), (2, False)])
+def test_a_download_from_a_peer_that_stands_still(gap_s: float, is_named: bool) -> None:
+    """A long pause, as between two attempts, does not pass for the peer's speed."""
+    said = cause(_pull([replace(_sent("n2", 0, 15, 60), gap=(gap_s, 2))]), [])
+    assert ("stood still for 10.0s" in said, "MB/s" in said) == (is_named, not is_named)
+
+
+def test_a_short_download_is_not_called_slow() -> None:
+    """Its speed shows only how often the mirror has looked."""
+    short, earlier = (_pull([SegmentInfo("registry", 0, seconds, 8 * MB)]) for seconds in (0.4, 0.1))
+    assert "down from" not in cause(short, [replace(earlier, began_at=50)])
 
 
 def test_a_cancelled_pull_with_queued_layers() -> None:
