@@ -114,7 +114,8 @@ class _Inquiry:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
         moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
-        tag = "the tag" + ", which the registry resolves" * (pull.resolver == "registry")
+        by_registry = ", which the registry resolves (including DNS and its token service)"
+        tag = "the tag" + by_registry * (pull.resolver == "registry")
         pauses = "pauses in which the mirror saw no request of this pull"
         steps: list[tuple[float, Callable[[], str]]] = [
             (pull.resolving_s, lambda: self._queued((-pull.resolving_s, 0), "the tag") or tag),

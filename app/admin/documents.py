@@ -365,6 +365,7 @@ class PullInfo(Document, frozen=True):
     - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
       `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
+      It is 0 for other clients.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
       registry last confirmed the digest, or null if that is unknown.
     - `unread_s` is the part of `seconds` in which containerd read nothing, although the mirror had bytes for it.

@@ -5,7 +5,7 @@ from typing import Literal
 
 from app.admin import documents
 from app.oci.key import Digest
-from app.pulls.record import FallbackReason, Origin, Part, Pull
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome
 
 _FALLBACK_TEXTS = {
     FallbackReason.NO_HOLDER: "no other node offered it",
@@ -30,6 +30,8 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     size, received = sum(part.size for part in wanted), sum(part.received for part in wanted)
     speed = _speed(pull, seconds)
     unpacking_s = None if pull.ready_at is None else round(max(0.0, pull.ready_at - pull.began_at - seconds), 3)
+    if pull.outcome is PullOutcome.DONE and not pull.is_containerd:
+        unpacking_s = unpacking_s or 0.0  # other clients store no image that the mirror could await
     is_seen = _is_timed(pull) and pull.manifest is not None
     return documents.PullInfo(
         id=pull.id,

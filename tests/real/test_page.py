@@ -158,7 +158,8 @@ def test_a_rollout_shows_who_copies_from_whom(page: Page) -> None:
 
     page.browser.run("document.querySelectorAll('.row')[7].focus()")
     mirror = fleet.mirrors[7]
-    mirror.state = replace(mirror.state, running=[], finished=[replace(mirror.state.running[0], state="done")])
+    done = replace(mirror.state.running[0], state="done", unpacking_s=0.5)
+    mirror.state = replace(mirror.state, running=[], finished=[done])
     page.wait_for("Nodes done 1 of 50")
     assert page.browser.texts(".row .node") == names
     assert page.browser.texts(":focus") == ["node-7 done"]
@@ -185,6 +186,16 @@ def test_an_attempt_without_a_digest(page: Page) -> None:
     page.open("pulls", "Left to the registry, which limits the rate")
     page.open(f"pulls/{failed.id}", f"The name was {problem}.")
     assert page.browser.texts("article .facts") == []
+
+
+def test_a_pull_that_is_not_unpacked(page: Page) -> None:
+    """The unpacking can still fail, so the pull is not shown as done."""
+    fleet = fake_cluster(pulling=1)
+    mirror = fleet.mirrors[0]
+    pull = replace(mirror.state.running[0], state="done", took_s=7.0, unpacking_s=None)
+    mirror.state = replace(mirror.state, running=[], finished=[pull])
+    page.serve(fleet)
+    page.open(f"pulls/{pull.id}", f"Downloaded on {pull.node}")
 
 
 def test_the_search_finds_an_image(page: Page) -> None:

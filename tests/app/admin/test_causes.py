@@ -33,7 +33,9 @@ _SENTENCES = {
     "13.0s of 17.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md).": _pull(
         [_sent("n2", 0, 4, 8)], unpacking_s=13
     ),
-    "9.0s of 13.0s went to the tag, which the registry resolves.": _pull([_sent("n2", 0, 4, 8)], resolving_s=9),
+    "9.0s of 13.0s went to the tag, which the registry resolves (including DNS and its token service).": _pull(
+        [_sent("n2", 0, 4, 8)], resolving_s=9
+    ),
     "7.0s of 8.0s went to waiting, longest for a layer from n2.": _pull([_sent("n2", 7, 8, 8)]),
     "20.0s of 20.0s went to the download: n2, n3 sent 60.0 MB at 3.0 MB/s; n3 took longest,"
     " with 20.0 MB at 1.0 MB/s.": (_pull([_sent("n2", 0, 1, 40)], [_sent("n3", 0, 20, 20)])),
