@@ -89,6 +89,9 @@ class FakeStore(ContentStore):
         super().__init__(self._memory, _UNREAD_METRICS)
         self.problem = None
         self.downloads: dict[Digest, Ingest] = {}
+        #: The leases of running pulls: when each was created, and what it holds.
+        self.pulls: dict[str, tuple[float, set[Digest]]] = {}
+        self.locked: set[Digest] = set()
 
     # -- methods for tests ----------------------------------------------------
 
@@ -128,6 +131,15 @@ class FakeStore(ContentStore):
         if (content := self.contents.get(manifest)) is not None:
             confirmations = dict(content.confirmations) | {tag.fingerprint: at}
             self.inventory.put(manifest, replace(content, confirmations=confirmations))
+
+    def leases(self) -> dict[str, float]:
+        return {lease: at for lease, (at, _) in self.pulls.items()}
+
+    def leased(self, lease: str) -> set[Digest]:
+        return set(self.pulls[lease][1])
+
+    def locked_manifests(self) -> set[Digest]:
+        return set(self.locked)
 
     def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
         """Add only a name. Its content may be missing."""

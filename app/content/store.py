@@ -184,6 +184,21 @@ class ContentStore:
         """
         return False
 
+    def leases(self) -> Mapping[str, float]:
+        """Return the id of each temporary lease, and its Unix time of creation. Calls containerd; raises `StoreError`.
+
+        Each pull has one, from before its first request until it has failed or stored its image.
+        """
+        return {}
+
+    def leased(self, lease: str) -> set[Digest]:
+        """Return what the pull with this lease has got or is downloading. Calls containerd; raises `StoreError`."""
+        raise NotFound(f"there is no lease {lease}")
+
+    def locked_manifests(self) -> set[Digest]:
+        """Return the manifests in download, for which other pulls must wait. Calls containerd; raises `StoreError`."""
+        return set()
+
     # -- for subclasses -------------------------------------------------------
 
     def holds(self, digest: Digest, size: int) -> bool:

@@ -18,6 +18,8 @@ from app.upstream.result import CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
 ANSWER_TIMEOUT_S = 5.0
+#: A slow registry may still give it until then. containerd 2 waits 30 s for a response.
+RESOLVE_TIMEOUT_S = 35.0
 #: A pull without a digest counts for this long: the kubelet's longest pause of five minutes, and a margin.
 REFERRAL_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
@@ -76,8 +78,6 @@ class RegistryHealth:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES, lambda it: it.is_held or it.is_answered)
         # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
-        #: The manifests of unfinished pulls, and when the registry gave them for each tag. It may have moved since.
-        self.resolved_at: LimitedDict[Digest, dict[Key, float]] = LimitedDict(_MAX_ENTRIES, bool)
         #: The names that have got no digest since a failed attempt, with the result of its check.
         self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last got a digest, and when one last began in vain.
@@ -99,8 +99,7 @@ class RegistryHealth:
         """The number of names and digests in all tables."""
         referrals = (*self.referrals.values(), *self._unrepeated.values())
         manifests = sum(1 + len(each.manifests) + len(each.awaited) for each in referrals)
-        times = sum(1 + len(tags) for tags in self.resolved_at.values())
-        return manifests + times + len(self.causes) + len(self._streaks)
+        return manifests + len(self.causes) + len(self._streaks)
 
     # -- real pulls --
 
@@ -138,7 +137,6 @@ class RegistryHealth:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
-        self.resolved_at[digest] = {tag: each.at for tag, each in self.referrals.items() if digest in each.manifests}
 
     def pulled(self, tag: Key, now: float) -> None:
         """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""
@@ -146,15 +144,6 @@ class RegistryHealth:
         self.is_proven = True
         self.causes.pop(tag, None)
         self._responded(tag, now)
-
-    def finished(self, tag: Key) -> None:
-        """Record that the tag's latest attempt has stored its image. Further manifests were those of other tags."""
-        at = self.referrals.pop(tag).at
-        for digest, tags in list(self.resolved_at.items()):
-            if tags.get(tag) == at:
-                del tags[tag]
-            if not tags:
-                del self.resolved_at[digest]
 
     def has_named(self, manifest: Key, now: float, within_s: float) -> bool:
         """Return whether the registry has named this manifest to an unfinished pull, and no check has failed since."""

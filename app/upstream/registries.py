@@ -21,6 +21,7 @@ from app.upstream.health import (
     CHECK_TIMEOUT_S,
     OUTAGE_CHECK_INTERVAL_S,
     REFERRAL_TTL_S,
+    RESOLVE_TIMEOUT_S,
     Referral,
     RegistryHealth,
 )
@@ -30,8 +31,6 @@ log = structlog.get_logger()
 
 #: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
 _TAG_HOLD_TIMEOUT_S = 27.0
-#: A registry that a check can't judge may only be slow for this long. containerd 2 waits 30 s for a response.
-_RESOLVE_TIMEOUT_S = 35.0
 #: Maximum number of registries, and of digests that the deadline asks about.
 _MAX_REGISTRIES = 256
 #: Maximum sum of `RegistryHealth.entries`, which then take about 20 MB. Beyond it, the largest registry is forgotten.
@@ -101,7 +100,7 @@ class Registries:
         arguments say when containerd has changed the record, and when it stored the manifest.
         """
         health, now = self._of(tag), self.clock()
-        referral, resolved_at = health.referrals.get(tag), health.resolved_at.get(digest, {}).pop(tag, inf)
+        referral = health.referrals.get(tag)
         if referral is None or changed_s_ago > now - referral.at:
             return None
         if not _explains(referral, digest, now, was_here=committed_s_ago > now - referral.at):
@@ -109,8 +108,8 @@ class Registries:
             return None
         if not referral.is_answered:
             health.pulled(tag, now)
-        health.finished(tag)
-        return now - min(resolved_at, referral.at)
+        del health.referrals[tag]
+        return now - referral.at
 
     def may_have_ended(self, tag: Key) -> None:
         """Record that a pull of this tag may have worked without a request. It then does not count as failed."""
@@ -268,7 +267,7 @@ class Registries:
         """Wait until it is known whether an attempt has failed. A check sees no slow response behind a login."""
         if referral.result not in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.SILENT):
             return True
-        while tag in health.causes and self.clock() < referral.at + _RESOLVE_TIMEOUT_S:
+        while tag in health.causes and self.clock() < referral.at + RESOLVE_TIMEOUT_S:
             gevent.sleep(CHECK_INTERVAL_S)
         return tag in health.causes
 

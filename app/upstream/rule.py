@@ -29,6 +29,7 @@ from app.upstream.health import ANSWER_TIMEOUT_S, REFERRAL_TTL_S
 from app.upstream.hints import download_hint, resolve_hint
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
+from app.upstream.slow_pulls import SlowPulls
 
 log = structlog.get_logger()
 
@@ -67,6 +68,7 @@ class TagRule:
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)
+        self.slow_pulls = SlowPulls(self.store, self.clock)
         # Repository -> the tag that the cluster last resolved, and when.
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
@@ -104,9 +106,11 @@ class TagRule:
     def requested(self, query: Query) -> None:
         """Call this first for each request."""
         key = query.key
-        if query.kind is not Kind.MANIFEST or not isinstance(key.reference, Digest):
+        if query.kind is not Kind.MANIFEST or key.registry == PROBE_REGISTRY:
             return
-        if query.begins_pull:
+        if isinstance(key.reference, Tag):
+            self.slow_pulls.attempted(key)
+        elif query.begins_pull:
             self.registries.bypassed(key)
             self.confirmations.seen(key.reference)
         elif query.is_download:
@@ -159,7 +163,7 @@ class TagRule:
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
         if (age_s := self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)) is not None:
-            self.confirmations.add(tag, digest, age_s)
+            self.confirmations.add(tag, digest, max(age_s, now - self.slow_pulls.began_at(tag, image)))
         else:
             self.confirmations.save(tag, digest)
 

@@ -3,13 +3,16 @@
 import json
 import re
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
+from app.upstream.health import ANSWER_TIMEOUT_S
 from app.upstream.result import CheckResult
+from app.upstream.slow_pulls import POLL_INTERVAL_S
 from tests.images import TestImage, build_image, build_index, tar_layer, write_layout
 from tests.real import front_door
 from tests.real.lab.command import CommandFailed
@@ -310,6 +313,30 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
         newest = push(shared_lab, "team/differs", "newest")
     third.pull(reference)
     assert third.points_to(reference) == newest.digest
+
+
+@pytest.mark.parametrize("part", ["manifest", "layer"])
+def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> None:
+    """A tenant delays a pull until the tag has moved, and ends it in a refused attempt. The new image still wins."""
+    tenant, holder, third, _ = nodes
+    repository, reference = f"team/delayed-{part}", f"team/delayed-{part}:main"
+    old = push(shared_lab, repository, "old")
+    ref = f"{part}-{old.digest if part == 'manifest' else old.layers[1].digest}"
+    with tenant.containerd.locking(ref):
+        delayed = tenant.start_pull(reference, 180)
+        eventually(lambda: for_tag(shared_lab.upstream.requests(), repository), 10, "the tag is resolved")
+        time.sleep(ANSWER_TIMEOUT_S + 2 * POLL_INTERVAL_S)
+        new = push(shared_lab, repository, "new")
+        holder.pull(reference)
+        with refusing(shared_lab, tenant):
+            assert not tenant.try_pull(reference).ok
+    assert delayed.outcome().ok
+    for node, image in (tenant, old), (holder, new):
+        eventually(partial(_has_confirmation, node, image.digest), 10, f"{node.name} has saved the confirmation")
+        wait_until_served(third, node, reference, *image.digests)
+    with refusing(shared_lab):
+        eventually(lambda: third.try_pull(reference).ok, 40, "the cluster resolves the tag")
+    assert third.points_to(reference) == new.digest
 
 
 def _has_confirmation(node: Node, digest: str) -> bool:

@@ -14,7 +14,7 @@ config and snapshots. `Images/Update` without a target crashes containerd.
 import errno
 import json
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -232,6 +232,23 @@ class ContainerdApi:
         request = pb.UpdateContentRequest(info=info, update_mask=FieldMask(paths=[f"labels.{name}"]))
         self._call("content.v1.Content/Update", request, Empty)
 
+    def leases(self) -> dict[str, float]:
+        """See `ContentStore.leases`. Those from before containerd's start were left by a crash."""
+        request = pb.Filters(filters=['labels."containerd.io/gc.expire"'])
+        reply, started_at = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse), self.started_at()
+        return {each.id: at for each in reply.leases if (at := _seconds(each.created_at)) >= started_at}
+
+    def leased(self, lease: str) -> set[Digest]:
+        """See `ContentStore.leased`."""
+        reply = self._call("leases.v1.Leases/ListResources", StringValue(value=lease), pb.ListResourcesResponse)
+        return _to_digests(each.value for each in reply.resources)
+
+    def ingests(self, pattern: str) -> set[Digest]:
+        """Return the digests of the unfinished downloads whose ref, such as `layer-DIGEST`, has this pattern."""
+        request = pb.Filters(filters=[f'ref~="{pattern}"'])
+        reply = self._call("content.v1.Content/ListStatuses", request, pb.ListStatusesResponse)
+        return _to_digests(each.ref for each in reply.statuses)
+
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
         with suppress(StoreUnavailable):  # the lease exists if an earlier call was interrupted
@@ -299,7 +316,7 @@ class ContainerdApi:
             ).future(request, timeout=timeout_s, metadata=self._metadata)
             try:
                 pause_s = _MIN_PULL_POLL_INTERVAL_S
-                while not _has_ended(call, pause_s) and not self._has_ingest(name.rpartition("@")[2]):
+                while not _has_ended(call, pause_s) and not self.ingests(name.rpartition("@")[2]):
                     pause_s *= 1.5
             except grpc.RpcError:
                 if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
@@ -311,10 +328,6 @@ class ContainerdApi:
             finally:
                 call.cancel()
         return ""
-
-    def _has_ingest(self, digest: str) -> bool:
-        request = pb.Filters(filters=[f'ref~="{digest}"'])
-        return bool(self._call("content.v1.Content/ListStatuses", request, BytesValue).value)
 
     def _plugins(self, plugin_type: str) -> Sequence[pb.Plugin]:
         request = pb.Filters(filters=[f"type=={plugin_type}"])
@@ -466,6 +479,12 @@ def to_image(image: pb.Image) -> Image | None:
         return None
     target = Descriptor(digest, image.target.size, bounded_type(to_text(image.target.media_type)))
     return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at))
+
+
+def _to_digests(refs: Iterable[bytes]) -> set[Digest]:
+    """Return the digests with which these refs end."""
+    texts = (to_text(each).rpartition("-")[2].rpartition("@")[2] for each in refs)
+    return set(filter(None, map(Digest.parse_or_none, texts)))
 
 
 def _seconds(at: Timestamp) -> float:

@@ -28,7 +28,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from google.protobuf import wrappers_pb2 as google_dot_protobuf_dot_wrappers__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10\x63ontainerd.proto\x12\x10rykte.containerd\x1a\x19google/protobuf/any.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/wrappers.proto\"J\n\x16ListNamespacesResponse\x12\x30\n\nnamespaces\x18\x01 \x03(\x0b\x32\x1c.google.protobuf.StringValue\"\x1a\n\x07\x46ilters\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"|\n\x06Plugin\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\x07\x65xports\x18\x05 \x03(\x0b\x32%.rykte.containerd.Plugin.ExportsEntry\x1a.\n\x0c\x45xportsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\x0fPluginsResponse\x12)\n\x07plugins\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Plugin\">\n\nDescriptor\x12\x12\n\nmedia_type\x18\x01 \x01(\x0c\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.rykte.containerd.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Image\"}\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"#\n\x05Label\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\";\n\x13ListContentResponse\x12$\n\x04info\x18\x01 \x03(\x0b\x32\x16.rykte.containerd.Info\"m\n\x14UpdateContentRequest\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.rykte.containerd.Info\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"c\n\x13WriteContentRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\x05\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\"B\n\x12ReadContentRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x03\x12\x0c\n\x04size\x18\x03 \x01(\x03\"#\n\x13ReadContentResponse\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\".\n\x12\x44\x65leteLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04sync\x18\x02 \x01(\x08\"B\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x05\x65vent\x18\x04 \x01(\x0b\x32\x14.google.protobuf.Any\"}\n\x11\x43riStatusResponse\x12;\n\x04info\x18\x02 \x03(\x0b\x32-.rykte.containerd.CriStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\rCriFilesystem\x12+\n\x05\x66s_id\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValue\"T\n\x16\x43riFilesystemsResponse\x12:\n\x11image_filesystems\x18\x01 \x03(\x0b\x32\x1f.rykte.containerd.CriFilesystem\"i\n\x0e\x43riPullRequest\x12+\n\x05image\x18\x01 \x01(\x0b\x32\x1c.google.protobuf.StringValue\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValueb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x10\x63ontainerd.proto\x12\x10rykte.containerd\x1a\x19google/protobuf/any.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/wrappers.proto\"J\n\x16ListNamespacesResponse\x12\x30\n\nnamespaces\x18\x01 \x03(\x0b\x32\x1c.google.protobuf.StringValue\"\x1a\n\x07\x46ilters\x12\x0f\n\x07\x66ilters\x18\x01 \x03(\t\"|\n\x06Plugin\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\x07\x65xports\x18\x05 \x03(\x0b\x32%.rykte.containerd.Plugin.ExportsEntry\x1a.\n\x0c\x45xportsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\x0fPluginsResponse\x12)\n\x07plugins\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Plugin\">\n\nDescriptor\x12\x12\n\nmedia_type\x18\x01 \x01(\x0c\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\"\xa3\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12,\n\x06target\x18\x03 \x01(\x0b\x32\x1c.rykte.containerd.Descriptor\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nupdated_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"=\n\x12ListImagesResponse\x12\'\n\x06images\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Image\"}\n\x04Info\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x03\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x06labels\x18\x05 \x03(\x0b\x32\x17.rykte.containerd.Label\"#\n\x05Label\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\";\n\x13ListContentResponse\x12$\n\x04info\x18\x01 \x03(\x0b\x32\x16.rykte.containerd.Info\"\x15\n\x06Status\x12\x0b\n\x03ref\x18\x03 \x01(\x0c\"B\n\x14ListStatusesResponse\x12*\n\x08statuses\x18\x01 \x03(\x0b\x32\x18.rykte.containerd.Status\"m\n\x14UpdateContentRequest\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.rykte.containerd.Info\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"c\n\x13WriteContentRequest\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\x05\x12\x0b\n\x03ref\x18\x02 \x01(\t\x12\r\n\x05total\x18\x03 \x01(\x03\x12\x10\n\x08\x65xpected\x18\x04 \x01(\t\x12\x0e\n\x06offset\x18\x05 \x01(\x03\"B\n\x12ReadContentRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x03\x12\x0c\n\x04size\x18\x03 \x01(\x03\"#\n\x13ReadContentResponse\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"C\n\x05Lease\x12\n\n\x02id\x18\x01 \x01(\t\x12.\n\ncreated_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"=\n\x12ListLeasesResponse\x12\'\n\x06leases\x18\x01 \x03(\x0b\x32\x17.rykte.containerd.Lease\"G\n\x15ListResourcesResponse\x12.\n\tresources\x18\x01 \x03(\x0b\x32\x1b.google.protobuf.BytesValue\".\n\x12\x44\x65leteLeaseRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04sync\x18\x02 \x01(\x08\"B\n\x08\x45nvelope\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12#\n\x05\x65vent\x18\x04 \x01(\x0b\x32\x14.google.protobuf.Any\"}\n\x11\x43riStatusResponse\x12;\n\x04info\x18\x02 \x03(\x0b\x32-.rykte.containerd.CriStatusResponse.InfoEntry\x1a+\n\tInfoEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"<\n\rCriFilesystem\x12+\n\x05\x66s_id\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValue\"T\n\x16\x43riFilesystemsResponse\x12:\n\x11image_filesystems\x18\x01 \x03(\x0b\x32\x1f.rykte.containerd.CriFilesystem\"i\n\x0e\x43riPullRequest\x12+\n\x05image\x18\x01 \x01(\x0b\x32\x1c.google.protobuf.StringValue\x12*\n\x04\x61uth\x18\x02 \x01(\x0b\x32\x1c.google.protobuf.StringValueb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -61,26 +61,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LABEL']._serialized_end=911
   _globals['_LISTCONTENTRESPONSE']._serialized_start=913
   _globals['_LISTCONTENTRESPONSE']._serialized_end=972
-  _globals['_UPDATECONTENTREQUEST']._serialized_start=974
-  _globals['_UPDATECONTENTREQUEST']._serialized_end=1083
-  _globals['_WRITECONTENTREQUEST']._serialized_start=1085
-  _globals['_WRITECONTENTREQUEST']._serialized_end=1184
-  _globals['_READCONTENTREQUEST']._serialized_start=1186
-  _globals['_READCONTENTREQUEST']._serialized_end=1252
-  _globals['_READCONTENTRESPONSE']._serialized_start=1254
-  _globals['_READCONTENTRESPONSE']._serialized_end=1289
-  _globals['_DELETELEASEREQUEST']._serialized_start=1291
-  _globals['_DELETELEASEREQUEST']._serialized_end=1337
-  _globals['_ENVELOPE']._serialized_start=1339
-  _globals['_ENVELOPE']._serialized_end=1405
-  _globals['_CRISTATUSRESPONSE']._serialized_start=1407
-  _globals['_CRISTATUSRESPONSE']._serialized_end=1532
-  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_start=1489
-  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_end=1532
-  _globals['_CRIFILESYSTEM']._serialized_start=1534
-  _globals['_CRIFILESYSTEM']._serialized_end=1594
-  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_start=1596
-  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_end=1680
-  _globals['_CRIPULLREQUEST']._serialized_start=1682
-  _globals['_CRIPULLREQUEST']._serialized_end=1787
+  _globals['_STATUS']._serialized_start=974
+  _globals['_STATUS']._serialized_end=995
+  _globals['_LISTSTATUSESRESPONSE']._serialized_start=997
+  _globals['_LISTSTATUSESRESPONSE']._serialized_end=1063
+  _globals['_UPDATECONTENTREQUEST']._serialized_start=1065
+  _globals['_UPDATECONTENTREQUEST']._serialized_end=1174
+  _globals['_WRITECONTENTREQUEST']._serialized_start=1176
+  _globals['_WRITECONTENTREQUEST']._serialized_end=1275
+  _globals['_READCONTENTREQUEST']._serialized_start=1277
+  _globals['_READCONTENTREQUEST']._serialized_end=1343
+  _globals['_READCONTENTRESPONSE']._serialized_start=1345
+  _globals['_READCONTENTRESPONSE']._serialized_end=1380
+  _globals['_LEASE']._serialized_start=1382
+  _globals['_LEASE']._serialized_end=1449
+  _globals['_LISTLEASESRESPONSE']._serialized_start=1451
+  _globals['_LISTLEASESRESPONSE']._serialized_end=1512
+  _globals['_LISTRESOURCESRESPONSE']._serialized_start=1514
+  _globals['_LISTRESOURCESRESPONSE']._serialized_end=1585
+  _globals['_DELETELEASEREQUEST']._serialized_start=1587
+  _globals['_DELETELEASEREQUEST']._serialized_end=1633
+  _globals['_ENVELOPE']._serialized_start=1635
+  _globals['_ENVELOPE']._serialized_end=1701
+  _globals['_CRISTATUSRESPONSE']._serialized_start=1703
+  _globals['_CRISTATUSRESPONSE']._serialized_end=1828
+  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_start=1785
+  _globals['_CRISTATUSRESPONSE_INFOENTRY']._serialized_end=1828
+  _globals['_CRIFILESYSTEM']._serialized_start=1830
+  _globals['_CRIFILESYSTEM']._serialized_end=1890
+  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_start=1892
+  _globals['_CRIFILESYSTEMSRESPONSE']._serialized_end=1976
+  _globals['_CRIPULLREQUEST']._serialized_start=1978
+  _globals['_CRIPULLREQUEST']._serialized_end=2083
 # @@protoc_insertion_point(module_scope)

@@ -13,7 +13,7 @@ Events and file changes can be lost. The listing is complete, and keeps newer ch
 
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import count, islice
@@ -130,6 +130,15 @@ class ContainerdStore(ContentStore):
 
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
+
+    def leases(self) -> Mapping[str, float]:
+        return self._api.leases()
+
+    def leased(self, lease: str) -> set[Digest]:
+        return self._api.leased(lease)
+
+    def locked_manifests(self) -> set[Digest]:
+        return self._api.ingests("^(index|manifest)-")
 
     def adopt(self, digest: Digest, size: int) -> None:
         """Add a blob whose file exists to our namespace, if it has no record there. Raises `StoreUnavailable`."""

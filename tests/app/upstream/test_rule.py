@@ -33,6 +33,7 @@ class Bench:
 
     def attempt(self, tag: Key = TAG) -> TagRoute:
         """Request the tag, as containerd does."""
+        self.rule.requested(Query(Kind.MANIFEST, tag, begins_pull=True))
         choice = self.rule.choose(tag)
         if choice is TagRoute.REGISTRY:
             self.rule.not_found(Query(Kind.MANIFEST, tag, begins_pull=True))
@@ -42,7 +43,17 @@ class Bench:
 
     def wait(self, seconds: float = 10.0) -> None:
         self.clock.now += seconds
+        self.rule.slow_pulls.poll()
         gevent.idle()
+
+    def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
+        """Make an attempt whose lease stays, and wait for 10 s."""
+        self.clock.now += 1
+        self.store.pulls[str(self.clock.now)] = self.clock.now, {each.digest for each in leased}
+        self.attempt(tag)
+        for each in leased:
+            self.download(each)
+        self.wait()
 
     def download(self, image: TestImage) -> Query:
         self.rule.requested(query := Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0))
@@ -292,46 +303,42 @@ def test_the_hint_for_a_download(make: Make) -> None:
     assert "does not send this manifest" in (bench.rule.hint(query, containerd=1) or "")
 
 
-@pytest.mark.parametrize(("is_downloaded_again", "age_s"), [(False, 101), (True, 1)])
-def test_a_slow_pull_keeps_its_time(make: Make, is_downloaded_again: bool, age_s: float) -> None:
+@pytest.mark.parametrize("waits_for", ["layers", "manifest"])
+def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
     """The tag may have moved meanwhile. Further attempts, as with a wrong password, don't make its image the latest."""
     bench = make()
+    bench.store.locked = {OLD.digest}
+    bench.begin_slow_pull(TAG, *[OLD] if waits_for == "layers" else [])
+    for number in range(300):  # more than a registry's tables hold
+        bench.attempt(parse_image_name(f"{NAME}{number}"))
+    bench.wait(90)
     bench.attempt()
     bench.download(OLD)
-    for _ in range(2):
-        bench.wait(50)
-        bench.attempt()
-    if is_downloaded_again:
-        bench.download(OLD)
+    bench.store.pulls.clear()
     bench.wait(1)
-    assert bench.record(OLD) == age_s
-
-
-def test_a_slow_pull_ends_after_that_of_the_new_image(make: Make) -> None:
-    """A refused attempt at that moment does not confirm the old image. A later pull of it does."""
-    bench = make()
-    for image in OLD, NEW:
-        bench.attempt()
-        bench.download(image)
-        bench.wait(50)
-    assert bench.record(NEW) == 50
-    for age_s in 101, 1:
-        bench.attempt()
-        bench.wait(1)
-        assert bench.record(OLD) == age_s
-
-
-@pytest.mark.parametrize(("is_same_image", "age_s"), [(True, 101), (False, 1)])
-def test_two_tags_at_once(make: Make, is_same_image: bool, age_s: float) -> None:
-    """A slow pull keeps its time if the other tag is stored first. A tag that moves there later gets its own time."""
-    bench = make()
-    bench.attempt(), bench.attempt(UNHELD)
-    bench.download(OLD)
-    if not is_same_image:
-        bench.download(NEW)
-        bench.record(NEW)
-    bench.wait(100)
+    assert bench.record(OLD) == 101
+    bench.wait(1)
     bench.attempt()
-    bench.wait(1)
-    bench.rule.recorded(UNHELD, Image(UNHELD.image_name, OLD.target, bench.clock.now))
-    assert bench.record(OLD) == age_s
+    assert bench.record(OLD) == 0
+
+
+def test_a_pull_that_is_older_than_the_mirror(make: Make) -> None:
+    """It may be of any tag."""
+    bench = make()
+    bench.store.pulls["early"] = bench.clock.now - 90, {OLD.digest}
+    bench.wait()
+    bench.attempt()
+    assert bench.record(OLD) == 100
+
+
+@pytest.mark.parametrize(("tag", "leased"), [(TAG, [OLD]), (TAG, []), (UNHELD, [NEW])])
+def test_no_slow_pull_makes_a_new_image_look_old(make: Make, tag: Key, leased: list[TestImage]) -> None:
+    """Neither a pull of the old image does, nor one that hangs, nor one of the new image under another tag."""
+    bench = make()
+    bench.begin_slow_pull(tag, *leased)
+    bench.wait(90)
+    bench.attempt()
+    bench.download(NEW)
+    bench.store.locked = {NEW.digest}
+    bench.wait(3)
+    assert bench.record(NEW) == 3

@@ -1,13 +1,17 @@
 """The containerd of a node. All its files are in the node's directory, and it shares nothing with the host."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE, Popen
 
 from tests.real.lab import cri
 from tests.real.lab.command import run
 from tests.real.lab.network import Namespace
 from tests.real.lab.process import Process, inside
+from tests.real.lab.waiting import eventually
 from tests.real.programs import directory
 
 CHUNK_BYTES = 1 << 20
@@ -151,6 +155,16 @@ class Containerd:
     def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
         """Run `ctr` on this node and return its output. In 1.6, `ctr` itself downloads the images, not the daemon."""
         return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+
+    @contextmanager
+    def locking(self, ref: str) -> Iterator[None]:
+        """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
+        with Popen(self._home.ctr("k8s.io", "content", "ingest", ref), stdin=PIPE) as writer:
+            try:
+                eventually(lambda: ref in self.ctr("content", "active"), 10, f"{ref} is locked")
+                yield
+            finally:
+                writer.kill()
 
     def answers(self) -> bool:
         """Return whether the API responds."""
