@@ -84,7 +84,8 @@ def prometheus(shared_lab: Lab, tmp_path: Path) -> Iterator[Prometheus]:
 def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, prometheus: Prometheus):
     """After some pulls and a node that has left, each query has data and the true value, and no alert fires."""
     first, second, third = (shared_lab.nodes[name] for name in ("n1", "n2", "n3"))
-    shared_lab.upstream.push(Image.of("panel", 1000, 5 * MEBIBYTE), "team/app", "v1")
+    image = Image.of("panel", 1000, 5 * MEBIBYTE)
+    shared_lab.upstream.push(image, "team/app", "v1")
     earlier = len(shared_lab.upstream.requests())
     shared_lab.upstream.namespace.slow_down(20)  # so that the nodes share the running download
     with ThreadPoolExecutor() as pool:
@@ -105,6 +106,10 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
     # All series began at 0, so `increase` sees the very first requests.
     pulled = f'sum(increase(rykte_mirror_requests_total{{source="peer"}}[1h])) >= {second_hand(shared_lab)}'
     eventually(lambda: prometheus.values(pulled), 10, "the pulls are scraped")
+    # Nodes that pull together may get each part from a running download. Then no search has found a holder yet.
+    second.containerd.ctr("content", "remove", layer := image.layers[0].digest)
+    found = partial(second.rykte.sample, "rykte_resolve_duration_seconds_count", outcome="hit")
+    eventually(lambda: second.rykte.registry("HEAD", f"team/app/blobs/{layer}") and found(), 10, "n2 finds a holder")
     third.rykte.stop()
     without_data = expressions("1h", "1h")
 
