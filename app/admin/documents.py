@@ -90,7 +90,7 @@ class Checked(Document, frozen=True):
 class Store(Document, frozen=True):
     """The node's content. `keys` counts its blobs. `problem` says why the list of them may be out of date.
 
-    `over_budget` names the first images that are not shared because their manifests are too large.
+    `over_budget` names the first images that are not shared because they are too large, or too many.
     """
 
     kind: str

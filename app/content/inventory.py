@@ -7,6 +7,7 @@ The store records changes here, and `settle` reports them to the watcher. This m
 - an invalid image affects no other image;
 - the manifests in memory stay within the budgets of each image and of the node (see `walk`). If the node's budget is
   full, the largest images give way;
+- the number of names is limited. Those that came before a flood of names stay, and so do the latest ones;
 - a manifest in memory is not parsed again, however many names and images have it.
 """
 
@@ -28,6 +29,9 @@ log = structlog.get_logger()
 _SHOWN_NAME = 300  # maximum characters of a name in the log
 #: The budget of a node: the weight of all images. 2,000 images, each with 20 layers and an index of 60 entries, fit.
 MAX_NODE_WEIGHT = 192 << 20
+#: Maximum number of names that a listing keeps; an image usually has two, and each takes up to 5 kB. Until the next
+#: listing, there may be twice as many.
+MAX_NAMES = 10_000
 #: After work of this weight, which takes about 2 ms, requests get their turn.
 MAX_TURN_WEIGHT = 128 << 10
 # The weight of the work to tell the watcher about one blob, for each of its repositories.
@@ -86,6 +90,7 @@ class Inventory:
         #: The `Blob.state` at which a blob was verified. An entry is removed with its blob.
         self.verified: dict[Digest, tuple[int, ...]] = {}
         self._entries: dict[str, _Entry] = {}
+        self._surplus: list[Key] = []  # the latest of the names that the last listing has left out
         # Several names can mean the same key, such as `reg.test/x:1@DIGEST` and `reg.test/x@DIGEST`.
         self._by_key: dict[Key, dict[str, _Entry]] = {}
         self._trees: dict[Digest, _Tree] = {}  # by their targets
@@ -163,7 +168,8 @@ class Inventory:
     def over_budget(self) -> dict[Key, str]:
         """Return the names of the images that are skipped because of a budget, with the reasons."""
         trees = (each for each in self._trees.values() if each.state in (_TreeState.TOO_LARGE, _TreeState.EVICTED))
-        return {entry.key: tree.problem for tree in trees for entry in tree.entries.values()}
+        surplus = dict.fromkeys(self._surplus, f"the node has more than {MAX_NAMES} image names")
+        return {entry.key: tree.problem for tree in trees for entry in tree.entries.values()} | surplus
 
     def manifest(self, digest: Digest, read: ReadBytes, room: int = MAX_IMAGE_WEIGHT) -> Manifest | None:
         """Return a manifest from memory, or else read it, unless it is known to weigh more than `room`."""
@@ -208,8 +214,10 @@ class Inventory:
 
     def put_image(self, image: Image) -> None:
         """Set the target of an image name. A name that is not a valid reference is skipped."""
-        self._touched.add(image.name)
         name, entry = image.name, self._entries.get(image.name)
+        if entry is None and max(len(self._entries), len(self.skipped)) >= 2 * MAX_NAMES:
+            return
+        self._touched.add(name)
         if entry is not None and entry.image.target.digest == image.target.digest:
             entry.image = image
             self._tell(entry)  # the image may have been pulled again, which confirms the tag
@@ -246,7 +254,7 @@ class Inventory:
         `refused` has names with invalid records, and the reasons.
         """
         touched, self._touched = self._touched, set()  # the calls below add to the new set, not to `touched`
-        listed = {image.name: image for image in images}
+        listed = {image.name: image for image in self._limit(list(images))}
         for digest in self.contents.keys() - contents.keys() - touched:
             self.drop(digest)
         for digest, content in contents.items():
@@ -262,6 +270,20 @@ class Inventory:
             if name not in touched:
                 self._put_listed(image)
         self._retry()
+
+    def _limit(self, images: list[Image]) -> list[Image]:
+        """Return `MAX_NAMES` images at most. Only their age counts, since a pod can invent any registry and digest."""
+        self._surplus = []
+        if len(images) <= MAX_NAMES:
+            return images
+        log.warning("too many image names: remove unused images", names=len(images), shared=MAX_NAMES)
+        images.sort(key=lambda each: each.created_at)
+        half = MAX_NAMES // 2
+        later = sorted(images[half:], key=lambda each: each.updated_at, reverse=True)
+        for image in later[half:MAX_NAMES]:
+            with suppress(InvalidName):
+                self._surplus.append(parse_image_name(image.name))
+        return images[:half] + later[:half]
 
     def _put_listed(self, image: Image) -> None:
         self.put_image(image)

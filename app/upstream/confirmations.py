@@ -30,12 +30,13 @@ class Confirmations:
     def seen(self, digest: Digest) -> None:
         """Record that a pull through the mirror names this manifest.
 
-        From now on, its source no longer shows that a tag was pulled. So save the times of the tags that it has.
+        From now on, its source no longer shows that a tag was pulled. So save the time of its first tag. The
+        source says nothing of later ones, which may be thousands.
         """
         inventory = self.store.inventory
-        times = {tag: self._at(tag, inventory.resolve(tag)) for tag in inventory.tags(digest)}
-        for tag in [tag for tag in times if (tag, digest) not in self._latest]:
-            self._latest[tag, digest] = times[tag]
+        tag = min(inventory.tags(digest), key=lambda each: inventory.resolve(each).created_at, default=None)
+        if tag is not None and (tag, digest) not in self._latest:
+            self._latest[tag, digest] = self._at(tag, inventory.resolve(tag))
             self.save(tag, digest)
         self._seen[digest] = None
 

@@ -9,7 +9,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from app.content.inventory import MAX_NODE_WEIGHT, Inventory
+from app.content.inventory import MAX_NAMES, MAX_NODE_WEIGHT, Inventory
 from app.content.values import ContentInfo, Descriptor, Image
 from app.content.walk import MAX_IMAGE_WEIGHT
 from app.oci.key import Digest
@@ -172,3 +172,20 @@ def test_a_manifest_that_is_also_listed_as_a_layer() -> None:
     hidden = [node.put_manifest(1_500) for _ in range(2)]
     node.name("twice", node.put(manifests=entries(hidden, OCI_LAYER) + entries(hidden)))
     assert (node.settle(), len(node.inventory.over_budget())) == (set(), 1)
+
+
+def test_a_flood_of_names() -> None:
+    """The names from before it stay, and so do those that were pulled last. Others are reported as over the budget."""
+    node = CountedNode()
+    target = Descriptor(node.put_manifest(1), 1, OCI_MANIFEST)
+    for number in range(3 * MAX_NAMES):
+        node.images[str(number)] = image = Image(f"a.test/app:{number}", target, number, number)
+        node.inventory.put_image(image)
+    assert len(node.settle()) == 2 * MAX_NAMES
+    node.images["again"] = Image("a.test/app:again", target, updated_at=3 * MAX_NAMES, created_at=MAX_NAMES)
+    shared = node.list_all()
+    assert len(shared) == MAX_NAMES
+    assert {"0", "again", str(3 * MAX_NAMES - 1)} <= shared
+    assert 0 < len(node.inventory.over_budget()) < MAX_NAMES
+    node.images.clear()
+    assert (node.list_all(), node.inventory.over_budget()) == (set(), {})

@@ -73,4 +73,4 @@ def test_an_image_with_many_tags() -> None:
     saved = Counted({tag.fingerprint: PULLED_AT for tag in store.inventory.tags(IMAGE.digest)})
     store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
     Confirmations(store, lambda: NOW).seen(IMAGE.digest)
-    assert len(saved) <= len(reads) <= 2 * len(saved)
+    assert 0 < len(reads) <= 2 * len(saved)
