@@ -441,7 +441,8 @@ class Channel:
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/ListStatuses":
-                return BytesValue(value=b"1" * any(each in request.filters[0] for each in containerd.resolved_checks))
+                refs = (f"manifest-{each}" for each in containerd.resolved_checks if each in request.filters[0])
+                return pb.ListStatusesResponse(statuses=[{"ref": each.encode()} for each in refs])
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])
             case "Content/Update" if request.info.digest in containerd.contents:
