@@ -37,6 +37,7 @@ class _Rival:
 
     met_s: float  # `Lag.spent_s` when it was first seen
     received: int = 0  # while this pull waited
+    head_start: int = 0  # the part of it before this pull had a download slot for a layer
 
 
 @dataclass(slots=True)
@@ -60,7 +61,9 @@ class Lag:
             if other is self.pull:
                 self.received += more
             elif other.held or other.active_at >= self.pull.began_at:  # a cancelled pull seems to run for minutes
-                self._rivals.setdefault(other, _Rival(self.spent_s)).received += more
+                rival = self._rivals.setdefault(other, _Rival(self.spent_s))
+                rival.received += more
+                rival.head_start += more if self.pull.layers_at == inf else 0
         self.spent_s += seconds
 
     @property
@@ -76,8 +79,9 @@ class Lag:
         `nodes` pull from the same registry. `pulls` are running on this node.
 
         Without the mirror, a rival would get about as many bytes as this pull while both run. If they share their
-        download slots, a rival that is ahead in containerd's queue would get all its bytes first. These bytes count
-        like the pull's own, so it does not matter in which order the peers send the images.
+        download slots, a rival that is ahead in containerd's queue goes first until this pull has a slot (case:
+        `test_an_endless_pull_leaves_others_their_deadline`). These bytes count like the pull's own, so it does not
+        matter in which order the peers send the images.
         """
         if self.spent_s <= settings.SLACK_S:
             return inf
@@ -87,8 +91,9 @@ class Lag:
         max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         queued_at = min(pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S)
         for other, rival in self._rivals.items():
-            is_ahead = pull.shares_slots and other.began_at < queued_at
-            max_s = inf if is_ahead else max(0.0, min(own_s, work_s - rival.met_s))
+            max_s = max(0.0, min(own_s, work_s - rival.met_s))
+            if pull.shares_slots and other.began_at < queued_at:
+                max_s += inf if pull.layers_at == inf else rival.head_start / rate_of(other)
             parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)

@@ -51,6 +51,14 @@ def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> No
     assert outcome.pulls[1].seconds < promised_s(6)
 
 
+def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
+    """An earlier pull with one huge layer takes only one slot. So its size is no reason to stay with a slow holder."""
+    scenario = held([Host(link=10 * MB)], [Host(NEW)], Fault(Mishap.SLOW, AT_S - 1, 90, host=0))
+    images, pulls = [_IMAGE, Image("huge", [700 * MB])], [*scenario.pulls, Pull(1, "huge", AT_S - 2)]
+    outcome = run(replace(scenario, images=images, pulls=pulls))
+    assert outcome.pulls[1].seconds < promised_s(12)  # at half of the uplink; the holder would need 60 s
+
+
 def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
     """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
     faults = Fault(Mishap.SLOW, AT_S - 1, 17, host=0), Fault(Mishap.CRASH, AT_S + 16, 30, host=0)

@@ -1,6 +1,7 @@
 """The formula of the deadline."""
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 from hypothesis import given
@@ -65,7 +66,7 @@ def test_peers_at_half_the_expected_rate_are_fast_enough() -> None:
         pytest.param(pull_of(30 * MB, "small"), False, 13, id="a smaller one"),
         pytest.param(pull_of(900 * MB, "large"), False, 20, id="a larger one gets as much as the pull"),
         pytest.param(pull_of(900 * MB, "large", 1), True, 20, id="also if it is behind in the queue"),
-        pytest.param(replace(pull_of(900 * MB, "large", -1), held=1), True, 100, id="ahead in the queue, it gets all"),
+        pytest.param(replace(pull_of(900 * MB, "large", -1), held=1), True, 20, id="or ahead, but has left a slot"),
         pytest.param(pull_of(900 * MB, "large", -1), True, 10, id="one without a sign of life gets nothing"),
         pytest.param(
             replace(pull_of(30 * MB, "small"), outcome=PullOutcome.FAILED), False, 10, id="nor one that has ended"
@@ -78,6 +79,15 @@ def test_rivals(rival: Pull, shares_slots: bool, work_s: float) -> None:
     lag = Lag(pull_of(100 * MB))
     lag.pull.shares_slots = shares_slots
     wait(lag, work_s + SLACK_S, {rival: 0})
+    assert used(lag) == pytest.approx(1)
+
+
+def test_a_rival_that_has_all_slots() -> None:
+    """All its bytes may come first. Once the pull has a slot, only those that did so count in full."""
+    lag = Lag(replace(pull_of(100 * MB), shares_slots=True, layers_at=inf))
+    wait(lag, 100 + SLACK_S, {replace(pull_of(900 * MB, "large", -1), held=1): 400 * MB})
+    assert used(lag) < 1
+    lag.pull.layers_at = 100
     assert used(lag) == pytest.approx(1)
 
 
