@@ -92,6 +92,7 @@ class FakeStore(ContentStore):
         #: The leases of running pulls: when each was created, and what it holds.
         self.pulls: dict[str, tuple[float, set[Digest]]] = {}
         self.locked: set[Digest] = set()
+        self.unshared: set[Digest] = set()
 
     # -- methods for tests ----------------------------------------------------
 
@@ -131,6 +132,9 @@ class FakeStore(ContentStore):
         if (content := self.contents.get(manifest)) is not None:
             confirmations = dict(content.confirmations) | {tag.fingerprint: at}
             self.inventory.put(manifest, replace(content, confirmations=confirmations))
+
+    def is_unshared(self, digest: Digest) -> bool:
+        return digest in self.unshared
 
     def leases(self) -> dict[str, float]:
         return {lease: at for lease, (at, _) in self.pulls.items()}

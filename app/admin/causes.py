@@ -2,11 +2,13 @@
 
 The sentences state only what was seen:
 
-- A transfer that stalls is named by both its ends. The cause can be either of them, or the network.
+- A transfer that stalls or is slow is named by both its ends. The cause can be either of them, or the network.
+- A mirror that stands still measures only itself. So its speeds and failovers say nothing about its peers.
 - A peer can't send what it still lacks. So the sentence follows such *suppliers* back to where their bytes came from.
 - The registry is compared with earlier pulls, and never with the deadline's estimate.
 """
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
@@ -21,6 +23,10 @@ from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: A failover or a stall is the main cause if it may have cost this share of the download.
 _MIN_CAUSE_SHARE = 0.25
+#: A mirror is starved if its timers were late by this share of a pull. They show only a part of its waits.
+_MIN_STARVED_SHARE = 0.2
+#: The second longest step is named too if it has taken this share of the longest.
+_MIN_SECOND_SHARE = 0.5
 #: A sender is the main one if it has sent for this share of the time in which any peer has.
 _MAIN_SHARE = 0.6
 #: The speed of a smaller download shows the round trips rather than the sender.
@@ -43,6 +49,7 @@ _FAILURES = {
     "stalled": "The transfer from {peer} to {node} stalled",
     "timeout": "{node} got no response from {peer}",
 }
+_EITHER_END = " (the limit can be at either end, or in the network)"
 #: Why the cluster has resolved a tag that may move, by `PullInfo.resolver`.
 _NO_DIGEST = {"outage": "was down for this node", "fallback": "gave no digest (--fallback-tags)"}
 
@@ -54,25 +61,56 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.problem:
         return f"The name was {pull.problem}."
+    wait = duration(pull.retry_wait_s)
+    retried = f"containerd broke off an attempt (error, cancellation or restart), and resumed {wait} later."
     if pull.took_s is None or not pull.parts:
-        return None
-    is_refused = unsent(pull) and pull.took_s < _MIN_COMPARED_S  # then the time would only distract
-    times = [] if is_refused else _Inquiry(pull, others).sentences()
-    return " ".join(filter(None, [_outage(pull), _failure(pull), *times]))
+        return retried if pull.retry_wait_s else None
+    why = failure(pull) or f"containerd stopped at {size(pull.received)} of {size(pull.size)}"
+    failed = f"The pull failed or was cancelled: {why}. See the pod's events."
+    is_brief = pull.state == "failed" and pull.took_s < _MIN_COMPARED_S
+    if is_brief or pull.retry_wait_s > _MIN_CAUSE_SHARE * pull.took_s:  # then the speeds would only distract
+        times = [_Inquiry(pull, others).failover()[1]]
+    else:
+        times = _Inquiry(pull, others).sentences()
+    said = [_outage(pull), failed * (pull.state == "failed"), retried * bool(pull.retry_wait_s), *times]
+    # Two steps can have the same origin.
+    return " ".join(dict.fromkeys(re.split(r"(?<=\.) ", " ".join(filter(None, said)))))
 
 
-def unsent(pull: PullInfo) -> str:
-    """Return which blobs of a failed pull have not begun to arrive, and the possible reasons. Or nothing."""
-    blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
-    kinds = [each.kind for each in blobs if each.state == "failed" and not each.from_registry]
-    if not kinds or sum(each.state == "failed" and each.from_registry > 0 for each in blobs) >= DOWNLOAD_SLOTS:
-        return ""  # the others have only waited for a download slot
-    if any(each.from_registry for each in blobs):
+def failure(pull: PullInfo) -> str:
+    """Return at which step a failed pull has ended, and the possible reasons. Or nothing."""
+    if pull.unpacking_s is not None:
         return (
-            f"some blobs arrived from the registry, but at least one {kinds[-1]} did not; it may lack or refuse that,"
-            " or the network may drop it (firewall, MTU)"
+            "all bytes arrived, but containerd did not finish unpacking; the node's disk may lack space or inodes,"
+            " or a layer may be invalid"
         )
-    return f"a {kinds[0]} did not arrive; the registry may lack it, or its storage may be down or blocked by a firewall"
+    if _starved(pull):
+        return ""
+    if any(each.state == "failed" and 0 < each.size == each.received for each in pull.parts):
+        return "containerd got all bytes of a blob, but did not store it; they may be wrong, or the node's disk full"
+    blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
+    # A request that waits for peers until the pull is cancelled also ends as one for the registry.
+    late_s = pull.seconds - _MIN_SAMPLE_S
+    asked = [it for it in blobs if (it.left_s or 0) < max(late_s, (it.requested_s or 0) + _MIN_SAMPLE_S)]
+    kinds = [each.kind for each in asked if each.state == "failed" and not each.from_registry]
+    if not kinds or sum(each.state == "failed" and each.received > 0 for each in pull.parts) >= DOWNLOAD_SLOTS:
+        return ""  # the others have only waited for a download slot
+    why = "the registry may lack it, or its storage may be down or blocked by a firewall"
+    if any(each.from_registry for each in blobs):
+        why = "the registry sent other blobs, and may lack or refuse that, or the network may drop it (firewall, MTU)"
+    if pull.seconds >= _MIN_COMPARED_S:
+        return f"a {kinds[-1]} did not arrive; {why}"
+    # containerd may have written and deleted a download between two looks of the mirror.
+    return f"a {kinds[-1]} was not stored; {why}. Or containerd rejected it (wrong bytes, full disk)"
+
+
+def _starved(pull: PullInfo) -> str:
+    if pull.starved_s < max(_MIN_SAMPLE_S, _MIN_STARVED_SHARE * (pull.took_s or pull.seconds)):
+        return ""
+    return (
+        f"The mirror on {join_names([pull.node])} was too busy or stood still for at least {duration(pull.starved_s)}:"
+        " check its CPU limit, and the load of that node."
+    )
 
 
 def _outage(pull: PullInfo) -> str:
@@ -82,13 +120,6 @@ def _outage(pull: PullInfo) -> str:
     if pull.digest_age_s is not None:
         age = f"The registry had last confirmed this digest {span(pull.digest_age_s)} earlier"
     return f"{_registry(pull)} {_NO_DIGEST[pull.resolver]}, so the cluster resolved the tag. {age}."
-
-
-def _failure(pull: PullInfo) -> str:
-    if pull.state == "done" and pull.unpacking_s is None:
-        return "The download has ended, but the mirror has not seen the image unpacked: see the pod's events."
-    why = unsent(pull) or "the pod's events have containerd's error, if there was one"
-    return f"The pull failed or was cancelled: {why}." if pull.state == "failed" else ""
 
 
 class _Inquiry:
@@ -104,7 +135,9 @@ class _Inquiry:
 
     def sentences(self) -> list[str]:
         pull = self._pull
-        failover_s, failover = self._failover()
+        if starved := _starved(pull):
+            return [starved]
+        failover_s, failover = self.failover()
         if pull.seconds - pull.unread_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s):
             if receiver := self._slow_receiver():
                 return [receiver]
@@ -114,7 +147,7 @@ class _Inquiry:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
         moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
-        by_registry = ", which the registry resolves (including DNS and its token service)"
+        by_registry = ", which the registry resolves (including DNS, the network and its token service)"
         tag = "the tag" + by_registry * (pull.resolver == "registry")
         pauses = "pauses in which the mirror saw no request of this pull"
         steps: list[tuple[float, Callable[[], str]]] = [
@@ -132,8 +165,11 @@ class _Inquiry:
                 lambda: f"containerd on {join_names([pull.node])}, which read nothing: check it, and the node's disk",
             ),
         ]
-        seconds, text = max(steps, key=lambda step: step[0])
-        return [f"{duration(seconds)} of {duration(pull.took_s or 0)} went to {text()}.", failover]
+        (seconds, text), (more_s, more) = sorted(steps, key=lambda step: -step[0])[:2]
+        said = [f"{duration(seconds)} of {duration(pull.took_s or 0)} went to {text()}."]
+        if more_s >= max(_MIN_SAMPLE_S, _MIN_SECOND_SHARE * seconds):
+            said.append(f"Another {duration(more_s)} went to {more()}.")
+        return [*said, failover]
 
     # -- the steps --
 
@@ -175,7 +211,7 @@ class _Inquiry:
         rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
         sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
         got = f"only {size(_bytes(sent))} from {_senders(sent)}" if sent else "nothing from its peers"
-        why = self._origin((0, at_s)) or " (the cause can be at either end, or in the network)"
+        why = self._origin((0, at_s)) or _EITHER_END
         return (
             f"After {duration(at_s)}, {join_names([self._pull.node])} had got {got}{why}."
             f" So the mirror left the rest to the registry, which sent {self._amount(rest)}{waiting}."
@@ -216,7 +252,8 @@ class _Inquiry:
                 f"the download from {_senders(segments)}, which stood still for {duration(stalled_s)}:"
                 " containerd may have restarted or retried, or either end or the network may have stalled"
             )
-        return f"the download: {_senders(segments)} sent {self._amount(segments)}{origin or longest}"
+        ends = _EITHER_END * (_moving_s(segments) >= _MIN_SAMPLE_S)
+        return f"the download: {_senders(segments)} sent {self._amount(segments)}{origin or longest or ends}"
 
     def _amount(self, segments: Sequence[SegmentInfo]) -> str:
         """Return the bytes of the segments, and their speed together. A slow registry is compared with other pulls."""
@@ -232,7 +269,8 @@ class _Inquiry:
             return f"{text}, although {join_names([node])} got {rate(best)} from it"
         if speed > _MAX_SLOW_SHARE * usual:
             return text
-        return f"{text}, down from {rate(usual)} in earlier pulls{self._rivals(count)}"
+        why = self._rivals(count) or "; it, or the way from it, has become slower"
+        return f"{text}, down from {rate(usual)} in earlier pulls{why}"
 
     def _rivals(self, count: int) -> str:
         """Name the other images that got over half as many bytes from registries meanwhile. They may share a link."""
@@ -277,6 +315,8 @@ class _Inquiry:
         """Return how the image reached the suppliers that were pulling for most of the period. Empty without any."""
         if not (suppliers := self._suppliers(period, 0.5)):
             return ""
+        if starved := max(map(_starved, suppliers)):
+            return f". {starved.removesuffix('.')}"
         nodes = {each.node for each in suppliers}
         inside = nodes | {self._pull.node}
         inflows = {each.node: list(self._inflow(each, period, inside)) for each in suppliers}
@@ -300,7 +340,7 @@ class _Inquiry:
 
     # -- failovers --
 
-    def _failover(self) -> tuple[float, str]:
+    def failover(self) -> tuple[float, str]:
         """Return the seconds that the worst failover may have cost, and its sentence. It may be that of a supplier."""
         pull = self._pull
         if own := list(self._failovers(pull)):
@@ -320,8 +360,8 @@ class _Inquiry:
         return 0.0, ""
 
     def _failovers(self, pull: PullInfo) -> Iterator[tuple[PartInfo, Failover]]:
-        """Yield the failovers of a pull, except where the peer was held up itself."""
-        for part in pull.parts:
+        """Yield the failovers of a pull, except where its own mirror or the peer was held up."""
+        for part in () if _starved(pull) else pull.parts:
             for each in part.latest_failovers:
                 theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
                 at = pull.began_at + each.at_s

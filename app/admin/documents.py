@@ -362,15 +362,18 @@ class PullInfo(Document, frozen=True):
 
     - `digest` is that of the image's manifest, or null if the mirror has not seen it.
     - `size` is what containerd has to download, as far as that is known, and `received` how much of it has arrived.
-    - `state` is `failed` for a cancelled pull too. `handed_back`: it was too slow, so the rest went to the registry.
+    - `state` is `done` when containerd has stored the image, and `failed` if it has given up or was cancelled. For
+      other clients and other namespaces of containerd, it tells only about the download.
+    - `handed_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
-      `resolving_s`. After it, containerd needed `unpacking_s` until the image was ready; null until then.
-      It is 0 for other clients.
+      `resolving_s`. After it, containerd has unpacked for `unpacking_s`; null if the mirror has not seen that.
+    - `retry_wait_s` is the time between failed attempts and the next ones, if these have continued the pull.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
       registry last confirmed the digest, or null if that is unknown.
     - `unread_s` is the part of `seconds` in which containerd read nothing, although the mirror had bytes for it.
+    - `starved_s` is the part of `seconds` by which the mirror's timers were late, as when it lacks CPU time.
     - `shares_slots`: the pull shares containerd's download slots with the node's other pulls, as from version 2.1 on.
-    - `took_s` is the whole time. It is null if the mirror has not seen the beginning of the pull.
+    - `took_s` is the whole time. It is null if the mirror has seen only a part of the pull.
     - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd got no digest or no manifest. Such a pull has failed, and has no layers.
@@ -381,7 +384,7 @@ class PullInfo(Document, frozen=True):
     node: str
     image: str
     digest: str | None
-    state: Literal["running", "done", "failed"]
+    state: Literal["running", "unpacking", "done", "failed"]
     began_at: Amount
     seconds: Amount
     size: Count
@@ -402,6 +405,12 @@ class PullInfo(Document, frozen=True):
     digest_age_s: Amount | None = None
     unread_s: Amount = 0
     shares_slots: bool = False
+    retry_wait_s: Amount = 0
+    starved_s: Amount = 0
+
+    @property
+    def is_over(self) -> bool:
+        return self.state in ("done", "failed")
 
 
 class RolloutInfo(Document, frozen=True):

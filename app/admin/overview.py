@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from app.admin.causes import cause, unsent
+from app.admin.causes import cause, failure
 from app.admin.collector import NodeReport
 from app.admin.documents import (
     MAX_NUMBER,
@@ -81,7 +81,7 @@ def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_
         if pull.problem:
             nodes[pull.problem].append(node)
         elif pull.state == "failed":
-            nodes[unsent(pull) or "it broke off or was cancelled, see `rykte pulls`"].append(node)
+            nodes[failure(pull) or "it broke off or was cancelled, see `rykte pulls`"].append(node)
     for problem, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
         yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
 
@@ -184,8 +184,8 @@ def examinations_of(collected: Sequence[NodeReport[ExaminationInfo]]) -> Examina
 
 
 def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
-    running = sorted((pull for pull in _pulls(collected) if pull.state == "running"), key=lambda pull: pull.began_at)
-    finished = (pull for pull in _pulls(collected) if pull.state != "running")
+    running = sorted((pull for pull in _pulls(collected) if not pull.is_over), key=lambda pull: pull.began_at)
+    finished = (pull for pull in _pulls(collected) if pull.is_over)
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
     own = node_name(collected[0].member)
     return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))

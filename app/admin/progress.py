@@ -5,7 +5,7 @@ from typing import Literal
 
 from app.admin import documents
 from app.oci.key import Digest
-from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, PullState
 
 _FALLBACK_TEXTS = {
     FallbackReason.NO_HOLDER: "no other node offered it",
@@ -29,16 +29,18 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     wanted = [part for part in parts if part.state != "present"]
     size, received = sum(part.size for part in wanted), sum(part.received for part in wanted)
     speed = _speed(pull, seconds)
-    unpacking_s = None if pull.ready_at is None else round(max(0.0, pull.ready_at - pull.began_at - seconds), 3)
-    if pull.outcome is PullOutcome.DONE and not pull.is_containerd:
-        unpacking_s = unpacking_s or 0.0  # other clients store no image that the mirror could await
-    is_seen = _is_timed(pull) and pull.manifest is not None
+    until = pull.ready_at
+    if until is None and pull.is_whole:
+        until = {PullState.UNPACKING: now, PullState.FAILED: pull.seen_at}.get(pull.state)
+    unpacking_s = None if until is None else round(max(0.0, until - pull.began_at - seconds), 3)
+    has_unseen_end = pull.state is PullState.DONE and pull.outcome is PullOutcome.FAILED
+    is_seen = _is_timed(pull) and pull.manifest is not None and not has_unseen_end
     return documents.PullInfo(
         id=pull.id,
         node=node,
         image=pull.name,
         digest=None if pull.manifest is None else str(pull.manifest),
-        state="running" if pull.outcome is None else pull.outcome.value,
+        state=pull.state.value,
         began_at=round(epoch + pull.began_at, 3),
         seconds=round(seconds, 3),
         size=_count(size),
@@ -54,6 +56,8 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         unpacking_s=unpacking_s,
         took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
         unread_s=round(min(pull.unread_s, seconds), 3),
+        starved_s=round(min(pull.starved_s, seconds), 3),
+        retry_wait_s=round(pull.retry_wait_s, 3),
         shares_slots=pull.shares_slots,
         problem=pull.problem,
         resolver=pull.resolution.resolver,
@@ -74,7 +78,7 @@ def _speed(pull: Pull, seconds: float) -> float:
 
 def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, speed: float) -> float | None:
     has_speed = speed and any(part.kind == "layer" and part.bytes_per_s for part in parts)
-    return min(round(missing / speed, 1), documents.MAX_NUMBER) if has_speed and pull.outcome is None else None
+    return min(round(missing / speed, 1), documents.MAX_NUMBER) if has_speed and pull.state == "running" else None
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
@@ -135,8 +139,8 @@ def _state(pull: Pull, part: Part) -> Literal["waiting", "running", "complete", 
     has_moved = part.from_peers + part.from_registry > 0
     if part.is_complete:
         return "complete" if has_moved else "present"
-    if part.is_skipped or pull.outcome == "done":
-        return "present"
-    if pull.outcome is not None:
+    if part.is_skipped or pull.state is PullState.DONE:
+        return "present" if part.origin is None else "complete"
+    if pull.state is PullState.FAILED:
         return "failed"
     return "running" if has_moved else "waiting"

@@ -128,10 +128,11 @@ class Reports:
 
     def save(self, *, is_stopping: bool = False) -> float:
         """Write the pull history, and send it if it has changed. Return the seconds until the next call."""
-        # A pull still counts as running for some seconds after its last byte, and the mirror may end before.
-        whole = (each for each in reversed(self.pulls.running) if each.config and each.received and not each.missing)
-        done = [replace(self._describe(each), state="done") for each in whole if self._is_told(each.key, True)]
-        details = Details(self._whole_history(), done + self._finished_pulls(_SAVED_PULLS, for_peer=True))
+        # The mirror may end before it sees an image unpacked. Later runs then know only about the download.
+        whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.is_whole or each.state.is_over)
+        pulls = map(self._describe, whole)
+        ended = [it if it.is_over else replace(it, state="done", unpacking_s=None) for it in pulls if it.received]
+        details = Details(self._whole_history(), ended + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
         is_pulling = any(each.missing for each in self.pulls.running)
         self.histories.write(self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull())
@@ -167,9 +168,7 @@ class Reports:
 
     def report(self, max_finished: int, for_peer: bool) -> StateReport:
         """Return the node's state, with all running pulls and the latest finished ones."""
-        # A request for an image that does not exist leaves a record too.
-        running = (pull for pull in self.pulls.running if pull.received or pull.missing or pull.held)
-        pulls = [self._describe(pull) for pull in running if self._is_told(pull.key, for_peer)]
+        pulls = [self._describe(pull) for pull in self._open_pulls(for_peer)]
         pulls += self._finished_pulls(max_finished, for_peer)
         if for_peer:
             pulls = fit_pulls(pulls, min(_MAX_PULLS_BYTES, (max_finished + 1) * _MAX_BYTES_PER_PULL))
@@ -182,8 +181,8 @@ class Reports:
             outages=self.node.registries_in("down"),
             unreachable=self.node.registries_in("unreachable"),
             findings=findings_of(self.node.diagnosis()),
-            running=[pull for pull in pulls if pull.state == "running"],
-            finished=[pull for pull in pulls if pull.state != "running"],
+            running=[pull for pull in pulls if not pull.is_over],
+            finished=[pull for pull in pulls if pull.is_over],
             earlier=self.histories.earlier(),
             found_pull_at=self._found_pull(),
         )
@@ -194,8 +193,16 @@ class Reports:
         latest = sorted((each for each in samples if each.at > since), key=astuple)
         return latest[-TRAFFIC_TTL_S // TRAFFIC_INTERVAL_S :]
 
+    def _open_pulls(self, for_peer: bool) -> list[record.Pull]:
+        """Return the pulls whose records can still change."""
+        pulls = [pull for pull in self.pulls.finished if not pull.state.is_over]
+        # A request for an image that does not exist leaves a record too.
+        pulls += [pull for pull in self.pulls.running if pull.received or pull.missing or pull.held]
+        return [pull for pull in pulls if self._is_told(pull.key, for_peer)]
+
     def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:
-        own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
+        over = (pull for pull in reversed(self.pulls.finished) if pull.state.is_over)
+        own = (self._describe(pull) for pull in over if self._is_told(pull.key, for_peer))
         earlier: dict[str, PullInfo] = {}
         for run in self.histories.earlier_details():
             for pull in run.finished[:_SAVED_PULLS]:
@@ -207,7 +214,7 @@ class Reports:
         ready_at, found = self._finished.get(pull, (None, None))
         if found is None or ready_at != pull.ready_at:
             found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
-        if pull.outcome is not None:
+        if pull.outcome is not None and pull.state.is_over:
             self._finished[pull] = pull.ready_at, found
         return found
 

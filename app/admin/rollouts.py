@@ -46,7 +46,7 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     """Return the document for a result of `rollout_of`. The `unknown` nodes may have pulls that nobody reports."""
     incomplete = sorted({*unknown, *(each.node for each in pulls if each.took_s is None and not each.problem)})
     copies = sum(each.from_registry for each in pulls) / max(1, *(each.size for each in pulls))
-    total = f"The registry sent {copies:.1f} copies." * any(not each.problem for each in pulls)
+    total = f"The registry sent {copies:.1f} copies." * any(each.state != "failed" for each in pulls)
     if incomplete:
         total = f"The registry sent at least {copies:.1f} copies: the records of {join_names(incomplete)} have a gap."
     return RolloutInfo(f"{_worst(pulls, others)} {total}".strip(), copies, incomplete, pulls)
@@ -65,7 +65,7 @@ def _worst(attempts: Sequence[PullInfo], others: Sequence[PullInfo]) -> str:
     pull = max(pulls, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))
     if pull.took_s is None:
         return ""
-    so_far = " so far" * any(each.state == "running" for each in pulls)
+    so_far = " so far" * any(not each.is_over for each in pulls)
     again = ", after a failed attempt" * (first[pull.node] is not pull)
     slowest = f"The slowest pull{so_far} is that of {join_names([pull.node])}{again}."
     return f"{slowest * (len(pulls) > 1)} {cause(pull, others) or ''}".strip()

@@ -40,7 +40,7 @@ _LATEST = 10
 _MAX_SEARCHED = 100_000
 _ID = re.compile("[0-9a-f]{8}")
 _BAR_WIDTH = 12
-_STATE_STYLES = {"failed": "bold red", "running": "cyan", "waiting": "dim", "present": "dim"}
+_STATE_STYLES = {"failed": "bold red", "running": "cyan", "unpacking": "cyan", "waiting": "dim", "present": "dim"}
 
 _WHICH = (Column("ID"), Column("NODE", "name"), Column("IMAGE", "name"))
 _RUNNING = (
@@ -164,7 +164,7 @@ def _follow(ask: Callable[[], PullInfo | PullList]) -> Iterator[_Update]:
     answer, problem = ask(), None
     while True:
         yield answer, problem
-        if isinstance(answer, PullInfo) and answer.state != "running":
+        if isinstance(answer, PullInfo) and answer.is_over:
             return
         time.sleep(_WATCH_INTERVAL_S)
         try:
@@ -248,6 +248,7 @@ def _running(pull: PullInfo) -> list[Cell]:
     peers = [name for each in moving if each.source == "peers" for name in each.peers[-1:] or ["peers"]]
     source = _sources(peers, registry=any(each.source == "registry" for each in moving), shown=1)
     left = None if pull.remaining_s is None else span(pull.remaining_s + 0.999)
+    left = pull.state if pull.state == "unpacking" else left
     return [pull.id, pull.node, short_name(pull.image), _bar(pull), done, total, rate(pull.bytes_per_s), source, left]
 
 
@@ -255,20 +256,12 @@ def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
     saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
     result, ago = _result(pull), span(now_at - pull.began_at - pull.seconds)
-    times = _took(pull), _optional(pull.unpacking_s)
+    times = _optional(pull.took_s), _optional(pull.unpacking_s)
     return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
 
 
 def _result(pull: PullInfo) -> Styled:
-    """Return the state. A pull is not shown as done before it is unpacked, since that can still fail."""
-    is_packed = pull.state == "done" and pull.took_s is not None and pull.unpacking_s is None
-    state = "downloaded" if is_packed else pull.state
-    return Styled(state, _STATE_STYLES.get(state, ""))
-
-
-def _took(pull: PullInfo) -> str | None:
-    """Return the duration. Of a failed pull, the mirror sees the last byte or request, but not the end."""
-    return None if pull.took_s is None else ">" * (pull.state == "failed") + duration(pull.took_s)
+    return Styled(pull.state, _STATE_STYLES.get(pull.state, ""))
 
 
 def _bar(pull: PullInfo) -> Line:
@@ -292,12 +285,11 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         failed = Styled(f"failed: {pull.problem}", _STATE_STYLES["failed"])
         yield Fields([("image", pull.image), ("node", pull.node), ("state", failed)])
         return
-    state = f"{pull.state}, but the mirror has not seen its beginning"
+    state = f"{pull.state}, but the mirror has seen only a part of it"
     if pull.took_s is not None:
         steps = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
         shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
-        shares += ", no unpacking seen so far" * (pull.state == "done" and pull.unpacking_s is None)
-        state = f"{_result(pull).text} after {_took(pull)} ({shares})"
+        state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
     if pull.state == "running":
         left = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
         state = f"running for {duration(pull.seconds)}{left}"
@@ -379,7 +371,8 @@ def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: 
         Column("STATE", optional=1),
     )
     rows: list[list[Cell]] = [
-        [it.id, it.node, axis.draw(pull_steps(it)), _took(it), size(it.from_registry), _result(it)] for it in found
+        [it.id, it.node, axis.draw(pull_steps(it)), _optional(it.took_s), size(it.from_registry), _result(it)]
+        for it in found
     ]
     title = Paragraph(f"{counted(len(found), 'pull')} of {short_name(max(each.image for each in found))}.")
     text: list[Block] = [title, BLANK, Paragraph(rollout.summary, "bold"), BLANK, Table(columns, rows), legend(found)]

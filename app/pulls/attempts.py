@@ -1,5 +1,6 @@
 """Applies the deadline: measures the waits of each pull, and cancels a late one."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from app.oci.key import Digest, Key
 from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.settings import TICK_INTERVAL_S
+from app.pulls.settings import LEASE_INTERVAL_S, TICK_INTERVAL_S
 from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
@@ -77,13 +78,17 @@ class Attempts:
         self._attempts: dict[Pull, Attempt] = {}
         self._ticked_at = 0.0
         self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
+        # A task of its own, so that the deadline never waits for containerd.
+        self._lease_task = BackgroundTask("watching leases", self._check_leases, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start(_IDLE_INTERVAL_S)
+        self._lease_task.start(_IDLE_INTERVAL_S)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
         self._task.stop()
+        self._lease_task.stop()
         self.exchange.stop()
 
     def requested(self, query: Query) -> None:
@@ -93,6 +98,7 @@ class Attempts:
         if was_idle and self.pulls.running:
             self._ticked_at = self.clock()
             self._task.wake()
+            self._lease_task.wake()
 
     def of(self, query: Query) -> Attempt | None:
         """Return the attempt that a request belongs to. Only downloads by digest have one."""
@@ -142,11 +148,17 @@ class Attempts:
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
             if pull.silent_s and attempt.waits_for_containerd:
                 pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)  # in a longer tick, the mirror itself stood still
+        for pull in self.pulls.running:
+            if pull.held or not (pull.is_whole or _is_downloading(pull)):  # otherwise it does not need the mirror
+                pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
         self.pulls.look()
         self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
         if self.max_slowdown < inf:
             self._judge_all(now, passed_s)
         return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
+
+    def _check_leases(self) -> float:
+        return LEASE_INTERVAL_S if self.pulls.check_leases(time.time() - self.clock()) else _IDLE_INTERVAL_S
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}

@@ -38,10 +38,23 @@ class FallbackReason(StrEnum):
 
 
 class PullOutcome(StrEnum):
-    """How a pull has ended."""
+    """How the download of a pull has ended."""
 
     DONE = "done"
     FAILED = "failed"  # or cancelled: the mirror can't tell
+
+
+class PullState(StrEnum):
+    """What users are told about a pull. It has no effect on how requests are served."""
+
+    RUNNING = "running"
+    UNPACKING = "unpacking"
+    DONE = "done"
+    FAILED = "failed"  # or cancelled. The next attempt may continue the record
+
+    @property
+    def is_over(self) -> bool:
+        return self in (PullState.DONE, PullState.FAILED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +184,8 @@ class Pull:
     silent_s: float = 0.0
     #: For how long containerd has read nothing, although the mirror had bytes for it.
     unread_s: float = 0.0
+    #: By how much the mirror's ticks were late while the pull needed the mirror.
+    starved_s: float = 0.0
     #: The number of requests that wait for peers, or get a body from them.
     held: int = 0
     #: False for other clients. The mirror sees only what it sends them itself.
@@ -190,6 +205,14 @@ class Pull:
     ended_at: float | None = None
     #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.
     ready_at: float | None = None
+    state: PullState = PullState.RUNNING
+    #: containerd has stored its manifest in the mirror's namespace. Only then does the mirror see its lease and image.
+    is_in_namespace: bool = False
+    #: When containerd last had a lease for it, and how many checks since then have found none.
+    leased_at: float = 0.0
+    lease_misses: int = 0
+    #: The time between failed attempts and those that have continued this record.
+    retry_wait_s: float = 0.0
 
     @property
     def registry(self) -> str:
@@ -221,9 +244,20 @@ class Pull:
         return max(sent, key=slowness, default=None)
 
     def seconds(self, now: float) -> float:
-        """Return how long the pull has taken so far. The time stops when containerd has all parts."""
-        is_whole = self.config is not None and not any(self.open_parts())
-        return (self.ended_at or (self.active_at if is_whole else now)) - self.began_at
+        """Return how long the download has taken so far. The time stops when containerd has all parts."""
+        if self.is_whole or self.outcome is PullOutcome.DONE:
+            return (self.ended_at or self.active_at) - self.began_at
+        return (self.seen_at if self.state.is_over else now) - self.began_at
+
+    @property
+    def seen_at(self) -> float:
+        """The time of the last sign that containerd works on this pull."""
+        return max(self.ended_at or self.active_at, self.leased_at)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether containerd has all parts."""
+        return self.config is not None and not any(self.open_parts())
 
     @property
     def missing(self) -> int:

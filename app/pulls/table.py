@@ -3,10 +3,14 @@
 containerd does not say which pull a request belongs to. But it stores a manifest before it requests the manifest's
 children, so the table finds a request's pull by reading the manifests. It sees the bytes from the registry in
 containerd's growing files.
+
+`Pull.outcome` tells only about the download. `Pull.state` follows containerd's lease: a pull has failed if its lease
+ends without an image.
 """
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, count, islice
 from math import inf
@@ -16,13 +20,14 @@ from random import Random
 import structlog
 
 from app.content.store import ContentStore
-from app.content.values import StoreError
+from app.content.values import NotFound, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
 from app.pulls.deadline import DeadlineEvent, DeadlineState
-from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, TagResolution
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, PullState, TagResolution
+from app.pulls.settings import LEASE_INTERVAL_S
 from app.rates.aggregator import RateSample
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES, Kind, Query
 from app.telemetry.metrics import Metrics
@@ -49,6 +54,8 @@ _TAG_TTL_S = 60.0
 _FAILED_PULL_TTL_S = 600.0
 #: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
 _UNPACKING_TIMEOUT_S = 1800.0
+#: A pull has failed if this many checks in a row find no lease. The store learns of an image a moment after its lease.
+_MAX_LEASE_MISSES = 3
 _MAX_RUNNING = 256  # if more pulls are running, one of them counts as failed; see `_surplus`
 _MAX_FINISHED = 64  # finished pulls that are kept
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
@@ -121,7 +128,7 @@ class Pulls:
         """
         self._tags.pop(tag, None)
         pull = Pull(tag, tag.image_name, None, began_at, id=self._new_id(), problem=problem)
-        pull.outcome, pull.ended_at = PullOutcome.FAILED, began_at
+        pull.outcome, pull.state, pull.ended_at = PullOutcome.FAILED, PullState.FAILED, began_at
         self._keep(pull)
         log.info("pull has got no digest", image=pull.name, problem=problem)
         return lambda has_failed: self._count(pull) if has_failed else self._withdraw(pull)
@@ -151,6 +158,7 @@ class Pulls:
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
         self.running.sort(key=lambda each: each is pull)
         pull.is_containerd, pull.shares_slots = query.client.is_containerd, query.client.shares_slots
+        self._revive(pull)
         self._part_requested(pull, digest, query)
 
     def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
@@ -196,6 +204,7 @@ class Pulls:
             self._arrived_unseen(digest, content.size)
         for pull in self.running:
             if (part := pull.parts.get(digest)) is not None:
+                pull.is_in_namespace |= digest in (pull.manifest, pull.config)
                 self._complete(pull, part, content.size)
 
     def named(self, key: Key, top: Digest) -> None:
@@ -204,6 +213,9 @@ class Pulls:
         found = self.find(top, key.registry)
         if found is not None and found.ready_at is None and found.outcome is not PullOutcome.FAILED:
             found.ready_at = now if now - found.active_at < _UNPACKING_TIMEOUT_S else None
+            if found.ready_at is not None:
+                self._revive(found)
+                self._update_state(found)
         for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _FAILED_PULL_TTL_S]:
             del self._unseen[digest]
         if not self._unseen:
@@ -221,7 +233,8 @@ class Pulls:
             times = [part.left_at for part in unseen.values()]
             pull.id, pull.outcome = self._new_id(), PullOutcome.DONE
             pull.began_at, pull.ended_at = min(times), max(times)
-            self._report(pull)
+            self._keep(pull)
+            self._update_state(pull)
 
     def delivered(self, pull: Pull, part: Part, manifest: bytes) -> None:
         """Record that a client other than containerd has got a whole part. The store may never show it."""
@@ -252,6 +265,69 @@ class Pulls:
         for registry, sample in self.samples.items():
             sample.is_over = registry not in unseen
             sample.unseen = sum(sorted(unseen.get(registry, ()))[-DOWNLOAD_SLOTS:])
+
+    # -- the state --
+
+    def check_leases(self, epoch: float) -> bool:
+        """Find the idle pulls that containerd has given up. Return whether any pull is not over. Calls containerd.
+
+        The clock showed 0 at the Unix time `epoch`.
+        """
+        now, pulls = self._clock(), [pull for pull in (*self.running, *self.finished) if not pull.state.is_over]
+        if idle := [pull for pull in pulls if now - pull.active_at >= LEASE_INTERVAL_S and self._awaits_image(pull)]:
+            with suppress(StoreError):  # a containerd that does not respond may only be busy
+                since = self._leased_since({pull.manifest for pull in idle})
+                for pull in idle:
+                    pull.lease_misses += 1
+                    if since.get(pull.manifest, inf) - epoch <= pull.active_at:  # a later one is of another attempt
+                        pull.leased_at, pull.lease_misses = now, 0
+        pulls = [*self.running, *self.finished]
+        for pull in pulls:
+            self._update_state(pull)
+        return bool(self.running) or not all(pull.state.is_over for pull in pulls)
+
+    def _leased_since(self, manifests: set[Digest | None]) -> dict[Digest | None, float]:
+        """Return the Unix time of the oldest lease of each manifest that has one. Raises `StoreError`."""
+        since: dict[Digest | None, float] = {}
+        for lease, at in self._store.leases().items():
+            with suppress(NotFound):
+                since |= {each: min(at, since.get(each, inf)) for each in manifests & self._store.leased(lease)}
+        return since
+
+    def _awaits_image(self, pull: Pull) -> bool:
+        """Return whether the store would show the image of this pull, and does not yet."""
+        is_visible = pull.is_containerd and pull.is_in_namespace and pull.ready_at is None
+        return bool(is_visible and pull.config and pull.manifest and not self._store.inventory.targets(pull.manifest))
+
+    def _revive(self, pull: Pull) -> None:
+        """Record that containerd works on a pull. If that has failed, another attempt has begun."""
+        pull.lease_misses = 0
+        pull.is_in_namespace |= pull.manifest in self._store.contents
+        if pull.state is PullState.FAILED:
+            pull.state, pull.retry_wait_s = PullState.RUNNING, pull.retry_wait_s + self._clock() - pull.seen_at
+
+    def _update_state(self, pull: Pull) -> None:
+        """Set the state of a pull that is not over, and count the pull if it is over now."""
+        if not pull.state.is_over:
+            pull.state = self._find_state(pull)
+            if pull.state.is_over:
+                self._count(pull)
+
+    def _find_state(self, pull: Pull) -> PullState:
+        # A client that is killed leaves its lease and its downloads behind.
+        is_given_up = pull.lease_misses >= _MAX_LEASE_MISSES or self._clock() - pull.active_at > _UNPACKING_TIMEOUT_S
+        if self._awaits_image(pull):
+            return PullState.FAILED if is_given_up else PullState.UNPACKING if pull.is_whole else PullState.RUNNING
+        if pull.outcome is not PullOutcome.FAILED or pull.problem or not pull.is_containerd:
+            return PullState(pull.outcome or pull.state)
+        # The mirror sees no progress of unshared downloads, so the pull may have gone on.
+        rest = [digest for digest, part in pull.open_parts() if part.origin is not None]
+        if is_given_up or any(self.find(digest, pull.registry) is not pull for digest in rest):
+            return PullState.FAILED
+        if any(map(self._store.is_unshared, rest)):
+            return PullState.RUNNING
+        is_stored = pull.leased_at or (rest and all(map(self._store.reader.state, rest)))
+        return PullState.DONE if is_stored else PullState.FAILED
 
     # -- the pull of a request --
 
@@ -445,12 +521,15 @@ class Pulls:
             for _, part in list(pull.open_parts()):
                 self._assume_done(part)
         if pull.awaits_manifest:
-            pull.problem = "left to the registry, but no manifest has arrived: check whether it limits the rate"
+            pull.problem = (
+                "left to the registry, but no manifest has arrived: check whether it hangs or limits the rate"
+            )
         elif pull.is_at_index and not self._has_any(pull.children or ()):
             pull.outcome = PullOutcome.FAILED
             pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
-        if pull.received or pull.deadline.hand_backs or pull.problem:
-            self._report(pull)
+        if pull.received or pull.deadline.hand_backs or pull.problem or pull.state.is_over:
+            self._keep(pull)
+            self._update_state(pull)
 
     def _has_any(self, manifests: Collection[Digest]) -> bool:
         """Return whether containerd has one of these manifests, in any namespace or download."""
@@ -474,23 +553,24 @@ class Pulls:
             part.offset = part.size
         part.is_skipped, part.is_complete = part.origin is None, part.origin is not None
 
-    def _report(self, pull: Pull) -> None:
-        """Keep, count and log a pull that has ended."""
-        self._keep(pull)
-        self._count(pull)
-
     def _keep(self, pull: Pull) -> None:
         if pull.problem:
             self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
         self.finished.append(pull)
         while surplus := _surplus(self.finished, _MAX_FINISHED):
             self.finished.remove(surplus)
+            surplus.is_in_namespace = False  # nobody follows it any more, so it counts by its download
+            self._update_state(surplus)
 
     def _count(self, pull: Pull) -> None:
-        self._metrics.pulls.labels(pull.outcome, "yes" if pull.deadline.hand_backs else "no").inc()
+        self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.hand_backs else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
-        if pull.outcome is PullOutcome.DONE and any(part.requested_at for part in parts):
+        if (
+            pull.state is PullState.DONE
+            and pull.outcome is PullOutcome.DONE
+            and any(part.requested_at for part in parts)
+        ):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
         reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
@@ -505,7 +585,7 @@ class Pulls:
             "pull",
             id=pull.id,
             image=pull.name,
-            outcome=str(pull.outcome),
+            outcome=str(pull.state),
             seconds=round(seconds, 2),
             from_peers=pull.from_peers,
             from_registry=pull.from_registry,

@@ -192,10 +192,10 @@ def test_a_pull_that_is_not_unpacked(page: Page) -> None:
     """The unpacking can still fail, so the pull is not shown as done."""
     fleet = fake_cluster(pulling=1)
     mirror = fleet.mirrors[0]
-    pull = replace(mirror.state.running[0], state="done", took_s=7.0, unpacking_s=None)
-    mirror.state = replace(mirror.state, running=[], finished=[pull])
+    pull = replace(mirror.state.running[0], state="unpacking", took_s=7.0, unpacking_s=2.0)
+    mirror.state = replace(mirror.state, running=[pull])
     page.serve(fleet)
-    page.open(f"pulls/{pull.id}", f"Downloaded on {pull.node}")
+    page.open(f"pulls/{pull.id}", f"Unpacking on {pull.node}")
 
 
 def test_the_search_finds_an_image(page: Page) -> None:

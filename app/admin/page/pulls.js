@@ -57,10 +57,6 @@ const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
 const pullUrl = (pull) => `#/pulls/${encodeURIComponent(pull.id)}`;
 const urlOf = (rollout) => (rollout.ids.length > 1 ? `#/rollouts/${encodeURIComponent(rollout.id)}` : pullUrl(rollout));
 const took = (rollout) => (rollout.pulls.some((pull) => pull.took_s !== null) ? duration(rollout.ended_at - rollout.began_at) : dash);
-/** Of a failed pull, the mirror sees the last byte or request, but not the end. */
-const tookOf = (pull) => `${pull.state === "failed" ? ">" : ""}${duration(pull.took_s)}`;
-/** A pull is not shown as done before it is unpacked, since that can still fail. */
-const resultOf = (pull) => (pull.state === "done" && pull.took_s !== null && pull.unpacking_s === null ? "downloaded" : pull.state);
 const savedShare = ({ from_peers, from_registry }) => from_peers / (from_peers + from_registry) || 0;
 const bar = (pull) => segments(layersOf(pull), `${bytes(pull.received)} of ${bytes(pull.size)}`);
 
@@ -197,22 +193,22 @@ function row(pull, name, isShort) {
   const failovers = sum(pull.parts, (part) => part.failovers);
   const state = {
     running: percent(progress(pull)),
-    downloaded: percent(1),
+    unpacking: percent(1),
     done: html`<span class="good">${icon("check")}<span class="hidden">done</span></span>`,
     failed: html`<span class="error">${icon("error")}<span class="hidden">failed</span></span>`,
   };
-  const time = pull.state !== "running" ? (pull.took_s === null ? "" : tookOf(pull)) : pull.remaining_s === null ? "" : `${roughly(pull.remaining_s)} left`;
+  const time = pull.state !== "running" ? (pull.took_s === null ? "" : duration(pull.took_s)) : pull.remaining_s === null ? "" : `${roughly(pull.remaining_s)} left`;
   const details = html`
     <span class="details muted">
       <span>${from}${failovers ? html`<span class="failover">${icon("failover")}${count(failovers, "failover")}</span>` : nothing}</span>
-      <span>${rate(pull.bytes_per_s)}${time && ` · ${time}`}</span>
+      <span>${pull.state === "unpacking" ? "unpacking" : rate(pull.bytes_per_s)}${time && ` · ${time}`}</span>
     </span>
   `;
   return html`
     <li>
       <a class="row" href=${pullUrl(pull)} title="${pull.node}: ${from}, ${rate(pull.bytes_per_s)}" data-node=${pull.node}
         @pointerenter=${trace} @pointerleave=${trace} @focus=${trace} @blur=${trace}>
-        <span class="node"><bdi>${name}</bdi></span>${bar(pull)}<span class="state">${state[resultOf(pull)]}</span>
+        <span class="node"><bdi>${name}</bdi></span>${bar(pull)}<span class="state">${state[pull.state]}</span>
         ${isShort ? nothing : details}
       </a>
     </li>
@@ -272,12 +268,12 @@ function graph(pulls, dead) {
 
 // -- one pull --
 
-const STATES = { running: ["Running", "active"], downloaded: ["Downloaded", "active"], done: ["Done", "good"], failed: ["Failed or cancelled", "error"] };
+const STATES = { running: ["Running", "active"], unpacking: ["Unpacking", "active"], done: ["Done", "good"], failed: ["Failed or cancelled", "error"] };
 
 function story(pull) {
   const title = html`<h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>`;
   if (pull.problem) return html`<div class="heading">${back("pulls", "Pulls")}</div>${unresolved([pull], title)}`;
-  const [state, kind] = STATES[resultOf(pull)];
+  const [state, kind] = STATES[pull.state];
   const left = pull.remaining_s === null ? nothing : fact("Time left", roughly(pull.remaining_s));
   return html`
     <div class="heading">${back("pulls", "Pulls")}${legend}</div>
@@ -289,7 +285,7 @@ function story(pull) {
         </div>
         <dl class="facts">
           ${fact(key("peers", "Peers"), bytes(pull.from_peers))} ${fact(key("registry", "Registry"), bytes(pull.from_registry))}
-          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : tookOf(pull))} ${left}
+          ${fact("Speed", rate(pull.bytes_per_s))} ${fact("Time", pull.took_s === null ? dash : duration(pull.took_s))} ${left}
         </dl>
       </header>
       <div class="body">

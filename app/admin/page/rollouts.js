@@ -36,7 +36,7 @@ export function group({ running, finished, now_at }) {
 export function summarize(attempts) {
   const inOrder = [...attempts].sort((a, b) => a.began_at - b.began_at);
   const pulls = [...new Map(inOrder.map((pull) => [pull.node, pull])).values()].sort((a, b) => byName(a.node, b.node));
-  const inState = (state) => pulls.filter((pull) => pull.state === state);
+  const inState = (...states) => pulls.filter((pull) => states.includes(pull.state));
   return {
     id: inOrder[0].id,
     ids: inOrder.map((pull) => pull.id),
@@ -44,7 +44,7 @@ export function summarize(attempts) {
     began_at: startOf(inOrder[0]),
     ended_at: Math.max(...attempts.map(endOf)),
     pulls,
-    running: inState("running"),
+    running: inState("running", "unpacking"),
     done: inState("done"),
     failed: inState("failed"),
     from_peers: sum(attempts, (pull) => pull.from_peers),

@@ -15,13 +15,14 @@ def _pull(
     *layers: list[SegmentInfo],
     node: str = "n1",
     resolving_s: float = 0,
-    unpacking_s: float = 0,
+    unpacking_s: float | None = None,
     failovers: Sequence[Failover] = (),
 ) -> PullInfo:
     part = PartInfo("", "layer", 0, 0, "complete", requested_s=0, latest_failovers=list(failovers))
     parts = [replace(part, wait_s=each[0].began_s, segments=each) for each in layers]
     seconds = max(each[-1].ended_s for each in layers)
-    times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": resolving_s + seconds + unpacking_s}
+    took_s = resolving_s + seconds + (unpacking_s or 0)
+    times = {"resolving_s": resolving_s, "unpacking_s": unpacking_s, "took_s": took_s}
     return replace(fake_pull(node, "app", 1), began_at=100, seconds=seconds, parts=parts, **times)
 
 
@@ -33,9 +34,8 @@ _SENTENCES = {
     "13.0s of 17.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md).": _pull(
         [_sent("n2", 0, 4, 8)], unpacking_s=13
     ),
-    "9.0s of 13.0s went to the tag, which the registry resolves (including DNS and its token service).": _pull(
-        [_sent("n2", 0, 4, 8)], resolving_s=9
-    ),
+    "9.0s of 13.0s went to the tag, which the registry resolves (including DNS, the network and its token"
+    " service).": _pull([_sent("n2", 0, 4, 8)], resolving_s=9),
     "7.0s of 8.0s went to waiting, longest for a layer from n2.": _pull([_sent("n2", 7, 8, 8)]),
     "20.0s of 20.0s went to the download: n2, n3 sent 60.0 MB at 3.0 MB/s; n3 took longest,"
     " with 20.0 MB at 1.0 MB/s.": (_pull([_sent("n2", 0, 1, 40)], [_sent("n3", 0, 20, 20)])),
@@ -48,7 +48,8 @@ _SENTENCES = {
     "n1 got no response from n3 after 6.0s; n2 sent the layer's 8.0 MB in 2.0s.": _pull(
         [_sent("n2", 6.1, 8, 8)], failovers=[Failover("n3", 6, "timeout")]
     ),
-    "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s. n1 could not connect to n3 after 0ms;"
+    "10.0s of 10.0s went to the download: n2 sent 8.0 MB at 800.0 kB/s (the limit can be at either end, or in the"
+    " network). n1 could not connect to n3 after 0ms;"
     " n2 sent the layer's 8.0 MB in 10.0s.": _pull([_sent("n2", 0, 10, 8)], failovers=[Failover("n3", 0, "refused")]),
     "40.0s of 44.0s went to unpacking, after the last byte had arrived (see docs/how-to/large-images.md)."
     " The transfer from n3 to n1 stalled after 1.0s; n2 sent the layer's other 3.0 MB in 3.0s.": _pull(
@@ -80,7 +81,7 @@ def test_a_failed_pull() -> None:
     pull = _pull([_sent("n2", 0, 4, 400)])
     part = replace(pull.parts[0], state="failed", source="peers", peers=["n2"])
     said = cause(replace(pull, state="failed", parts=[part]), [])
-    assert said.startswith("The pull failed or was cancelled: the pod's events have containerd's error")
+    assert said.startswith("The pull failed or was cancelled: containerd stopped at")
 
 
 def test_the_first_cause_comes_before_a_hand_back() -> None:
@@ -95,7 +96,7 @@ def test_a_wait_after_the_hand_back() -> None:
     """The time until the registry's first bytes does not count against the peers."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", left_s=3)]), [])
-    assert said.startswith("After 3.0s, n1 had got only 4.0 MB from n2 (the cause can be at either end")
+    assert said.startswith("After 3.0s, n1 had got only 4.0 MB from n2 (the limit can be at either end")
     assert said.endswith("which sent 1.0 MB at 1.0 MB/s, after 6.0s of waiting.")
 
 
@@ -106,7 +107,7 @@ def test_a_registry_that_is_slow_for_one_node() -> None:
         _pull([SegmentInfo("registry", 0, 8, 8 * MB)]),
     )
     earlier = replace(fast, began_at=50)
-    assert cause(slow, [earlier]).endswith("at 1.0 MB/s, down from 8.0 MB/s in earlier pulls.")
+    assert "at 1.0 MB/s, down from 8.0 MB/s in earlier pulls" in cause(slow, [earlier])
     assert cause(slow, [earlier, fast]).endswith("at 1.0 MB/s, although n2 got 8.0 MB/s from it.")
 
 
@@ -184,13 +185,33 @@ def test_a_short_download_is_not_called_slow() -> None:
 def test_a_cancelled_pull_with_queued_layers() -> None:
     """The registry is not suspected of lacking a layer that has had no download slot."""
     queued = PartInfo("", "layer", 0, 0, "failed", "registry")
-    parts = [queued, *[replace(queued, from_registry=MB)] * 3]
+    parts = [queued, *[replace(queued, from_registry=MB, received=MB)] * 3]
     assert "lack" not in cause(replace(_pull([_sent("n2", 0, 1, 1)]), state="failed", parts=parts), [])
 
 
 def test_an_image_that_is_not_unpacked() -> None:
     """A complete download does not pass for a pull that has worked."""
-    assert "not seen the image unpacked" in cause(replace(_pull([_sent("n2", 0, 1, 1)]), unpacking_s=None), [])
+    assert "did not finish unpacking" in cause(
+        replace(_pull([_sent("n2", 0, 1, 1)], unpacking_s=0), state="failed"), []
+    )
+
+
+def test_a_pull_that_is_cancelled_while_it_waits_for_peers() -> None:
+    """The registry has had no time to send the layer, so it is not suspected."""
+    part = PartInfo("", "layer", 0, 0, "failed", "registry", requested_s=0, left_s=4)
+    assert "registry" not in cause(replace(_pull([_sent("n2", 0, 4, 1)]), state="failed", parts=[part]), [])
+
+
+def test_a_starved_mirror() -> None:
+    """It blames no peer, and the nodes that copy from it don't either."""
+    starved = replace(_pull([_sent("n2", 0, 9, 8)], failovers=[Failover("n2", 3, "stalled")]), starved_s=4)
+    for said in cause(starved, []), cause(_pull([_sent("n1", 4, 9, 8)], node="n3"), [starved]):
+        assert (said.count("The mirror on n1 was too busy"), "n2" in said) == (1, False)
+
+
+def test_two_long_steps() -> None:
+    """A step that explains only half of the time does not stand alone."""
+    assert "Another 5.0s went to waiting" in cause(_pull([_sent("n2", 5, 6, 8)], resolving_s=6), [])
 
 
 def test_a_key_that_is_not_accepted() -> None:

@@ -57,7 +57,7 @@ def test_failed_pull() -> None:
     scene.grow(FIRST, MB)
     scene.wait(0.2)
     scene.cancel()
-    scene.wait(10)
+    scene.follow(10)
     document = described(scene)
     assert (document.state, document.seconds, document.remaining_s) == ("failed", 1, None)
     assert [part.state for part in document.parts[2:]] == ["failed"] * 3

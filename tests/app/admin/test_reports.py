@@ -37,6 +37,7 @@ def test_an_idle_node_repeats_its_report() -> None:
     bench.scene.registries["quay.io"] = "down"
     bench.pull()
     assert [pull.state for pull in bench.reports.report(5, True).running] == ["running"]
+    bench.pulling.name()
     bench.pulling.wait(5)
     report = bench.reports.report(5, True)
     assert (report.running, [pull.state for pull in report.finished], report.outages) == ([], ["done"], ["quay.io"])
@@ -53,7 +54,7 @@ def test_the_time_includes_the_tag_and_the_unpacking() -> None:
     bench.clock.now += 1
     bench.pull()
     bench.pulling.wait(13)
-    assert bench.reports.report(5, True).finished[0].unpacking_s is None
+    assert bench.reports.report(5, True).running[0].state == "unpacking"
     for _name in range(2):
         bench.pulling.pulls.named(key, IMAGE.digest)
         bench.pulling.wait(5)
@@ -116,6 +117,7 @@ def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
     bench = Bench()
     bench.pull()
+    bench.pulling.name()
     bench.pulling.wait(3)
     for number in range(5):
         bench.pulling.begin(wide_image(number))

@@ -47,7 +47,7 @@ def test_list(node: NodeApi) -> None:
         "Finished, the latest first. `rykte pulls ID` shows where the time went.",
         "",
         "ID IMAGE RESULT SIZE TOOK UNPACKING SAVED AGO",
-        "5e6f7a8b redis:7 downloaded 120.0 MB 10.0s - 75% 1m 30s",
+        "5e6f7a8b redis:7 done 120.0 MB 10.0s - 75% 1m 30s",
     ]
 
 
@@ -103,16 +103,6 @@ def test_the_time_axis(node: NodeApi) -> None:
     assert "That is why." in lines
     assert lines[-1].endswith("x failover")
     assert max(map(len, lines)) <= 80
-
-
-@pytest.mark.parametrize(("state", "shown", "took"), [("done", "downloaded", "20.0s"), ("failed", "failed", ">20.0s")])
-def test_an_end_that_was_not_seen(node: NodeApi, state: str, shown: str, took: str) -> None:
-    """The unpacking may fail after the download, and a pull may hang long after its last byte."""
-    pull = replace(_timed("n1", 100, "peers", 8), state=state, unpacking_s=None)
-    node.answers(pull)
-    assert f"{shown} after {took}" in run(node.url, "pulls", "1a2b3c4d").stdout
-    node.answers(describe_rollout([pull], [], ()))
-    assert f" {took} 0 B {shown}" in " ".join(words(run(node.url, "pulls", "1a2b3c4d", "--rollout")))
 
 
 def test_rollout(node: NodeApi) -> None:
@@ -181,7 +171,7 @@ def test_watch_in_a_pipe(node: NodeApi, ctrl_c: Callable[[int], None]) -> None:
     ctrl_c(5)
     result = run(node.url, "pulls", "--watch")
     assert (result.exit_code, len(node.asked)) == (0, 5)
-    assert [line.split()[2] for line in words(result) if "redis" in line] == ["50%", "downloaded", "failed"]
+    assert [line.split()[2] for line in words(result) if "redis" in line] == ["50%", "done", "failed"]
     assert [line.partition(":")[0] for line in result.stderr.splitlines()] == ["Out of date, trying again"]
 
 

@@ -60,6 +60,10 @@ class PullScene:
         self.commit(image.config)
         return self.pulls.running[-1]
 
+    def name(self, image: TestImage = IMAGE) -> None:
+        """Name the image, as containerd does after the unpacking."""
+        self.pulls.named(Key(REGISTRY, "app", Tag("v1")), image.digest)
+
     def cancel(self) -> None:
         """Delete all downloads and blobs, as containerd does after a failed pull."""
         self.store.downloads.clear()
@@ -70,6 +74,12 @@ class PullScene:
         for _ in range(round(seconds / 0.2)):
             self.clock.now += 0.2
             self.look()
+
+    def follow(self, seconds: int) -> None:
+        """Like `wait`, but with the checks of the leases."""
+        for _ in range(seconds):
+            self.wait(1)
+            self.pulls.check_leases(0)
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0

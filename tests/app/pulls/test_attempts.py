@@ -104,8 +104,17 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     parts = [scene.pull.parts[each.digest] for each in (FIRST, SECOND)]
     assert [(part.origin, part.fallback_reason) for part in parts] == [(Origin.REGISTRY, FallbackReason.DEADLINE)] * 2
     scene.cancel()
-    scene.wait(3)
+    scene.follow(5)
     assert scene.count("rykte_pulls_total", outcome="failed", handed_back="yes") == 1
+
+
+def test_late_ticks_are_recorded(scene: Scene) -> None:
+    """The pull knows for how long its own mirror has stood still."""
+    scene.get(scene.request(FIRST))
+    scene.wait(2)
+    scene.clock.now += 3
+    scene.wait(1)
+    assert scene.pull.starved_s == pytest.approx(3)
 
 
 def test_bytes_buy_time(scene: Scene) -> None:

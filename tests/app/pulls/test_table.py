@@ -43,7 +43,63 @@ def test_a_whole_pull(scene: PullScene) -> None:
     part = pull.parts[FIRST.digest]
     assert (part.from_peers, part.from_registry, part.complete_at) == (4 * MB, 6 * MB, pytest.approx(101))
     assert scene.count("rykte_registry_bytes_total") == sum(len(it.content) for it in image.blobs.values()) - 4 * MB
+    scene.name(image)
     assert scene.count("rykte_pulls_total", outcome="done", handed_back="no") == 1
+
+
+def _states(scene: PullScene, seconds: int) -> tuple[list[str], float, float]:
+    """Let time pass. Return the states of all pulls, and how many are counted as done and as failed."""
+    scene.follow(seconds)
+    done, failed = (scene.count("rykte_pulls_total", outcome=each, handed_back="no") for each in ("done", "failed"))
+    return [pull.state for pull in (*scene.pulls.finished, *scene.pulls.running)], done, failed
+
+
+@pytest.mark.parametrize(("is_named", "end"), [(True, (["done"], 1, 0)), (False, (["failed"], 0, 1))])
+def test_the_unpacking_decides(scene: PullScene, is_named: bool, end: object) -> None:
+    """A pull is done only with its image, which may be seen a bit late. The next attempt's lease does not count."""
+    scene.store.pulls = {"first": (scene.clock(), {IMAGE.digest})}
+    scene.begin()
+    for layer in IMAGE.layers:
+        scene.request(layer)
+        scene.commit(layer)
+    assert _states(scene, 60) == (["unpacking"], 0, 0)
+    scene.store.pulls = {"second": (scene.clock(), {IMAGE.digest})}
+    assert _states(scene, 1) == (["unpacking"], 0, 0)
+    if is_named:
+        scene.name()
+    assert _states(scene, 5) == end
+    assert not scene.pulls.check_leases(0)
+
+
+@pytest.mark.parametrize(("is_stored", "end"), [(True, (["done"], 1, 0)), (False, (["failed"], 0, 1))])
+def test_a_slow_pull_into_another_namespace(scene: PullScene, is_stored: bool, end: object) -> None:
+    """The mirror sees no lease, image or progress, so the files decide."""
+    for kind, blob in (Kind.MANIFEST, IMAGE.manifest), (Kind.BLOB, IMAGE.config):
+        scene.requested(query(kind, blob.digest))
+        scene.store.damage(blob.digest, blob.content)  # a file without a record
+    scene.requested(query(Kind.BLOB, THIRD.digest))
+    scene.store.unshared = {THIRD.digest}
+    assert _states(scene, 20) == (["running"], 0, 0)
+    scene.store.unshared.clear()
+    if is_stored:
+        scene.store.damage(THIRD.digest, THIRD.content)
+    assert _states(scene, 1) == end
+
+
+def test_a_pull_that_dies(scene: PullScene) -> None:
+    """It has failed when its lease ends, although its download stays. The next attempt continues its record."""
+    scene.store.pulls = {"first": (scene.clock(), {IMAGE.digest})}
+    pull = scene.begin()
+    scene.request(FIRST)
+    assert _states(scene, 30) == (["running"], 0, 0)
+    scene.store.pulls.clear()
+    assert _states(scene, 10) == (["failed"], 0, 1)
+    assert (pull.outcome, pull.seconds(scene.clock())) == (None, pytest.approx(30))
+    for layer in IMAGE.layers:
+        scene.request(layer)
+        scene.commit(layer)
+    scene.name()
+    assert (_states(scene, 5), pull.retry_wait_s) == ((["done"], 1, 1), pytest.approx(10))
 
 
 def test_log_line_and_duration(scene: PullScene) -> None:
@@ -63,6 +119,7 @@ def test_log_line_and_duration(scene: PullScene) -> None:
         scene.wait(1)
         assert pull.seconds(scene.clock()) == pytest.approx(7)
         scene.wait(5)
+        scene.name()
     (line,) = logs
     assert line == {
         "event": "pull",
