@@ -22,6 +22,7 @@ from collections.abc import Iterator  # noqa: E402
 import gevent  # noqa: E402
 import hypothesis  # noqa: E402
 import pytest  # noqa: E402
+import pytest_timeout  # noqa: E402
 
 import app  # noqa: E402, F401  - keeps structlog from importing rich
 from tests.leaks import Census, GreenletRegister  # noqa: E402
@@ -46,6 +47,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector from checking all modules and collected tests again and again."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Limit the teardown of a failed test too. pytest-timeout cancels its timer at a failure, for the debugger."""
+    settings = pytest_timeout.get_env_settings(node.config)
+    if isinstance(node, pytest.Item) and settings.timeout:
+        node.config.hook.pytest_timeout_set_timer(item=node, settings=settings)
 
 
 @pytest.fixture(scope="session")

@@ -59,10 +59,18 @@ class Page:
         self.wait_for(text)
 
     def wait_for(self, text: str, selector: str = "main") -> None:
+        def is_shown() -> bool:
+            assert self.complaints() == []
+            return self.browser.shows(text, selector)
+
         try:
-            eventually(partial(self.browser.shows, text, selector), _WAIT_S, f"{selector} shows {text!r}")
+            eventually(is_shown, _WAIT_S, f"{selector} shows {text!r}")
         except AssertionError as error:
             raise AssertionError(f"{error}; the page shows {self.browser.texts('body')}") from None
+
+    def complaints(self) -> list[str]:
+        """Return the console's new errors that the test does not expect."""
+        return [each for each in self.browser.complaints() if not (self.expected_error and self.expected_error in each)]
 
     def barriers(self) -> list[str]:
         """Return what axe-core finds in the light scheme on a desktop, and in the dark one on a phone."""
@@ -87,8 +95,8 @@ def page(browser: Browser) -> Iterator[Page]:
         opened = Page(browser, servers)
         yield opened
         browser.driver.get("about:blank")
-        complaints, requests = browser.complaints(), browser.requests()
-    assert [each for each in complaints if not (opened.expected_error and opened.expected_error in each)] == []
+        complaints, requests = opened.complaints(), browser.requests()
+    assert complaints == []
     urls = [url for url in requests if urlsplit(url).scheme not in ("about", "data", "chrome")]
     assert urls
     assert [url for url in urls if not url.startswith(f"{opened.origin}/")] == []
@@ -125,6 +133,8 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
 
     pulling = gevent.spawn(pull, puller.registry, IMAGE, progress=stop_at_gates)
     page.servers.callback(pulling.kill)
+    for gate in gates.values():
+        page.servers.callback(gate.set)  # a killed pull waits for its downloads
     eventually(partial(shows_between, 1, 45), _WAIT_S, "the pull has begun")
     page.wait_for("from node-1", ".row")
     assert 0 < filled() < 46
