@@ -134,7 +134,7 @@ _CAUSES = {
     "slow registry": (replace(_TOGETHER, pulls=[Pull(1, "app")]), r"the registry sent 20.0 MB at 2.\d MB/s \(no other"),
     "slow holder": (
         replace(_LATER, hosts=[_SLOW, _PATIENT]),
-        r"of 10.\ds went to the download: n0 sent 20.0 MB at 2.\d MB/s.$",
+        r"of 10.\ds went to the download: n0 sent 20.0 MB at 2.\d MB/s \(the limit",
     ),
     "wait for the root": (_TOGETHER, r"n0 sent .* still on its way: the registry sent n0 20.0 MB at 2.\d MB/s"),
     "killed holder": (

@@ -22,7 +22,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 from random import Random
 from socket import SO_RCVLOWAT, SOL_SOCKET
@@ -155,6 +155,9 @@ class Containerd:
         self._idle: defaultdict[tuple[str, int], list[socket]] = defaultdict(list)
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
+        #: The lease of each running pull, and the manifests that it holds.
+        self.leases: dict[str, tuple[dict[str, int], list[str]]] = {}
+        self._lease_ids = count()
         self.checks = 0
         self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
         self.resolved_checks: set[str] = set()  # the digests of those that wait for a slot
@@ -170,6 +173,14 @@ class Containerd:
 
     def pull(self, result: PullResult, top: Blob) -> None:
         """Pull an image, and count its bytes in `result`. Raises `PullFailed`. Kill the greenlet to cancel the pull."""
+        lease = str(next(self._lease_ids))
+        self.leases[lease] = _now(), (leased := [])
+        try:
+            self._pull(result, top, leased)
+        finally:
+            self.leases.pop(lease, None)
+
+    def _pull(self, result: PullResult, top: Blob, leased: list[str]) -> None:
         reference = registry.TAG if result.pull.by_tag else top.digest
         for address in MIRROR, registry.ADDRESS:
             if response := self._request(address, "HEAD", f"{result.pull.image}/manifests/{reference}"):
@@ -181,6 +192,7 @@ class Containerd:
         manifest = top.children[PLATFORMS.index(self.host.platform)] if top.media_type == registry.INDEX else top
         config, *layers = manifest.children
         for blob in top, manifest, config:
+            leased.append(blob.digest)
             self._fetch(result, blob, nullcontext())
         if self._is_new:
             self._mix(layers)
@@ -438,6 +450,14 @@ class Channel:
                 return pb.ListImagesResponse(images=containerd.images.values())
             case "Images/Get" if request.value in containerd.images:
                 return pb.ListImagesResponse(images=[containerd.images[request.value]])
+            case "Leases/List":
+                return pb.ListLeasesResponse(
+                    leases=[{"id": it, "created_at": at} for it, (at, _) in containerd.leases.items()]
+                )
+            case "Leases/ListResources" if request.value in containerd.leases:
+                return pb.ListResourcesResponse(
+                    resources=[{"value": it.encode()} for it in containerd.leases[request.value][1]]
+                )
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/ListStatuses":
@@ -454,7 +474,7 @@ class Channel:
                 return None
             case "Content/Update":
                 raise _Refusal(grpc.StatusCode.NOT_FOUND, request.info.digest)
-            case "Images/Get" | "Content/Info":
+            case "Images/Get" | "Content/Info" | "Leases/ListResources":
                 raise _Refusal(grpc.StatusCode.NOT_FOUND, request.value)
             case "Events/Subscribe":
                 return _Events(containerd)
