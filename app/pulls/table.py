@@ -527,7 +527,7 @@ class Pulls:
         elif pull.is_at_index and not self._has_any(pull.children or ()):
             pull.outcome = PullOutcome.FAILED
             pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
-        if pull.received or pull.deadline.hand_backs or pull.problem or pull.state.is_over:
+        if pull.received or pull.deadline.hand_backs or pull.problem:
             self._keep(pull)
             self._update_state(pull)
 
