@@ -190,6 +190,7 @@ class Pull:
     held: int = 0
     #: False for other clients. The mirror sees only what it sends them itself.
     is_containerd: bool = True
+    is_builder: bool = False  # see `Client.is_builder`
     shares_slots: bool = False  # see `Client.shares_slots`
     deadline: Deadline = field(default_factory=Deadline)
     #: A wait that the pull can afford: half of the time for the missing bytes, or less with a tight deadline.

@@ -158,6 +158,7 @@ class Pulls:
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
         self.running.sort(key=lambda each: each is pull)
         pull.is_containerd, pull.shares_slots = query.client.is_containerd, query.client.shares_slots
+        pull.is_builder = query.client.is_builder
         self._revive(pull)
         self._part_requested(pull, digest, query)
 
@@ -296,7 +297,7 @@ class Pulls:
 
     def _awaits_image(self, pull: Pull) -> bool:
         """Return whether the store would show the image of this pull, and does not yet."""
-        is_visible = pull.is_containerd and pull.is_in_namespace and pull.ready_at is None
+        is_visible = pull.is_containerd and not pull.is_builder and pull.is_in_namespace and pull.ready_at is None
         return bool(is_visible and pull.config and pull.manifest and not self._store.inventory.targets(pull.manifest))
 
     def _revive(self, pull: Pull) -> None:

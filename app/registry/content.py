@@ -104,7 +104,7 @@ class ContentHandler:
             client = Client(is_builder=user_agent.startswith(BUILDKIT))
             return Query(kind, key, client=client, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD")
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
-        client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False))
+        client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False), is_builder=user_agent.startswith(BUILDKIT))
         query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)
         return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=bool(ns))
 
