@@ -15,7 +15,7 @@ from app.oci.key import Digest, Key
 from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.settings import LEASE_INTERVAL_S, TICK_INTERVAL_S
+from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_CHECK_SHARE, TICK_INTERVAL_S
 from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
@@ -158,7 +158,10 @@ class Attempts:
         return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
 
     def _check_leases(self) -> float:
-        return LEASE_INTERVAL_S if self.pulls.check_leases(time.time() - self.clock()) else _IDLE_INTERVAL_S
+        began_at = self.clock()
+        if not self.pulls.check_leases(time.time() - began_at):
+            return _IDLE_INTERVAL_S
+        return max(LEASE_INTERVAL_S, (self.clock() - began_at) / MAX_LEASE_CHECK_SHARE)
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}

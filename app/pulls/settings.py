@@ -4,6 +4,8 @@
 TICK_INTERVAL_S = 0.2
 #: Time between two checks of containerd's leases while a pull is idle. The end of a failed pull is exact to this time.
 LEASE_INTERVAL_S = 1.0
+#: These checks take at most this share of the time, even if a tenant's pulls have huge leases.
+MAX_LEASE_CHECK_SHARE = 0.25
 #: Each pull may lag by this much more. Of the promised 10 s, the rest is for the check of the registry and the canary.
 SLACK_S = 6.0
 #: If more nodes than this are pulling, they are a fleet, and may lag longer; see `fleet_factor`.

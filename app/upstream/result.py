@@ -48,7 +48,8 @@ _ERRORS = {
     r": (dial tcp|proxyconnect tcp|net/http: (TLS handshake )?timeout)": CheckResult.UNREACHABLE,
     # These are of a proxy.
     r": (Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
-    r"failed to resolve .*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
+    # The atomic group keeps the time linear if a registry's text repeats these words.
+    r"\A(?>.*?failed to resolve ).*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
 }
 _BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
 

@@ -32,6 +32,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
 
+from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
 from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreError, StoreUnavailable
 from app.content.walk import bounded_type
@@ -483,7 +484,7 @@ def to_image(image: pb.Image) -> Image | None:
 
 def _to_digests(refs: Iterable[bytes]) -> set[Digest]:
     """Return the digests with which these refs end."""
-    texts = (to_text(each).rpartition("-")[2].rpartition("@")[2] for each in refs)
+    texts = (to_text(each).rpartition("-")[2].rpartition("@")[2] for each in in_turns(refs))
     return set(filter(None, map(Digest.parse_or_none, texts)))
 
 

@@ -27,7 +27,8 @@ _MAX_REF_BYTES = 4_096
 _REF_POLL_INTERVAL_S = 0.002
 _REF_TRIES = 50
 # A `ref` ends with a text like `layer-sha256:<hex>` during a pull, and `tar-blobs/sha256/<hex>` during an import.
-_DIGEST_AT_END = re.compile(r"([a-z0-9]+)[:/]([0-9a-f]+)\Z")
+# An image's annotations can put any text before that, so the search must take linear time.
+_DIGEST_AT_END = re.compile(r"(sha[0-9]{3})[:/]([0-9a-f]{64,128})\Z")
 _PULL = re.compile(r"[^/]+/[0-9]+/(index|manifest|config|layer)-[a-z0-9]+:[0-9a-f]+")
 
 
@@ -148,6 +149,6 @@ def _read_small(path: Path) -> str | None:
     """Return the text of a small file, or None if it can't be read."""
     try:
         with path.open("rb") as file:
-            return file.read(_MAX_REF_BYTES).decode()
-    except (OSError, UnicodeDecodeError):
+            return file.read(_MAX_REF_BYTES).decode(errors="replace")  # the limit may cut a character
+    except OSError:
         return None

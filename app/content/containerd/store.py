@@ -138,7 +138,7 @@ class ContainerdStore(ContentStore):
         return self._api.leased(lease)
 
     def locked_manifests(self) -> set[Digest]:
-        return self._api.ingests("^(index|manifest)-")
+        return self._api.ingests("^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$")
 
     def adopt(self, digest: Digest, size: int) -> None:
         """Add a blob whose file exists to our namespace, if it has no record there. Raises `StoreUnavailable`."""

@@ -170,3 +170,11 @@ def test_a_tenants_download_of_the_same_digest(tmp_path: Path, kind: str) -> Non
     _write(tmp_path, "a", f"k8s.io/1/{kind}{DIGEST}", b"wrong bytes", "99")
     path = _write(tmp_path, "b", f"k8s.io/2/layer-{DIGEST}", b"wan", "6")
     assert _found(tmp_path) == Ingest(DIGEST, str(path / "data"), 3, 6)
+
+
+@pytest.mark.parametrize("name", ["n" * 5_000, "é" * 5_000], ids=["long", "cut in a character"])
+def test_a_ref_with_an_annotation(tmp_path: Path, name: str) -> None:
+    """It is read once. Otherwise each search would read thousands of them again."""
+    downloads = Downloads("k8s.io")
+    _begin(downloads, tmp_path / "a", f"k8s.io/1/layer-{name}@{DIGEST}")
+    assert (downloads.read(), downloads.digests()) == (None, [])
