@@ -47,6 +47,10 @@ class Confirmations:
         self.seen(digest)
         self.save(tag, digest)
 
+    def has(self, tag: Key, digest: Digest) -> bool:
+        """Return whether a mirror has recorded a confirmation, or that there was none."""
+        return (tag, digest) in self._latest or self._saved(tag, digest) is not None
+
     def save(self, tag: Key, digest: Digest) -> None:
         """Give the store what it lacks. It can't save a confirmation before it has the manifest."""
         saved = self._saved(tag, digest)

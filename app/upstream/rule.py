@@ -162,8 +162,11 @@ class TagRule:
         now, digest = self.clock(), image.target.digest
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
+        pulled_s = now - self.slow_pulls.began_at(tag, image)
         if (age_s := self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)) is not None:
-            self.confirmations.add(tag, digest, max(age_s, now - self.slow_pulls.began_at(tag, image)))
+            self.confirmations.add(tag, digest, max(age_s, pulled_s))
+        elif pulled_s > 0 and not self.confirmations.has(tag, digest):  # another pull has downloaded its manifest
+            self.confirmations.add(tag, digest, pulled_s)
         else:
             self.confirmations.save(tag, digest)
 

@@ -12,7 +12,7 @@ from functools import cache
 from math import inf
 
 from app.content.store import ContentStore
-from app.content.values import Image, NotFound, StoreError
+from app.content.values import Image, StoreError
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.upstream.health import ANSWER_TIMEOUT_S, RESOLVE_TIMEOUT_S
@@ -27,8 +27,7 @@ _MAX_ATTEMPTS = 1024
 @dataclass(slots=True)
 class _Pull:
     seen_at: float
-    #: The attempts that may be its own, with their times. The tag is None if the pull is older than the mirror.
-    attempts: dict[Key | None, float] = field(default_factory=dict)
+    attempts: dict[Key, float] = field(default_factory=dict)  # those that may be its own, with their times
     leased: set[Digest] = field(default_factory=set)  # its first parts, which include the top manifest
     awaited: set[Digest] = field(default_factory=set)  # until it has any: the manifests that others have locked
     ended_by: float = inf
@@ -40,8 +39,7 @@ class SlowPulls:
     def __init__(self, store: ContentStore, clock: Callable[[], float]) -> None:
         self._store = store
         self._clock = clock
-        self._attempts: LimitedDict[tuple[Key | None, float], None] = LimitedDict(_MAX_ATTEMPTS)
-        self._attempts[None, clock()] = None
+        self._attempts: LimitedDict[tuple[Key, float], None] = LimitedDict(_MAX_ATTEMPTS)
         self._pulls: dict[str, _Pull] = {}  # by their leases
 
     def attempted(self, tag: Key) -> None:
@@ -50,9 +48,10 @@ class SlowPulls:
 
     def began_at(self, tag: Key, image: Image) -> float:
         """Return when the earliest slow pull began that can have stored this record. Infinite if there is none."""
-        running = (each for each in self._pulls.values() if image.updated_at <= each.ended_by)
-        matching = (each for each in running if image.target.digest in (each.leased or each.awaited))
-        return min((each.attempts.get(key, inf) for each in matching for key in (tag, None)), default=inf)
+        running = (it for it in self._pulls.values() if it.attempts.get(tag, inf) <= image.updated_at <= it.ended_by)
+        return min(
+            (it.attempts[tag] for it in running if image.target.digest in (it.leased or it.awaited)), default=inf
+        )
 
     def poll(self) -> float:
         """Ask containerd, if a pull may be running. Return the seconds until the next call."""
@@ -64,13 +63,13 @@ class SlowPulls:
         return POLL_INTERVAL_S
 
     def _match_attempts(self, leases: Mapping[str, float]) -> None:
+        now = self._clock()
         for tag, at in list(self._attempts):
-            if tag is None or abs(self._clock() - at) >= ANSWER_TIMEOUT_S:  # the clock may be set back
+            if abs(now - at) >= ANSWER_TIMEOUT_S:  # the clock may be set back
                 del self._attempts[tag, at]
                 for lease, created_at in leases.items():
-                    if 0 <= at - created_at < (ANSWER_TIMEOUT_S if tag else inf):
-                        pull = self._pulls.setdefault(lease, _Pull(at))
-                        pull.attempts.setdefault(tag, at if tag else created_at)
+                    if 0 <= at - created_at < ANSWER_TIMEOUT_S:
+                        self._pulls.setdefault(lease, _Pull(now)).attempts.setdefault(tag, at)
 
     def _follow(self, leases: Mapping[str, float]) -> None:
         now, locked = self._clock(), cache(self._store.locked_manifests)
@@ -80,8 +79,8 @@ class SlowPulls:
                 if now - pull.ended_by > _ENDED_TTL_S:
                     del self._pulls[lease]
             elif not pull.leased:
-                with suppress(NotFound):
+                with suppress(StoreError):  # one lease must not hide the others
                     pull.leased = self._store.leased(lease)
-                # Later downloads don't count. Otherwise any pull that hangs would make the tag's new image look old.
-                if not pull.leased and now - pull.seen_at < RESOLVE_TIMEOUT_S:
-                    pull.awaited |= locked()
+                    # Later downloads don't count. Otherwise any pull that hangs would make a new image look old.
+                    if not pull.leased and now - pull.seen_at < RESOLVE_TIMEOUT_S:
+                        pull.awaited |= locked()

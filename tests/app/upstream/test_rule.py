@@ -322,13 +322,22 @@ def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
     assert bench.record(OLD) == 0
 
 
-def test_a_pull_that_is_older_than_the_mirror(make: Make) -> None:
-    """It may be of any tag."""
+def test_a_manifest_that_another_pull_brings_late(make: Make) -> None:
+    """The waiting pull never requests it. Its start counts, and not the manifest's arrival."""
     bench = make()
-    bench.store.pulls["early"] = bench.clock.now - 90, {OLD.digest}
-    bench.wait()
-    bench.attempt()
-    assert bench.record(OLD) == 100
+    bench.store.locked = {NEW.digest}
+    bench.begin_slow_pull(TAG)
+    bench.wait(90)
+    bench.store.put_blob(NEW.blobs[NEW.digest].content, [(TAG.registry, TAG.repository)], committed_at=bench.clock.now)
+    assert bench.record(NEW) == 100
+
+
+def test_a_slow_pull_in_an_outage(make: Make) -> None:
+    """It keeps the holder's confirmation."""
+    bench = make()
+    bench.upstream.go_down(TAG)
+    bench.begin_slow_pull(TAG, OLD)
+    assert bench.record(OLD) == 60
 
 
 @pytest.mark.parametrize(("tag", "leased"), [(TAG, [OLD]), (TAG, []), (UNHELD, [NEW])])
