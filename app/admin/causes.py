@@ -65,7 +65,10 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     retried = f"containerd broke off an attempt (error, cancellation or restart), and resumed {wait} later."
     if pull.took_s is None or not pull.parts:
         return retried if pull.retry_wait_s else None
-    why = failure(pull) or f"containerd stopped at {size(pull.received)} of {size(pull.size)}"
+    why = failure(pull) or (
+        f"containerd stopped at {size(pull.received)} of {size(pull.size)}, as after a broken transfer, a timeout"
+        " or a restart, or with a full disk"
+    )
     failed = f"The pull failed or was cancelled: {why}. See the pod's events."
     is_brief = pull.state == "failed" and pull.took_s < _MIN_COMPARED_S
     if is_brief or pull.retry_wait_s > _MIN_CAUSE_SHARE * pull.took_s:  # then the speeds would only distract
@@ -211,6 +214,8 @@ class _Inquiry:
         rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
         sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
         got = f"only {size(_bytes(sent))} from {_senders(sent)}" if sent else "nothing from its peers"
+        if (silent_s := at_s - max((each.ended_s for each in sent), default=at_s)) > _MIN_CAUSE_SHARE * at_s:
+            got += f", and nothing in the last {duration(silent_s)}"
         why = self._origin((0, at_s)) or _EITHER_END
         return (
             f"After {duration(at_s)}, {join_names([self._pull.node])} had got {got}{why}."

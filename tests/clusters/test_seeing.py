@@ -143,7 +143,7 @@ _CAUSES = {
     ),
     "hand-back": (
         replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
-        r"n1 had got only .* from n0 .* So the mirror left the rest to the registry, which sent",
+        r"n1 had got only .* from n0\b.* So the mirror left the rest to the registry, which sent",
     ),
     "slower registry": (
         replace(

@@ -82,6 +82,7 @@ def test_a_failed_pull() -> None:
     part = replace(pull.parts[0], state="failed", source="peers", peers=["n2"])
     said = cause(replace(pull, state="failed", parts=[part]), [])
     assert said.startswith("The pull failed or was cancelled: containerd stopped at")
+    assert "full disk" in said
 
 
 def test_the_first_cause_comes_before_a_hand_back() -> None:
@@ -96,7 +97,7 @@ def test_a_wait_after_the_hand_back() -> None:
     """The time until the registry's first bytes does not count against the peers."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", left_s=3)]), [])
-    assert said.startswith("After 3.0s, n1 had got only 4.0 MB from n2 (the limit can be at either end")
+    assert said.startswith("After 3.0s, n1 had got only 4.0 MB from n2, and nothing in the last 1.0s (the limit")
     assert said.endswith("which sent 1.0 MB at 1.0 MB/s, after 6.0s of waiting.")
 
 
