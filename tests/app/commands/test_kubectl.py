@@ -106,7 +106,7 @@ def test_the_pulls_of_a_pod(kubectl: FakeKubectl, arguments: str) -> None:
     """The mirror on the pod's node is asked for the pod's images. A pod without a node, or no pod, is explained."""
     kubectl.write("pods", _pod(0), _pod(1))
     for pod, wanted in {
-        "node-1,redis registry.example/shop/web:1.9": "shop/web:1.9  downloaded",
+        "node-1,redis registry.example/shop/web:1.9": "shop/web:1.9  done",
         "node-1, redis": "no recent pull of docker.io/library/redis:latest",
         ", redis": "has no node yet",
         "": "the namespace shop has no pod 'web'",
