@@ -140,6 +140,8 @@ class FakeStore(ContentStore):
         return {lease: at for lease, (at, _) in self.pulls.items()}
 
     def leased(self, lease: str) -> set[Digest]:
+        if lease not in self.pulls:
+            raise NotFound(f"there is no lease {lease}")
         return set(self.pulls[lease][1])
 
     def locked_manifests(self) -> set[Digest]:

@@ -8,6 +8,7 @@ from random import Random
 
 from app.content.store import ContentStore
 from app.oci.key import Key
+from app.pulls.start import PullStart
 from app.telemetry.metrics import Metrics
 from app.upstream.health import ANSWER_TIMEOUT_S, MIN_OUTAGE_S
 from app.upstream.registries import Registries
@@ -19,14 +20,28 @@ NO_TAG = "(?!)"
 
 
 @dataclass
+class _BriefLease:
+    """A lease that lists nothing, and ends as soon as the clock moves."""
+
+    clock: FakeClock
+    created_at: float
+    may_have_digest = False
+
+    @property
+    def is_alive(self) -> bool:
+        return self.clock.now == self.created_at
+
+
+@dataclass
 class FakeUpstream:
     """Registries whose checks have `result` at once, and the `Registries` that follow them. Call `stop` at the end."""
 
     result: CheckResult = CheckResult.WORKS
     clock: FakeClock = field(default_factory=FakeClock)
     checked: list[Key] = field(default_factory=list)
-    #: The tags that containerd is downloading, and the attempts that got no digest.
-    pulling: set[Key] = field(default_factory=set)
+    #: The starts of pulls. Any other name has a `_BriefLease`.
+    starts: dict[Key, PullStart] = field(default_factory=dict)
+    #: The attempts that got no digest.
     problems: list[tuple[Key, str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -40,12 +55,13 @@ class FakeUpstream:
         self.clock.now += ANSWER_TIMEOUT_S
         assert self.registries.confirm_outage(tag)
 
-    def is_pulling(self, tag: Key) -> bool:
-        return tag in self.pulling
+    def start_of(self, name: Key) -> PullStart:
+        return self.starts.get(name) or PullStart(
+            name, self.clock.now, leases=[_BriefLease(self.clock, self.clock.now)]
+        )
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
-        self.problems.append((tag, problem))
-        return lambda has_failed: None if has_failed else self.problems.remove((tag, problem))
+    def unresolved(self, name: Key, began_at: float, problem: str) -> None:
+        self.problems.append((name, problem))
 
     def _check(self, key: Key, timeout_s: float) -> CheckResult:
         self.checked.append(key)

@@ -61,21 +61,17 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.problem:
         return f"The name was {pull.problem}."
-    wait = duration(pull.retry_wait_s)
-    retried = f"containerd broke off an attempt (error, cancellation or restart), and resumed {wait} later."
     if pull.took_s is None or not pull.parts:
-        return retried if pull.retry_wait_s else None
+        return None
     why = failure(pull) or (
         f"containerd stopped at {size(pull.received)} of {size(pull.size)}, as after a broken transfer, a timeout"
         " or a restart, or with a full disk"
     )
     failed = f"The pull failed or was cancelled: {why}. See the pod's events."
     is_brief = pull.state == "failed" and pull.took_s < _MIN_COMPARED_S
-    if is_brief or pull.retry_wait_s > _MIN_CAUSE_SHARE * pull.took_s:  # then the speeds would only distract
-        times = [_Inquiry(pull, others).failover()[1]]
-    else:
-        times = _Inquiry(pull, others).sentences()
-    said = [_outage(pull), failed * (pull.state == "failed"), retried * bool(pull.retry_wait_s), *times]
+    inquiry = _Inquiry(pull, others)
+    times = [inquiry.failover()[1]] if is_brief else inquiry.sentences()  # speeds would distract from a brief failure
+    said = [_outage(pull), failed * (pull.state == "failed"), *times]
     # Two steps can have the same origin.
     return " ".join(dict.fromkeys(re.split(r"(?<=\.) ", " ".join(filter(None, said)))))
 

@@ -367,7 +367,6 @@ class PullInfo(Document, frozen=True):
     - `handed_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
       `resolving_s`. After it, containerd has unpacked for `unpacking_s`; null if the mirror has not seen that.
-    - `retry_wait_s` is the time between failed attempts and the next ones, if these have continued the pull.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
       registry last confirmed the digest, or null if that is unknown.
     - `unread_s` is the part of `seconds` in which containerd read nothing, although the mirror had bytes for it.
@@ -405,7 +404,6 @@ class PullInfo(Document, frozen=True):
     digest_age_s: Amount | None = None
     unread_s: Amount = 0
     shares_slots: bool = False
-    retry_wait_s: Amount = 0
     starved_s: Amount = 0
 
     @property

@@ -5,7 +5,7 @@ from typing import Literal
 
 from app.admin import documents
 from app.oci.key import Digest
-from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, PullState
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullState
 
 _FALLBACK_TEXTS = {
     FallbackReason.NO_HOLDER: "no other node offered it",
@@ -31,16 +31,16 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     speed = _speed(pull, seconds)
     until = pull.ready_at
     if until is None and pull.is_whole:
-        until = {PullState.UNPACKING: now, PullState.FAILED: pull.seen_at}.get(pull.state)
+        until = {PullState.RUNNING: now, PullState.FAILED: pull.seen_at}.get(pull.state)
     unpacking_s = None if until is None else round(max(0.0, until - pull.began_at - seconds), 3)
-    has_unseen_end = pull.state is PullState.DONE and pull.outcome is PullOutcome.FAILED
-    is_seen = _is_timed(pull) and pull.manifest is not None and not has_unseen_end
+    is_seen = pull.manifest is not None and (_is_timed(pull) or not pull.parts)  # it may only have waited for another
+    is_unpacking = pull.is_whole and not pull.state.is_over
     return documents.PullInfo(
         id=pull.id,
         node=node,
         image=pull.name,
         digest=None if pull.manifest is None else str(pull.manifest),
-        state=pull.state.value,
+        state="unpacking" if is_unpacking else pull.state.value,
         began_at=round(epoch + pull.began_at, 3),
         seconds=round(seconds, 3),
         size=_count(size),
@@ -57,7 +57,6 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         took_s=round(pull.resolve_s + seconds + (unpacking_s or 0), 3) if is_seen else None,
         unread_s=round(min(pull.unread_s, seconds), 3),
         starved_s=round(min(pull.starved_s, seconds), 3),
-        retry_wait_s=round(pull.retry_wait_s, 3),
         shares_slots=pull.shares_slots,
         problem=pull.problem,
         resolver=pull.resolution.resolver,
@@ -78,7 +77,9 @@ def _speed(pull: Pull, seconds: float) -> float:
 
 def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, speed: float) -> float | None:
     has_speed = speed and any(part.kind == "layer" and part.bytes_per_s for part in parts)
-    return min(round(missing / speed, 1), documents.MAX_NUMBER) if has_speed and pull.state == "running" else None
+    if not has_speed or pull.is_whole or pull.state.is_over:
+        return None
+    return min(round(missing / speed, 1), documents.MAX_NUMBER)
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:

@@ -106,7 +106,7 @@ class Reports:
         self._found_pull_at: float | None = None
         self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
         self._hours: dict[int, Traffic] = {}
-        self._finished: WeakKeyDictionary[record.Pull, tuple[float | None, PullInfo]] = WeakKeyDictionary()
+        self._finished: WeakKeyDictionary[record.Pull, PullInfo] = WeakKeyDictionary()
         #: For each image of the last listing: its manifest for this platform, and what that lists.
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=TRAFFIC_INTERVAL_S)
@@ -129,9 +129,9 @@ class Reports:
     def save(self, *, is_stopping: bool = False) -> float:
         """Write the pull history, and send it if it has changed. Return the seconds until the next call."""
         # The mirror may end before it sees an image unpacked. Later runs then know only about the download.
-        whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.is_whole or each.state.is_over)
+        whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.is_whole)
         pulls = map(self._describe, whole)
-        ended = [it if it.is_over else replace(it, state="done", unpacking_s=None) for it in pulls if it.received]
+        ended = [replace(it, state="done", unpacking_s=None) for it in pulls if it.received]
         details = Details(self._whole_history(), ended + self._finished_pulls(_SAVED_PULLS, for_peer=True))
         hours = [Hour(*each) for each in self._count().items()]
         is_pulling = any(each.missing for each in self.pulls.running)
@@ -195,14 +195,12 @@ class Reports:
 
     def _open_pulls(self, for_peer: bool) -> list[record.Pull]:
         """Return the pulls whose records can still change."""
-        pulls = [pull for pull in self.pulls.finished if not pull.state.is_over]
         # A request for an image that does not exist leaves a record too.
-        pulls += [pull for pull in self.pulls.running if pull.received or pull.missing or pull.held]
+        pulls = [pull for pull in self.pulls.running if pull.received or pull.missing or pull.held]
         return [pull for pull in pulls if self._is_told(pull.key, for_peer)]
 
     def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:
-        over = (pull for pull in reversed(self.pulls.finished) if pull.state.is_over)
-        own = (self._describe(pull) for pull in over if self._is_told(pull.key, for_peer))
+        own = (self._describe(pull) for pull in reversed(self.pulls.finished) if self._is_told(pull.key, for_peer))
         earlier: dict[str, PullInfo] = {}
         for run in self.histories.earlier_details():
             for pull in run.finished[:_SAVED_PULLS]:
@@ -210,12 +208,12 @@ class Reports:
         return list(islice(chain(own, earlier.values()), maximum))
 
     def _describe(self, pull: record.Pull) -> PullInfo:
-        """Return the document of a pull. That of a finished one changes only when its image is unpacked."""
-        ready_at, found = self._finished.get(pull, (None, None))
-        if found is None or ready_at != pull.ready_at:
+        """Return the document of a pull. That of a finished one is made only once."""
+        found = self._finished.get(pull)
+        if found is None:
             found = describe(pull, self.node.config.node_name, self.clock(), self.wall_clock() - self.clock())
-        if pull.outcome is not None and pull.state.is_over:
-            self._finished[pull] = pull.ready_at, found
+        if pull.state.is_over:
+            self._finished[pull] = found
         return found
 
     def holdings(self, _max_finished: int, for_peer: bool) -> ImagesReport:

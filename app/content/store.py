@@ -184,6 +184,13 @@ class ContentStore:
         """
         return False
 
+    def look_up(self, key: Key) -> Image:
+        """Return the record of this name now, even if its event is still on the way. Raises `StoreError`.
+
+        `ContainerdStore` calls containerd.
+        """
+        return self.inventory.resolve(key)
+
     def leases(self) -> Mapping[str, float]:
         """Return the id of each temporary lease, and its Unix time of creation. Calls containerd; raises `StoreError`.
 

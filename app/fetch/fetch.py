@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
+from weakref import WeakKeyDictionary, WeakSet
 
 import gevent
 import structlog
@@ -35,7 +36,7 @@ from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, re
 from app.peers.tags import node_name, zone
 from app.pulls.attempts import Attempt
 from app.pulls.deadline import DeadlineState
-from app.pulls.record import LostPeer, Part
+from app.pulls.record import FallbackReason, LostPeer, Part
 from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query, Span
 from app.telemetry.metrics import Metrics
 from app.upstream.registries import Registries
@@ -45,8 +46,6 @@ log = structlog.get_logger()
 
 #: Empty responses are counted for this many digests and offsets: far more than all running pulls have.
 _MAX_COUNTED = 4096
-#: The record of a part names this many peers that were given up.
-_MAX_LOSSES = 8
 
 #: Moves the bytes that have arrived from a peer to a buffer or pipe. Returns their number, or None if there are none.
 Take = Callable[[PeerStream], int | None]
@@ -64,6 +63,10 @@ class FetchServices:
     metrics: Metrics
     rng: Random
     empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MAX_COUNTED))
+    #: The parts for which the mirror has looked for a source, and which it has not only requeued.
+    searched: WeakSet[Part] = field(default_factory=WeakSet)
+    #: The parts whose body has ended early, and why. containerd's next request for one goes to the registry at once.
+    pending_fallbacks: WeakKeyDictionary[Part, FallbackReason] = field(default_factory=WeakKeyDictionary)
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store gets. If it is ever pulled again, it may be requeued again."""
@@ -144,7 +147,7 @@ class Fetch:
         share = self._share
         match action:
             case steps.Search(known):
-                self.part.has_had_turn = True
+                self.services.searched.add(self.part)
                 searched, hit = self.services.resolver.search(self.query, known, self._last_holder())
                 if hit is not None and self.descriptor is None:
                     self._found(hit)
@@ -369,8 +372,7 @@ class Fetch:
             waited_s, transfer.allowed_s = waited_s + passed_s, transfer.allowed_s - passed_s
         if waited_s:
             self.waited_s += waited_s
-            waits, node = self.part.waited_s, node_name(stream.member)
-            waits[node] = waits.get(node, 0.0) + waited_s
+            self.part.waited(node_name(stream.member), waited_s)
         if count is None:
             if not (transfer.source.parent and stream.received):  # a parent that pauses may only lack further bytes
                 self._health.failed(name, 0.0 if self._health.is_delivering(name) else waited_s)
@@ -386,8 +388,7 @@ class Fetch:
         """Record that the client gets this many bytes from the open body."""
         assert self._transfer is not None
         self.bytes_by_peer[self.peer] += count
-        senders, node = self.part.senders, node_name(self._transfer.stream.member)
-        senders[node] = senders.pop(node, 0) + count
+        self.part.relayed(node_name(self._transfer.stream.member), count)
         if "" in self._transfer.zones:
             self.services.metrics.unknown_zone_bytes.inc(count)
         elif len(self._transfer.zones) > 1:
@@ -439,8 +440,7 @@ class Fetch:
         return self._node_of(source) not in (None, *(each.node for each in self.part.losses))
 
     def _record_loss(self, node: str, offset: int, reason: str) -> None:
-        self.part.failovers += 1
-        self.part.losses = (*self.part.losses, LostPeer(node, self.now, offset, reason))[-_MAX_LOSSES:]
+        self.part.lost(LostPeer(node, self.now, offset, reason))
 
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
@@ -494,7 +494,8 @@ class Fetch:
     def rank_layer(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:
             return Rank.DUE
-        return rank_of(self.part, self._pull, self._share.other_pulls, set(self.services.store.ingests()), self.now)
+        ingests = set(self.services.store.ingests())
+        return rank_of(self.part, self._pull, self._share.other_pulls, ingests, self.services.searched, self.now)
 
     @property
     def idle_s(self) -> float:

@@ -19,7 +19,7 @@ from app.herd.herd import Herd
 from app.oci.admission import Admission
 from app.oci.key import Digest, Tag
 from app.pulls.attempts import Attempt, Attempts, DeadlineExceeded
-from app.pulls.record import FallbackReason, Origin, Part
+from app.pulls.record import FallbackReason, Part
 from app.source import SMALL_BYTES, Body, Content, Interrupted, Kind, Query, SourceGone, Span
 
 log = structlog.get_logger()
@@ -57,10 +57,7 @@ class PeerSource:
         """Record a manifest that a client downloads by its tag. containerd uses the digest."""
         digest, pulls = content.descriptor.digest, self.attempts.pulls
         self.attempts.requested(replace(query, key=replace(query.key, reference=digest)))
-        pull = pulls.running[-1]
-        part = pull.parts[digest]
-        part.origin, part.size, part.senders = Origin.PEERS, content.descriptor.size, found.senders
-        pulls.delivered(pull, part, content.manifest)
+        pulls.delivered_by_tag(digest, content.descriptor.size, found.senders, content.manifest)
 
 
 @dataclass(eq=False, slots=True)
@@ -78,7 +75,7 @@ class Relay:
 
     def find(self) -> Content | None:
         part = self.fetch.part
-        reason, part.pending_fallback = part.pending_fallback, None
+        reason = self.source.services.pending_fallbacks.pop(part, None)
         if self.attempt is not None and self.source.attempts.recheck_expiry(self.attempt):
             reason = FallbackReason.DEADLINE
         if reason is not None and not self.fetch.registry_has_failed:
@@ -96,7 +93,7 @@ class Relay:
         if descriptor is None:
             self._leave(self._fallback_reason)
             return None
-        part.size = part.size or descriptor.size
+        part.found(descriptor.size)
         if self.query.start and self.query.start >= descriptor.size:  # the client gets a 416, so nobody opens the body
             self.close()
         return Content(descriptor, self._open, self.fetch.age_s, self._peers, self._manifest)
@@ -162,13 +159,13 @@ class Relay:
                     raise Interrupted("the client must ask again: it needs its download slot, or must use the registry")
                 self._body.send_to(client)
         except DeadlineExceeded:
-            fetch.part.pending_fallback = FallbackReason.DEADLINE
+            fetch.services.pending_fallbacks[fetch.part] = FallbackReason.DEADLINE
             raise Interrupted(_LATE) from None
         except Interrupted:
             # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
             if must_leave and self.query.client.is_containerd and fetch.check_client():
-                fetch.part.pending_fallback = self._fallback_reason
+                fetch.services.pending_fallbacks[fetch.part] = self._fallback_reason
             raise
         if self.attempt is not None and not self.query.client.is_containerd:
             self.source.attempts.pulls.delivered(self.attempt.pull, fetch.part, self._manifest)
@@ -202,7 +199,7 @@ class Relay:
         """
         self.close()
         part = self.fetch.part
-        part.origin, part.left_at, part.fallback_reason = Origin.REGISTRY, self.source.attempts.clock(), reason
+        part.fell_back(reason, self.source.attempts.clock())
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
             share.take_over()  # Case: `test_a_pull_that_was_handed_back_is_shared`.

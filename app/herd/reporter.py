@@ -223,7 +223,9 @@ class Reporter:
             if offset > size:
                 size, grew_at, self._grew_at = offset, now, now
             download.grown_to(offset)
-            if self._is_stuck(download, grew_at, timeout_s):
+            # containerd may keep the file of a failed pull, so only the pull's state shows that no byte will come.
+            has_ended = pull is not None and pull.state.is_over and not any(self._pulls.with_part(ingest.digest))
+            if has_ended or self._is_stuck(download, grew_at, timeout_s):
                 return
             self._hand_over_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:

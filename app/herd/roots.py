@@ -59,7 +59,8 @@ class Roots:
 
         Only a real containerd skips the layers that it has unpacked: see `test_the_downloading_node_skips_a_layer`.
         """
-        return self._is_active(pull) and not (self._of(pull).is_handed_over or pull.parts[digest].is_skipped)
+        is_left_out = self._of(pull).is_handed_over or pull.parts[digest].is_skipped
+        return self._is_worth_waiting_for(pull) and not is_left_out
 
     def given_up(self, pull: Pull | None) -> None:
         """Record that a download was given up, and so was probably its whole pull. Case: `test_all_are_refused`."""
@@ -76,7 +77,7 @@ class Roots:
 
     def unfinished(self, besides: Pull | None) -> list[Pull]:
         """Return the pulls of which containerd still has to download something, other than this one."""
-        others = (pull for pull in self._pulls.running if pull is not besides and self._is_active(pull))
+        others = (pull for pull in self._pulls.running if pull is not besides and self._is_worth_waiting_for(pull))
         return [pull for pull in others if pull.children is None or any(pull.open_parts())]
 
     # -- a root that is too slow --
@@ -104,6 +105,7 @@ class Roots:
         known = self._roots[key] = self._roots.get(key) or _Root()  # a root that is in use never becomes the oldest
         return known
 
-    def _is_active(self, pull: Pull) -> bool:
+    def _is_worth_waiting_for(self, pull: Pull) -> bool:
+        """Return whether a pull runs and makes progress. One that is stuck would hold up all nodes below this one."""
         is_recent = self._clock() - pull.active_at < DOWNLOAD_STALL_TIMEOUT_S
-        return pull.outcome is None and is_recent and pull.active_at > self._of(pull).given_up_at
+        return not pull.state.is_over and is_recent and pull.active_at > self._of(pull).given_up_at

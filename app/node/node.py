@@ -25,7 +25,6 @@ from app.admin.explain import Explainer
 from app.admin.reports import Reports
 from app.admin.status import NodeStatus
 from app.admin.views import create_admin
-from app.background import BackgroundTask
 from app.bootstrap.bootstrappers import BOOTSTRAPPERS
 from app.bootstrap.contract import BootstrapError
 from app.bootstrap.loop import Bootstrap
@@ -76,7 +75,6 @@ from app.transfer.uploads import Uploads
 from app.upstream.check import RegistryCheck
 from app.upstream.registries import Registries
 from app.upstream.rule import TagRule
-from app.upstream.slow_pulls import POLL_INTERVAL_S
 from gossip.errors import GossipError
 from gossip.membership import Member
 
@@ -164,7 +162,6 @@ class Node:
             )
         if self._retention is not None:  # only now it can tell which layers are last copies
             self._retention.start()
-        self._slow_pulls.start()
         self._herd.start()
         self._attempts.start()
         self._verifier.start()
@@ -198,7 +195,6 @@ class Node:
         self._verifier.stop()
         if self._retention is not None:
             self._retention.stop()
-        self._slow_pulls.stop()
         self.store.stop()
         self.directory.stop()
         self._registries.stop()
@@ -332,8 +328,8 @@ class Node:
             clock=time.time,
             is_open=config.open,
             on_resolved=self.pulls.resolved_by_cluster,
+            pull_age_s=self.pulls.leases.age_s,
         )
-        self._slow_pulls = BackgroundTask("slow pulls", self._tag_rule.slow_pulls.poll, retry_s=POLL_INTERVAL_S)
         if isinstance(self.store, ContainerdStore):
             self.store.changed_elsewhere = self._tag_rule.recorded_elsewhere
         self._tracker = Tracker(

@@ -29,7 +29,7 @@ class Tracker:
     metrics: Metrics
     arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
     relisted: Callable[[Digest], None] = lambda _digest: None  # called with each call of `renamed`
-    named: Callable[[Key, Digest], None] = lambda _key, _manifest: None  # called for each name of an image
+    named: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each name of an image
     recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each tag
 
     def __post_init__(self) -> None:
@@ -54,7 +54,7 @@ class Tracker:
     def tagged(self, name: str, image: Image | None) -> None:
         key = parse_image_name(name)
         if image is not None:
-            self.named(key, image.target.digest)
+            self.named(key, image)
         if image is not None and isinstance(key.reference, Tag):
             self.recorded(key, image)
 

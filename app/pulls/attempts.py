@@ -1,8 +1,7 @@
 """Applies the deadline: measures the waits of each pull, and cancels a late one."""
 
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
@@ -11,11 +10,12 @@ import gevent
 import structlog
 
 from app.background import BackgroundTask
+from app.content.values import StoreError
 from app.oci.key import Digest, Key
 from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_CHECK_SHARE, TICK_INTERVAL_S
+from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_POLL_SHARE, TICK_INTERVAL_S
 from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
@@ -77,9 +77,10 @@ class Attempts:
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
         self._ticked_at = 0.0
+        self._is_polling = False
         self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
         # A task of its own, so that the deadline never waits for containerd.
-        self._lease_task = BackgroundTask("watching leases", self._check_leases, retry_s=LEASE_INTERVAL_S)
+        self._lease_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start(_IDLE_INTERVAL_S)
@@ -89,22 +90,24 @@ class Attempts:
         """End the background work. May be called twice."""
         self._task.stop()
         self._lease_task.stop()
+        self.pulls.leases.stop()
         self.exchange.stop()
 
     def requested(self, query: Query) -> None:
         """Call this first for every request, also if another source or none will serve it."""
-        was_idle = not self.pulls.running
+        was_idle = not self.pulls.running and query.is_download
         self.pulls.requested(query)
         if was_idle and self.pulls.running:
             self._ticked_at = self.clock()
             self._task.wake()
+        if not self._is_polling and self.pulls.needs_poll:
             self._lease_task.wake()
 
     def of(self, query: Query) -> Attempt | None:
         """Return the attempt that a request belongs to. Only downloads by digest have one."""
         digest = query.key.reference
         pull = self.pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
-        if pull is None or pull.outcome is not None:
+        if pull is None or pull.state.is_over:
             return None
         attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
         if not query.client.is_containerd:
@@ -157,11 +160,15 @@ class Attempts:
             self._judge_all(now, passed_s)
         return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
 
-    def _check_leases(self) -> float:
+    def _poll_leases(self) -> float:
         began_at = self.clock()
-        if not self.pulls.check_leases(time.time() - began_at):
+        if self._is_polling:  # otherwise the first request has woken it, and nothing has happened yet
+            with suppress(StoreError):  # a containerd that does not respond may only be busy, so no pull ends
+                self.pulls.poll_leases()
+        self._is_polling = self.pulls.needs_poll
+        if not self._is_polling:
             return _IDLE_INTERVAL_S
-        return max(LEASE_INTERVAL_S, (self.clock() - began_at) / MAX_LEASE_CHECK_SHARE)
+        return max(LEASE_INTERVAL_S, (self.clock() - began_at) / MAX_LEASE_POLL_SHARE)
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}

@@ -60,7 +60,7 @@ class Lag:
         for other, more in received.items():
             if other is self.pull:
                 self.received += more
-            elif other.held or other.active_at >= self.pull.began_at:  # a cancelled pull seems to run for minutes
+            elif other.held or other.active_at >= self.pull.began_at:  # a killed client's pull stays listed
                 rival = self._rivals.setdefault(other, _Rival(self.spent_s))
                 rival.received += more
                 rival.head_start += more if self.pull.layers_at == inf else 0
@@ -94,7 +94,7 @@ class Lag:
             max_s = max(0.0, min(own_s, work_s - rival.met_s))
             if pull.shares_slots and other.began_at < queued_at:
                 max_s += inf if pull.layers_at == inf else rival.head_start / rate_of(other)
-            parts_to_come = () if other.outcome else islice(other.parts.items(), max_parts)
+            parts_to_come = () if other.state.is_over else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)
             done_s += min(rival.received / rate_of(other), max_s)

@@ -12,6 +12,8 @@ from app.pulls.deadline import Deadline
 from app.pulls.settings import TICK_INTERVAL_S
 from app.source import SMALL_BYTES
 
+#: A part remembers this many lost peers.
+_MAX_LOSSES = 8
 #: If a part has this many segments, the last one takes all further bytes.
 _MAX_SEGMENTS = 16
 
@@ -37,24 +39,16 @@ class FallbackReason(StrEnum):
     SNAPSHOTTER = "snapshotter"  # see `ContentStore.remote_snapshotter`
 
 
-class PullOutcome(StrEnum):
-    """How the download of a pull has ended."""
-
-    DONE = "done"
-    FAILED = "failed"  # or cancelled: the mirror can't tell
-
-
 class PullState(StrEnum):
-    """What users are told about a pull. It has no effect on how requests are served."""
+    """The state of one attempt to pull an image. Only `Pulls._end` changes it, and only once."""
 
-    RUNNING = "running"
-    UNPACKING = "unpacking"
+    RUNNING = "running"  # it waits, downloads or unpacks
     DONE = "done"
-    FAILED = "failed"  # or cancelled. The next attempt may continue the record
+    FAILED = "failed"  # or cancelled: containerd does not say which
 
     @property
     def is_over(self) -> bool:
-        return self in (PullState.DONE, PullState.FAILED)
+        return self is not PullState.RUNNING
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +83,7 @@ class Segment:
     gap: tuple[float, float] = (0.0, 0.0)
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class Part:
     """A manifest, config or layer of a pull."""
 
@@ -99,12 +93,9 @@ class Part:
     is_layer: bool = False
     is_complete: bool = False
     is_skipped: bool = False  # containerd has it unpacked, and so does not request it
-    has_had_turn: bool = False  # the mirror has looked for a source, and not only requeued it
     from_peers: int = 0
     from_registry: int = 0
     fallback_reason: FallbackReason | None = None  # None unless the origin is the registry
-    #: A body has ended early for this reason. So containerd's next request goes to the registry at once.
-    pending_fallback: FallbackReason | None = None
     requested_at: float | None = None
     left_at: float = 0.0  # when the mirror last left it to the registry
     first_byte_at: float | None = None
@@ -126,6 +117,29 @@ class Part:
     def peers(self) -> tuple[str, ...]:
         """The names of the nodes that have sent bytes. The latest sender is the last one."""
         return tuple(self.senders)
+
+    def found(self, size: int) -> None:
+        """Record the size that a peer has announced, unless a manifest has given it."""
+        self.size = self.size or size
+
+    def relayed(self, node: str, count: int) -> None:
+        """Record that the client gets this many bytes from a peer."""
+        self.senders[node] = self.senders.pop(node, 0) + count
+
+    def waited(self, node: str, seconds: float) -> None:
+        """Record a wait for the bytes of a peer."""
+        self.waited_s[node] = self.waited_s.get(node, 0.0) + seconds
+
+    def lost(self, peer: LostPeer) -> None:
+        """Record a failover."""
+        self.failovers += 1
+        self.losses = (*self.losses, peer)[-_MAX_LOSSES:]
+
+    def fell_back(self, reason: FallbackReason, now: float) -> None:
+        """Record that the mirror sends the client to the registry."""
+        self.origin = Origin.REGISTRY
+        self.fallback_reason = reason
+        self.left_at = now
 
     def add_bytes(self, count: int, now: float) -> None:
         """Add bytes that have just arrived to the segments."""
@@ -157,14 +171,14 @@ class Part:
 
 @dataclass(eq=False)
 class Pull:
-    """The pull of one image.
+    """One attempt to pull an image. A retry is a new record.
 
     `key` names the image's manifest, or its index until containerd has chosen a manifest. If the mirror has not seen
     that request, for example because it has restarted, `key` names the first blob, and `manifest` is None.
     """
 
     key: Key
-    name: str  # with the tag, if the mirror has seen it
+    name: str  # the one that containerd has stored. Until then, that of its start, or `key` if that is unclear
     manifest: Digest | None
     began_at: float
     #: How long before that containerd requested the tag, or 0. In this time, the tag was resolved.
@@ -195,25 +209,17 @@ class Pull:
     deadline: Deadline = field(default_factory=Deadline)
     #: A wait that the pull can afford: half of the time for the missing bytes, or less with a tight deadline.
     spare_s: float = 0.0
-    #: In this attempt, layer retention has linked the layers or given up. So further requests need not wait for it.
-    is_kept: bool = False
     #: The registry sends this node much less than it usually sends.
     is_slow: bool = False
-    outcome: PullOutcome | None = None
     #: Why containerd got no digest, or no manifest. Without a digest, the pull has no parts, and `key` is its name.
     problem: str | None = None
-    #: The time of the last byte or request. It is known only when the pull has ended, some seconds later.
-    ended_at: float | None = None
     #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.
     ready_at: float | None = None
     state: PullState = PullState.RUNNING
     #: containerd has stored its manifest in the mirror's namespace. Only then does the mirror see its lease and image.
     is_in_namespace: bool = False
-    #: When containerd last had a lease for it, and how many checks since then have found none.
+    #: When a lease last listed its manifest, or 0. For a pull whose lease the mirror can't see, its downloads count.
     leased_at: float = 0.0
-    lease_misses: int = 0
-    #: The time between failed attempts and those that have continued this record.
-    retry_wait_s: float = 0.0
 
     @property
     def registry(self) -> str:
@@ -246,14 +252,19 @@ class Pull:
 
     def seconds(self, now: float) -> float:
         """Return how long the download has taken so far. The time stops when containerd has all parts."""
-        if self.is_whole or self.outcome is PullOutcome.DONE:
-            return (self.ended_at or self.active_at) - self.began_at
+        if self.is_whole or self.state is PullState.DONE:
+            return self.active_at - self.began_at
         return (self.seen_at if self.state.is_over else now) - self.began_at
 
     @property
     def seen_at(self) -> float:
         """The time of the last sign that containerd works on this pull."""
-        return max(self.ended_at or self.active_at, self.leased_at)
+        return max(self.active_at, self.leased_at)
+
+    @property
+    def marks(self) -> Collection[Digest]:
+        """The digests by which its lease is found. Layers count only without a manifest, since images share them."""
+        return {self.index or self.manifest, self.manifest} if self.manifest else self.parts.keys()
 
     @property
     def is_whole(self) -> bool:

@@ -1,16 +1,18 @@
 """The pulls of this node's containerd: those that are running, and the latest finished ones.
 
+The lease says whether a pull is running, the image's event gives its name, and the requests give its bytes.
+
 containerd does not say which pull a request belongs to. But it stores a manifest before it requests the manifest's
 children, so the table finds a request's pull by reading the manifests. It sees the bytes from the registry in
 containerd's growing files.
 
-`Pull.outcome` tells only about the download. `Pull.state` follows containerd's lease: a pull has failed if its lease
-ends without an image.
+A pull has failed if its lease ends without an image. The mirror sees neither of the two for other clients, for builds
+and for other namespaces. These pulls end when they are idle, and their files give the result.
 """
 
+import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, count, islice
 from math import inf
@@ -20,42 +22,28 @@ from random import Random
 import structlog
 
 from app.content.store import ContentStore
-from app.content.values import NotFound, StoreError
+from app.content.values import Image, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
 from app.pulls.deadline import DeadlineEvent, DeadlineState
-from app.pulls.record import FallbackReason, Origin, Part, Pull, PullOutcome, PullState, TagResolution
-from app.pulls.settings import LEASE_INTERVAL_S
+from app.pulls.leases import Leases
+from app.pulls.record import FallbackReason, Origin, Part, Pull, PullState, TagResolution
+from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_INTERVAL_S, PULL_IDLE_TIMEOUT_S, RESOLVE_TIMEOUT_S
+from app.pulls.start import PullStart
 from app.rates.aggregator import RateSample
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES, Kind, Query
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: The longest pause that containerd makes within a pull: between config and layers, or between two layers.
-PULL_IDLE_TIMEOUT_S = 2.0
-#: A pull whose downloads exist, but get no bytes, counts as running for this long. Then containerd cancels it.
-_PULL_PROGRESS_TIMEOUT_S = 300.0
-#: containerd 2 waits this long for the registry's response. It keeps the empty download of a refused manifest.
-_MANIFEST_TIMEOUT_S = 30.0
-#: A busy containerd may need this long to choose a manifest of an index. After that, the pull counts as failed.
-_INDEX_TIMEOUT_S = 10.0
-#: A pull whose layers are left to a remote snapshotter shows no progress. It counts as running for this long.
-_SNAPSHOTTER_TIMEOUT_S = 1800.0
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
 _INGEST_TIMEOUT_S = 1.0
 #: With many layers, a busy node needs up to this long for each file. Those of the first layers may come last.
 _LAYER_INGEST_TIMEOUT_S = 0.1
-#: A pull gets the name of a tag that containerd has requested at most this long before.
-_TAG_TTL_S = 60.0
 #: The kubelet repeats a failed pull after five minutes at most.
 _FAILED_PULL_TTL_S = 600.0
-#: A name that an image gets later than this after its download is another tag, and not the end of its unpacking.
-_UNPACKING_TIMEOUT_S = 1800.0
-#: A pull has failed if this many checks in a row find no lease. The store learns of an image a moment after its lease.
-_MAX_LEASE_MISSES = 3
 _MAX_RUNNING = 256  # if more pulls are running, one of them counts as failed; see `_surplus`
 _MAX_FINISHED = 64  # finished pulls that are kept
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
@@ -69,11 +57,21 @@ MAX_PARSED_BYTES_PER_S = 1024 * 1024
 
 
 class Pulls:
-    """The records of the pulls. While one is running, call `look` several times a second. Use it from one hub only."""
+    """The records of the pulls. Use it from one hub only.
+
+    Call `look` several times a second while a pull is running, and `poll_leases` regularly while `needs_poll` is true.
+    """
 
     def __init__(
-        self, store: ContentStore, clock: Callable[[], float], metrics: Metrics, admission: Admission, rng: Random
+        self,
+        store: ContentStore,
+        clock: Callable[[], float],
+        metrics: Metrics,
+        admission: Admission,
+        rng: Random,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
+        self.leases = Leases(store, clock, wall_clock, self.named)
         self._store = store
         self._admission = admission
         self._rng = rng
@@ -86,8 +84,8 @@ class Pulls:
         self.samples: LimitedDict[str, RateSample] = LimitedDict(_MAX_RUNNING, lambda sample: not sample.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received, self.received_at = 0, 0.0
-        #: The tags that no pull has yet, and when they were requested.
-        self._tags: LimitedDict[Key, tuple[float, TagResolution]] = LimitedDict(_MAX_RUNNING)
+        #: The latest start of each name, until containerd stores its image.
+        self._starts: LimitedDict[Key, PullStart] = LimitedDict(_MAX_RUNNING)
         self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)  # pulled blobs that no pull has yet
         self._sample_numbers = count()
         self._looked_at = 0.0
@@ -106,60 +104,42 @@ class Pulls:
         """Return whether other nodes must learn nothing about this pull."""
         return not self._admission.admits(pull.key.registry, pull.key.repository)
 
-    def is_pulling(self, tag: Key) -> bool:
-        """Return whether a pull of this tag is running, or has all its content and no image yet: it unpacks."""
-        store, since = self._store, self._clock() - _PULL_PROGRESS_TIMEOUT_S
-        done = (pull for pull in self.finished if pull.outcome is PullOutcome.DONE and pull.active_at > since)
-        tops = (pull.manifest for pull in done if pull.name == tag.image_name)
-        is_unpacking = any(top and top in store.contents and not store.inventory.targets(top) for top in tops)
-        return is_unpacking or any(pull.name == tag.image_name for pull in self.running)
+    def start_of(self, name: Key) -> PullStart:
+        """Return the latest start of a pull with this name. If the table has forgotten it, its state is unclear."""
+        return self._starts.get(name) or PullStart(name, self._clock())
 
     def resolved_by_cluster(self, tag: Key, resolution: TagResolution) -> None:
         """Record that the mirror has responded to the request for this tag with a digest."""
-        if tag in self._tags:
-            self._tags[tag] = self._tags[tag][0], resolution
-        elif self.running and self.running[-1].name == tag.image_name:  # a GET of the tag has begun the pull
-            self.running[-1].resolution = resolution
+        self.start_of(tag).resolution = resolution
+        if self.running and self.running[-1].name == tag.image_name and not self.running[-1].is_containerd:
+            self.running[-1].resolution = resolution  # a GET of the tag has begun this pull
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
-        """List an attempt that has got no digest. It replaces the one before, since the kubelet never gives up.
-
-        Call the result when it is known whether the attempt has failed. Only then is it counted, or else withdrawn.
-        """
-        self._tags.pop(tag, None)
-        pull = Pull(tag, tag.image_name, None, began_at, id=self._new_id(), problem=problem)
-        pull.outcome, pull.state, pull.ended_at = PullOutcome.FAILED, PullState.FAILED, began_at
-        self._keep(pull)
+    def unresolved(self, name: Key, began_at: float, problem: str) -> None:
+        """List an attempt that has failed without a digest. It replaces the one before: the kubelet never gives up."""
+        if self.start_of(name).leases == []:
+            del self._starts[name]  # no lease would show that it has ended
+        pull = Pull(name, name.image_name, None, began_at, id=self._new_id(), active_at=began_at, problem=problem)
         log.info("pull has got no digest", image=pull.name, problem=problem)
-        return lambda has_failed: self._count(pull) if has_failed else self._withdraw(pull)
-
-    def _withdraw(self, attempt: Pull) -> None:
-        """Remove an attempt whose registry was only slow. Its pull gets the name, and the time of the wait."""
-        self.finished[:] = [pull for pull in self.finished if pull is not attempt]
-        later = (pull for pull in chain(self.finished, self.running) if pull.began_at > attempt.began_at)
-        pull = next((each for each in later if each.manifest and _place(each.key) == _place(attempt.key)), None)
-        if pull is not None and not pull.resolve_s and isinstance(attempt.key.reference, Tag):
-            pull.name, pull.resolve_s = attempt.name, pull.began_at - attempt.began_at
+        self._end(pull, PullState.FAILED)
 
     def requested(self, query: Query) -> None:
-        """Record any request. A download counts as one from the registry until its `Part.origin` is changed."""
-        key, now = query.key, self._clock()
+        """Record any request. A download counts as one from the registry until its `Part.origin` is changed.
+
+        The first request of a pull waits for containerd's leases; see `Leases.find_leases`.
+        """
+        key = query.key
         if query.kind is Kind.MANIFEST and query.forwarded_by is None and not query.client.is_measuring:
-            self._resolved(key)
-            if query.begins_pull and isinstance(key.reference, Digest):
-                # A tag whose image was here already has led to no pull. Its time must not count for this one.
-                for tag, (at, _) in list(self._tags.items()):
-                    if _place(tag) == _place(key) and now - at > PULL_IDLE_TIMEOUT_S:
-                        del self._tags[tag]
+            self._manifest_requested(query)
         if not query.is_download or not isinstance(digest := key.reference, Digest):
             return
         if not self.running:
-            self._looked_at = now
+            self._looked_at = self._clock()
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
         self.running.sort(key=lambda each: each is pull)
-        pull.is_containerd, pull.shares_slots = query.client.is_containerd, query.client.shares_slots
+        pull.is_containerd = query.client.is_containerd
         pull.is_builder = query.client.is_builder
-        self._revive(pull)
+        pull.shares_slots = query.client.shares_slots
+        pull.is_in_namespace |= pull.manifest in self._store.contents
         self._part_requested(pull, digest, query)
 
     def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
@@ -208,15 +188,38 @@ class Pulls:
                 pull.is_in_namespace |= digest in (pull.manifest, pull.config)
                 self._complete(pull, part, content.size)
 
-    def named(self, key: Key, top: Digest) -> None:
-        """Call this for each name that an image gets. If it was pulled without the mirror, this records the pull."""
+    def named(self, key: Key, image: Image) -> None:
+        """Call this for each name that an image gets. The store repeats old names, and those change nothing."""
+        self.leases.stored(key, image)
+        stored_at, top = self.leases.to_clock(image.updated_at), image.target.digest
+        start = self._starts.pop(key) if key in self._starts and self._starts[key].at <= stored_at else None
+        pulls = [pull for pull in (*self.finished, *self.running) if self._has_top(pull, key.registry, top)]
+        unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
+        for pull in unnamed:
+            self._take_name(pull, start or PullStart(key, pull.began_at))
+            pull.ready_at = self._clock()
+        # Two names of one image were pulled at once. Without a record, users would not find the second one.
+        shared = [pull for pull in pulls if start and start.at <= (pull.ready_at or -inf)]
+        if start and shared and all(pull.name != key.image_name for pull in shared):
+            self._list_second_name(shared[-1], start)
+        self._list_unseen(key, top)
+
+    def _has_top(self, pull: Pull, registry: str, top: Digest) -> bool:
+        """Return whether this is a pull of the image with this index or manifest."""
+        return pull.registry == registry and (top in (pull.index, pull.manifest) or top in self._targets(pull))
+
+    def _list_second_name(self, first: Pull, start: PullStart) -> None:
+        """Record a pull that has waited for the downloads of another one. These bytes count only for that one."""
         now = self._clock()
-        found = self.find(top, key.registry)
-        if found is not None and found.ready_at is None and found.outcome is not PullOutcome.FAILED:
-            found.ready_at = now if now - found.active_at < _UNPACKING_TIMEOUT_S else None
-            if found.ready_at is not None:
-                self._revive(found)
-                self._update_state(found)
+        pull = Pull(replace(start.key, reference=first.key.reference), start.key.image_name, first.manifest, start.at)
+        pull.id = self._new_id()
+        pull.resolution = start.resolution
+        pull.active_at = pull.ready_at = now
+        self._end(pull, PullState.DONE)
+
+    def _list_unseen(self, key: Key, top: Digest) -> None:
+        """Record the pull of this image if containerd has downloaded parts of it without the mirror."""
+        now = self._clock()
         for digest in [digest for digest, part in self._unseen.items() if now - part.left_at > _FAILED_PULL_TTL_S]:
             del self._unseen[digest]
         if not self._unseen:
@@ -232,16 +235,24 @@ class Pulls:
                 part.is_skipped = not part.is_complete
                 pull.parts[digest] = replace(unseen[digest], is_layer=part.is_layer) if digest in unseen else part
             times = [part.left_at for part in unseen.values()]
-            pull.id, pull.outcome = self._new_id(), PullOutcome.DONE
-            pull.began_at, pull.ended_at = min(times), max(times)
-            self._keep(pull)
-            self._update_state(pull)
+            pull.id = self._new_id()
+            pull.began_at, pull.active_at = min(times), max(times)
+            self._end(pull, PullState.DONE)
 
     def delivered(self, pull: Pull, part: Part, manifest: bytes) -> None:
         """Record that a client other than containerd has got a whole part. The store may never show it."""
         self._complete(pull, part, part.size)
         if manifest and pull.manifest is not None and part is pull.parts[pull.manifest]:
             self._load_children(pull, manifest)
+
+    def delivered_by_tag(self, digest: Digest, size: int, senders: Mapping[str, int], manifest: bytes) -> None:
+        """Record that peers have sent the manifest of the latest request to a client that has named only its tag."""
+        pull = self.running[-1]
+        part = pull.parts[digest]
+        part.origin = Origin.PEERS
+        part.size = size
+        part.senders = dict(senders)
+        self.delivered(pull, part, manifest)
 
     def look(self) -> None:
         """Update the running pulls from containerd's files, and end those that are over."""
@@ -255,95 +266,141 @@ class Pulls:
             for part in self._from_registry(pull, ingests):
                 self._sample(pull.registry, part).seen_at = now
                 unseen.setdefault(pull.registry, []).append(min(part.missing, PIECE_BYTES))
-            stalled_s = _MANIFEST_TIMEOUT_S if pull.awaits_manifest else _PULL_PROGRESS_TIMEOUT_S
-            longest_s = PULL_IDLE_TIMEOUT_S if ingests.isdisjoint(pull.parts) else stalled_s
-            if self._follow_snapshotter(pull):
-                longest_s = _SNAPSHOTTER_TIMEOUT_S
-            if not pull.held and now - pull.active_at >= longest_s:
-                self._load_children(pull)
-                if now - pull.active_at >= _INDEX_TIMEOUT_S or not pull.is_at_index:
-                    self._end(pull)
+            if self._has_unleased_download(pull, ingests):
+                pull.leased_at = now
+            if not pull.held and self._ends_without_lease(pull):
+                self._finish(pull)
         for registry, sample in self.samples.items():
             sample.is_over = registry not in unseen
             sample.unseen = sum(sorted(unseen.get(registry, ()))[-DOWNLOAD_SLOTS:])
 
-    # -- the state --
+    # -- the end of a pull --
 
-    def check_leases(self, epoch: float) -> bool:
-        """Find the idle pulls that containerd has given up. Return whether any pull is not over. Calls containerd.
+    @property
+    def needs_poll(self) -> bool:
+        return bool(self.running) or self.leases.needs_poll
 
-        The clock showed 0 at the Unix time `epoch`.
-        """
-        now, pulls = self._clock(), [pull for pull in (*self.running, *self.finished) if not pull.state.is_over]
-        if idle := [pull for pull in pulls if now - pull.active_at >= LEASE_INTERVAL_S and self._awaits_image(pull)]:
-            with suppress(StoreError):  # a containerd that does not respond may only be busy
-                since = self._leased_since({pull.manifest for pull in idle})
-                for pull in idle:
-                    pull.lease_misses += 1
-                    if since.get(pull.manifest, inf) - epoch <= pull.active_at:  # a later one is of another attempt
-                        pull.leased_at, pull.lease_misses = now, 0
-        pulls = [*self.running, *self.finished]
-        for pull in pulls:
-            self._update_state(pull)
-        return bool(self.running) or not all(pull.state.is_over for pull in pulls)
+    def poll_leases(self) -> None:
+        """End the pulls whose leases are gone. Calls containerd; raises `StoreError`."""
+        began_at = self._clock()
+        idle = [pull for pull in self.running if _has_lease(pull) and began_at - pull.active_at >= LEASE_INTERVAL_S]
+        self.leases.poll({digest for pull in idle if not self.leases.holds(pull.marks) for digest in pull.marks})
+        for pull in filter(_has_lease, self.running[:]):
+            if self.leases.holds(pull.marks):
+                pull.leased_at = began_at
+                pull.is_in_namespace |= pull.manifest is not None
+                if pull.name == pull.key.image_name:
+                    self._guess_name(pull)
+            elif pull in idle and not pull.held and began_at - pull.seen_at >= PULL_IDLE_TIMEOUT_S:
+                self._finish(pull)
 
-    def _leased_since(self, manifests: set[Digest | None]) -> dict[Digest | None, float]:
-        """Return the Unix time of the oldest lease of each manifest that has one. Raises `StoreError`."""
-        since: dict[Digest | None, float] = {}
-        for lease, at in self._store.leases().items():
-            with suppress(NotFound):
-                since |= {each: min(at, since.get(each, inf)) for each in manifests & self._store.leased(lease)}
-        return since
+    def _has_unleased_download(self, pull: Pull, ingests: Collection[Digest]) -> bool:
+        """Return whether a build, or a pull into another namespace, has a download. Nothing else shows that it runs."""
+        digests = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
+        if pull.is_builder and any(digest in ingests for digest in digests):
+            return True
+        return not pull.is_in_namespace and any(map(self._store.is_unshared, digests))
 
-    def _awaits_image(self, pull: Pull) -> bool:
-        """Return whether the store would show the image of this pull, and does not yet."""
-        is_visible = pull.is_containerd and not pull.is_builder and pull.is_in_namespace and pull.ready_at is None
-        return bool(is_visible and pull.config and pull.manifest and not self._store.inventory.targets(pull.manifest))
+    def _ends_without_lease(self, pull: Pull) -> bool:
+        """Return whether a pull is over, whatever the leases say."""
+        now = self._clock()
+        if pull.ready_at or (not _has_lease(pull) and now - pull.seen_at >= PULL_IDLE_TIMEOUT_S):
+            return True
+        # While other pulls receive bytes, this one may only be waiting for their download slots.
+        return now - pull.active_at > ABANDONED_TIMEOUT_S and now - self.received_at > RESOLVE_TIMEOUT_S
 
-    def _revive(self, pull: Pull) -> None:
-        """Record that containerd works on a pull. If that has failed, another attempt has begun."""
-        pull.lease_misses = 0
-        pull.is_in_namespace |= pull.manifest in self._store.contents
-        if pull.state is PullState.FAILED:
-            pull.state, pull.retry_wait_s = PullState.RUNNING, pull.retry_wait_s + self._clock() - pull.seen_at
+    def _finish(self, pull: Pull) -> None:
+        """End a running pull with the result that its image or its files show."""
+        self._load_children(pull)
+        if pull not in self.running:  # reading the manifest may have let another greenlet end it
+            return
+        self.running.remove(pull)
+        is_done = self._is_done(pull)
+        if is_done:
+            if self._store.remote_snapshotter and pull.ready_at and pull.is_containerd:
+                self._count_snapshotter(pull)
+            for _, part in list(pull.open_parts()):
+                self._assume_done(part)
+        else:
+            pull.problem = self._problem(pull)
+        self._end(pull, PullState.DONE if is_done else PullState.FAILED)
 
-    def _update_state(self, pull: Pull) -> None:
-        """Set the state of a pull that is not over, and count the pull if it is over now."""
-        if not pull.state.is_over:
-            pull.state = self._find_state(pull)
-            if pull.state.is_over:
-                self._count(pull)
+    def _end(self, pull: Pull, state: PullState) -> None:
+        """Give a pull its final state, list it, and count it."""
+        pull.state = state
+        has_result = pull.ready_at or pull.problem or (pull.is_in_namespace and state is PullState.FAILED)
+        if not (has_result or pull.received or pull.deadline.hand_backs):
+            return  # any client can request content that does not exist
+        if pull.problem:
+            self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
+        self.finished.append(pull)
+        while surplus := _surplus(self.finished, _MAX_FINISHED):
+            self.finished.remove(surplus)
+        self._count(pull)
 
-    def _find_state(self, pull: Pull) -> PullState:
-        # A client that is killed leaves its lease and its downloads behind.
-        is_given_up = pull.lease_misses >= _MAX_LEASE_MISSES or self._clock() - pull.active_at > _UNPACKING_TIMEOUT_S
-        if self._awaits_image(pull):
-            return PullState.FAILED if is_given_up else PullState.UNPACKING if pull.is_whole else PullState.RUNNING
-        if pull.outcome is not PullOutcome.FAILED or pull.problem or not pull.is_containerd:
-            return PullState(pull.outcome or pull.state)
-        # The mirror sees no progress of unshared downloads, so the pull may have gone on.
-        rest = [digest for digest, part in pull.open_parts() if part.origin is not None]
-        if is_given_up or any(self.find(digest, pull.registry) is not pull for digest in rest):
-            return PullState.FAILED
-        if any(map(self._store.is_unshared, rest)):
-            return PullState.RUNNING
-        is_stored = pull.leased_at or (rest and all(map(self._store.reader.state, rest)))
-        return PullState.DONE if is_stored else PullState.FAILED
+    def _is_done(self, pull: Pull) -> bool:
+        if pull.ready_at:
+            return True
+        if not pull.is_containerd:
+            return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
+        # If the namespace had the image already, the pull may have been one into another namespace.
+        if _has_lease(pull) and pull.is_in_namespace and (pull.leased_at or not self._targets(pull)):
+            return False
+        if pull.is_at_index:
+            return self._has_any(pull.children or ())
+        # containerd requests no layer at all if it has them unpacked.
+        return all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
+
+    def _problem(self, pull: Pull) -> str | None:
+        """Return why a pull has failed before its layers, or None."""
+        if pull.awaits_manifest:
+            return "left to the registry, but no manifest has arrived: check whether it hangs or limits the rate"
+        if pull.is_at_index and not self._has_any(pull.children or ()):
+            return "resolved to an index, of which containerd took no image: it may lack this platform"
+        return None
+
+    def _has_any(self, manifests: Collection[Digest]) -> bool:
+        """Return whether containerd has one of these manifests, in any namespace or download."""
+        store, ingests = self._store, set(self._store.ingests())
+        return any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
+
+    # -- the name of a pull --
+
+    def _manifest_requested(self, query: Query) -> None:
+        """Record the start of an attempt. If containerd still has the manifest, no other request shows a retry."""
+        key = query.key
+        if query.begins_pull or isinstance(key.reference, Tag):
+            start = self._starts[key] = PullStart(key, self._clock())
+            if query.begins_pull:
+                self.leases.find_leases(start)
+        for pull in self.running[:]:
+            is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
+            if not is_same or pull.registry != key.registry:
+                continue
+            if pull.is_refused:
+                pull.deadline.apply(DeadlineEvent.UNSENT)
+            has_lost_lease = _has_lease(pull) and pull.is_in_namespace and pull.leased_at
+            if query.begins_pull and has_lost_lease and not (pull.held or self.leases.holds(pull.marks)):
+                self._finish(pull)
+
+    def _guess_name(self, pull: Pull) -> None:
+        """Give a running pull the name of its start, if only one fits. The image's event corrects a wrong guess."""
+        now, top = self._clock(), pull.index or pull.manifest
+        starts = [it for it in self._starts.values() if _place(it.key) == _place(pull.key) and it.at <= pull.began_at]
+        own = [each for each in starts if top and (each.key.reference == top or each.lists(top))]
+        if not own:
+            own = [each for each in starts if isinstance(each.key.reference, Tag) and _awaits_record(each, now)]
+        if len(own) == 1:
+            self._take_name(pull, own[0])
+
+    def _take_name(self, pull: Pull, start: PullStart) -> None:
+        start.has_digest = True
+        if pull.name != start.key.image_name:  # otherwise this may be the later start of a second pod
+            pull.name = start.key.image_name
+            pull.resolve_s = max(0.0, pull.began_at - start.at)
+            pull.resolution = start.resolution
 
     # -- the pull of a request --
-
-    def _resolved(self, key: Key) -> None:
-        """Record the request with which each attempt begins.
-
-        If containerd still has the manifest, nothing else shows that the attempt before has failed.
-        """
-        if isinstance(key.reference, Tag):
-            self._tags[key] = self._clock(), TagResolution()
-        for pull in self.running:
-            is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
-            if is_same and pull.registry == key.registry and pull.is_refused:
-                pull.deadline.apply(DeadlineEvent.UNSENT)
-            pull.is_kept = pull.is_kept and pull.key.repository != key.repository
 
     def _of_manifest(self, key: Key, digest: Digest) -> Pull:
         """Return the pull of a requested manifest. It continues the pull of an index that lists the manifest."""
@@ -351,10 +408,9 @@ class Pulls:
             if pull.registry != key.registry:
                 continue
             if digest in (pull.manifest, pull.index):
-                is_idle = not pull.held and self._clock() - pull.active_at > PULL_IDLE_TIMEOUT_S
-                if not (pull.parts[digest].is_complete or (pull.awaits_manifest and is_idle)):
+                if not pull.parts[digest].is_complete:
                     return pull
-                self._end(pull)  # containerd has deleted the manifest, or never got it, so this is another attempt
+                self._finish(pull)  # containerd has deleted the manifest, so this is another attempt
             elif not self._has(pull, digest) and digest in (pull.children or ()):
                 pull.index, pull.manifest, pull.key, pull.children = pull.manifest, digest, key, None
                 pull.parts[digest] = Part()
@@ -364,10 +420,10 @@ class Pulls:
     def _of_blob(self, key: Key, digest: Digest) -> Pull:
         """Return the pull of a requested blob. containerd does not request a manifest that it still has."""
         found = self.find(digest, key.registry)
-        if found is not None and found.outcome is None:
+        if found is not None and not found.state.is_over:
             return found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
-            pull = self._begin(found.key, found.manifest, found)
+            pull = self._begin(replace(key, reference=found.manifest), found.manifest, found)
             self._load_children(pull)
             return pull
         unknown = (each for each in self.running if each.manifest is None and _place(each.key) == _place(key))
@@ -379,13 +435,12 @@ class Pulls:
 
     def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None) -> Pull:
         now = self._clock()
-        tags = [tag for tag, (at, _) in self._tags.items() if _place(tag) == _place(key) and now - at < _TAG_TTL_S]
-        name = tags[0].image_name if len(tags) == 1 else key.image_name if manifest else "/".join(_place(key))
-        asked_at, resolution = max(map(self._tags.pop, tags), key=lambda each: each[0], default=(now, TagResolution()))
-        pull = Pull(key, name, manifest, now, now - asked_at, self._new_id(), resolution, active_at=now)
+        name = key.image_name if manifest else "/".join(_place(key))
+        pull = Pull(key, name, manifest, now, id=self._new_id(), active_at=now)
+        self._guess_name(pull)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
-        is_retry = earlier and earlier.outcome is PullOutcome.FAILED and now - earlier.active_at < _FAILED_PULL_TTL_S
+        is_retry = earlier and earlier.state is PullState.FAILED and now - earlier.active_at < _FAILED_PULL_TTL_S
         if earlier and is_retry and (earlier.is_refused or earlier.deadline.state is DeadlineState.WAIVED):
             pull.deadline.apply(DeadlineEvent.UNSENT)
         self._limit_running(_MAX_RUNNING - 1)
@@ -394,13 +449,13 @@ class Pulls:
 
     def _limit_running(self, maximum: int) -> None:
         while pull := _surplus(self.running, maximum):
-            self._end(pull)
+            self._finish(pull)
 
     def _new_id(self) -> str:
         return self._rng.randbytes(4).hex()
 
     def _has(self, pull: Pull, digest: Digest) -> bool:
-        if digest not in pull.parts and pull.outcome is None:
+        if digest not in pull.parts and not pull.state.is_over:
             self._load_children(pull)
         return digest in pull.parts
 
@@ -485,17 +540,13 @@ class Pulls:
                 has_begun = has_begun or (part.is_layer and (part.origin is not None or digest in ingests))
                 part.is_skipped = part.is_layer and not has_begun
 
-    def _follow_snapshotter(self, pull: Pull) -> bool:
-        """Return whether a remote snapshotter may still be getting the layers. Count them when the image is there.
+    def _count_snapshotter(self, pull: Pull) -> None:
+        """Count the layers that a remote snapshotter has downloaded.
 
         Nobody sees its downloads. So each layer that containerd has not requested counts in full as one from the
         registry, unless this node had it before. The saving is then too low rather than too high.
         """
-        if not (self._store.remote_snapshotter and pull.is_containerd and pull.manifest and pull.config):
-            return False
-        targets = self._store.inventory.targets
-        if not (images := targets(pull.manifest)):
-            return pull.layers_at == inf and pull.parts[pull.config].is_complete and pull.config in self._store.contents
+        targets, images = self._store.inventory.targets, self._targets(pull)
         for digest, part in pull.parts.items():
             was_here = (part.is_complete and part.complete_at is None) or targets(digest) - images
             if part.is_layer and part.origin is None and not was_here:
@@ -503,7 +554,10 @@ class Pulls:
                 part.is_complete = part.is_skipped = False
                 self._assume_done(part)
                 pull.active_at = self._clock()
-        return False
+
+    def _targets(self, pull: Pull) -> set[Digest]:
+        """Return the images of the store that have the pull's manifest."""
+        return self._store.inventory.targets(pull.manifest) if pull.manifest else set()
 
     def _sample(self, registry: str, part: Part) -> RateSample:
         """Return the sample that this part belongs to. A new one begins with the first request that it has."""
@@ -515,63 +569,19 @@ class Pulls:
             sample = self.samples[registry] = RateSample(next(self._sample_numbers), began_at, self._clock())
         return sample
 
-    def _end(self, pull: Pull) -> None:
-        self.running.remove(pull)
-        pull.ended_at, pull.outcome = pull.active_at, PullOutcome.DONE if self._is_done(pull) else PullOutcome.FAILED
-        if pull.outcome is PullOutcome.DONE and not pull.is_containerd:
-            for _, part in list(pull.open_parts()):
-                self._assume_done(part)
-        if pull.awaits_manifest:
-            pull.problem = (
-                "left to the registry, but no manifest has arrived: check whether it hangs or limits the rate"
-            )
-        elif pull.is_at_index and not self._has_any(pull.children or ()):
-            pull.outcome = PullOutcome.FAILED
-            pull.problem = "resolved to an index, of which containerd took no image: it may lack this platform"
-        if pull.received or pull.deadline.hand_backs or pull.problem:
-            self._keep(pull)
-            self._update_state(pull)
-
-    def _has_any(self, manifests: Collection[Digest]) -> bool:
-        """Return whether containerd has one of these manifests, in any namespace or download."""
-        store, ingests = self._store, set(self._store.ingests())
-        return any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
-
-    def _is_done(self, pull: Pull) -> bool:
-        if not pull.is_containerd:
-            return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
-        # containerd requests no layer at all if it has them unpacked.
-        is_done = all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
-        if self._store.remote_snapshotter and pull.manifest and pull.layers_at == inf:
-            return is_done and bool(self._store.inventory.targets(pull.manifest))
-        return is_done
-
     def _assume_done(self, part: Part) -> None:
-        """Assume that a client or a snapshotter had a part already, or has got it from the registry."""
+        """Complete a part of a pull that is done. The client had it already, or the mirror has missed its end."""
         if part.origin is Origin.REGISTRY:
             part.from_registry += part.missing
             self._metrics.registry_bytes.inc(part.missing)
             part.offset = part.size
         part.is_skipped, part.is_complete = part.origin is None, part.origin is not None
 
-    def _keep(self, pull: Pull) -> None:
-        if pull.problem:
-            self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
-        self.finished.append(pull)
-        while surplus := _surplus(self.finished, _MAX_FINISHED):
-            self.finished.remove(surplus)
-            surplus.is_in_namespace = False  # nobody follows it any more, so it counts by its download
-            self._update_state(surplus)
-
     def _count(self, pull: Pull) -> None:
         self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.hand_backs else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
-        if (
-            pull.state is PullState.DONE
-            and pull.outcome is PullOutcome.DONE
-            and any(part.requested_at for part in parts)
-        ):
+        if pull.state is PullState.DONE and any(part.requested_at for part in parts):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
         reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
@@ -592,6 +602,20 @@ class Pulls:
             from_registry=pull.from_registry,
             **{name: value for name, value in details.items() if value},
         )
+
+
+def _has_lease(pull: Pull) -> bool:
+    """Return whether a lease shows when this pull ends. That of a build lasts until the whole build is over."""
+    return pull.is_containerd and not pull.is_builder
+
+
+def _awaits_record(start: PullStart, now: float) -> bool:
+    """Return whether the next manifest of its repository may be that of this start."""
+    if start.has_digest:
+        return False
+    if start.leases:
+        return any(lease.is_alive and not lease.digests for lease in start.leases)
+    return now - start.at < RESOLVE_TIMEOUT_S
 
 
 def _surplus(pulls: Sequence[Pull], maximum: int) -> Pull | None:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
+from weakref import WeakSet
 
 import structlog
 from gevent.lock import BoundedSemaphore
@@ -91,6 +92,8 @@ class LayerRetention:
         self._arrived: dict[Digest, float] = {}  # blobs to look at -> when the store got them
         self._discarded: dict[Digest, _Discarded] = {}
         self._found: dict[Digest, int] = {}  # layers whose files were there before their links -> their sizes
+        # The pulls whose layers are linked, or could not be linked in time. Their further requests need not wait.
+        self._linked: WeakSet[Pull] = WeakSet()
         self._dropping = BoundedSemaphore()  # or two pulls would both make room for the same shortage
         self._has_unlinked = False  # whether links were removed since the last garbage collection
         self._problem = ""
@@ -108,15 +111,17 @@ class LayerRetention:
     def requested(self, query: Query) -> None:
         """Call this after `Pulls.requested`. Blocks an attempt up to `LINK_TIMEOUT_S`, and raises no `StoreError`."""
         digest = query.key.reference
+        if query.kind is Kind.MANIFEST and query.forwarded_by is None:
+            # A quick retry continues the record, although the collector may have deleted its links meanwhile.
+            self._linked -= {pull for pull in self._linked if pull.key.repository == query.key.repository}
         if not (self.is_on and query.is_download and query.kind is Kind.BLOB and isinstance(digest, Digest)):
             return
-        if pulls := [pull for pull in self.pulls.with_part(digest) if not pull.is_kept]:
+        if pulls := [pull for pull in self.pulls.with_part(digest) if pull not in self._linked]:
             job = self._jobs.spawn(self._link_images, pulls, digest)
             job.join(LINK_TIMEOUT_S)
             if not job.ready():
                 log.warning("containerd is slow, the pull continues before its layers are kept", blob=str(digest))
-                for pull in pulls:
-                    pull.is_kept = True
+                self._linked.update(pulls)
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store has or gets. Never blocks."""
@@ -184,7 +189,7 @@ class LayerRetention:
                 self._report(error)
                 for manifest in manifests:
                     self.arrived(manifest)  # `catch_up` tries again, and no pull waits for that
-            pull.is_kept = True
+            self._linked.add(pull)
 
     def _manifests(self, pull: Pull, blob: Digest) -> Sequence[Digest]:
         """Return a pull's manifest. If it is unknown, the pull may repeat one from before the mirror's start."""
@@ -299,16 +304,12 @@ class LayerRetention:
         parts = dict(part for pull in self.pulls.running if pull.is_containerd for part in pull.open_parts())
         return sum(part.missing for digest, part in parts.items() if self.store.inventory.media_type(digest) is None)
 
-    def _leased(self) -> tuple[set[Digest], set[Digest]]:
+    def _in_use(self) -> tuple[set[Digest], set[Digest]]:
         """Return the parts of the pulls that download or unpack, and of those that have just ended."""
-        held, released = set[Digest](), set[Digest]()
-        for pull in (*self.pulls.running, *self.pulls.finished):
-            is_unnamed = pull.manifest in self._discarded and not self.store.inventory.targets(pull.manifest)
-            if pull.ready_at is None and (pull.outcome is None or is_unnamed):
-                held.update(pull.parts)
-            elif pull.ready_at is not None and self.clock() < pull.ready_at + _CONTENT_LEASE_TTL_S:
-                released.update(pull.parts)
-        return held, released
+        since, pulls = self.clock() - _CONTENT_LEASE_TTL_S, self.pulls
+        held = {digest for pull in pulls.running if pull.ready_at is None for digest in pull.parts}
+        ready = (pull for pull in (*pulls.running, *pulls.finished) if (pull.ready_at or -inf) > since)
+        return held, {digest for pull in ready for digest in pull.parts}
 
     def _latest(self) -> set[Digest]:
         """Return the layers of the image that was pulled last from each repository."""
@@ -329,7 +330,7 @@ class LayerRetention:
         pull holds make no room for it. So they go last, and only for the measured shortage. Dropped layers that
         containerd is going to delete count as freed.
         """
-        contents, (held, released), latest = self.store.contents, self._leased(), self._latest()
+        contents, (held, released), latest = self.store.contents, self._in_use(), self._latest()
         leaving = {layer: contents[layer].size for layer in self._dropped() - kept.keys() if layer in contents}
         measured -= sum(leaving[layer] for layer in leaving.keys() & held)
         freed = sum(leaving[layer] for layer in (leaving.keys() & released) - held)

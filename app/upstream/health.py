@@ -2,7 +2,8 @@
 
 The registry is down for a tag only if all three hold:
 
-1. A real pull has lately got no digest from the registry.
+1. A real pull has lately got no digest from the registry. Its lease must show that: a pull that only waits for a
+   download slot is just as silent.
 2. Checks have failed for `MIN_OUTAGE_S` without a success in between: those of this tag, or all of the registry.
 3. A check of this very tag fails now.
 
@@ -14,12 +15,11 @@ from math import inf
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key, Tag
+from app.pulls.start import PullStart, StartState
 from app.upstream.result import CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
 ANSWER_TIMEOUT_S = 5.0
-#: A slow registry may still give it until then. containerd 2 waits 30 s for a response.
-RESOLVE_TIMEOUT_S = 35.0
 #: A pull without a digest counts for this long: the kubelet's longest pause of five minutes, and a margin.
 REFERRAL_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
@@ -30,6 +30,8 @@ CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outa
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
 #: Maximum number of entries in each table.
 _MAX_ENTRIES = 256
+#: Maximum number of starts of one referral. A kubelet makes 35 within `ANSWER_TIMEOUT_S`.
+_MAX_STARTS = 64
 
 
 @dataclass(slots=True)
@@ -40,17 +42,29 @@ class Referral:
     """
 
     at: float
+    starts: list[PullStart]  # several pods may pull the name at once
     is_held: bool = False  # a node may have the tag, so nobody has just invented it
     may_leave_no_trace: bool = False  # see `Client.is_builder`
-    attempts: int = 1  # several pods may pull the tag at once
+    attempts: int = 1  # those of its starts that have not been repeated yet
     is_answered: bool = False
     manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
-    awaited: frozenset[Digest] = frozenset()  # those of unfinished pulls of the repository, which it needs only once
     is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
     result: CheckResult | None = None  # of the check that was made because there was no answer
 
+    def is_open(self, now: float) -> bool:
+        """Return whether it may still turn out that the pull gets no digest."""
+        return not (self.is_answered or self.may_leave_no_trace) and now - self.at < REFERRAL_TTL_S
+
+    def lacks_digest(self, now: float) -> bool:
+        """Return whether the pull has no digest, although a working registry would have given it. It may still run."""
+        is_late = self.is_open(now) and now >= self.at + ANSWER_TIMEOUT_S
+        return is_late and all(each.state is not StartState.UNCLEAR for each in self.starts)
+
     def has_failed(self, now: float) -> bool:
-        return not (self.is_answered or self.may_leave_no_trace) and ANSWER_TIMEOUT_S <= now - self.at < REFERRAL_TTL_S
+        """Return whether the pull has ended without a digest. If its lease can't be seen, a check must show that."""
+        is_refused = self.result is not None and self.result.is_refusal
+        ends = (StartState.FAILED, StartState.UNLEASED) if is_refused else (StartState.FAILED,)
+        return self.lacks_digest(now) and all(each.state in ends for each in self.starts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +112,16 @@ class RegistryHealth:
     def entries(self) -> int:
         """The number of names and digests in all tables."""
         referrals = (*self.referrals.values(), *self._unrepeated.values())
-        manifests = sum(1 + len(each.manifests) + len(each.awaited) for each in referrals)
+        manifests = sum(1 + len(each.manifests) + len(each.starts) for each in referrals)
         return manifests + len(self.causes) + len(self._streaks)
 
     # -- real pulls --
 
-    def referred(self, tag: Key, now: float, *, is_held: bool = False, may_leave_no_trace: bool = False) -> None:
-        """Record that containerd goes to the registry for this tag. Requests in quick succession share a referral."""
+    def referred(
+        self, start: PullStart, now: float, *, is_held: bool = False, may_leave_no_trace: bool = False
+    ) -> None:
+        """Record that containerd goes to the registry for this name. Requests in quick succession share a referral."""
+        tag = start.key
         self._settle(now)
         for each in self._of_repository(tag):
             each.is_overtaken |= now - each.at >= ANSWER_TIMEOUT_S
@@ -112,9 +129,9 @@ class RegistryHealth:
         self._unrepeated.pop(tag, None)
         known = self.referrals.get(tag)
         if known is None or known.is_overtaken:
-            unfinished = (each.manifests for each in self._of_repository(tag) if each.is_answered)
-            self.referrals[tag] = Referral(now, is_held, may_leave_no_trace, awaited=frozenset().union(*unfinished))
+            self.referrals[tag] = Referral(now, [start], is_held, may_leave_no_trace)
         else:
+            known.starts = [*known.starts, start][-_MAX_STARTS:]
             known.attempts += 1
 
     def bypassed(self, key: Key, now: float) -> None:
@@ -133,7 +150,9 @@ class RegistryHealth:
             del self.referrals[manifest]
         for tag, each in self.referrals.items():
             may_be_own = isinstance(tag.reference, Tag) and (not each.is_overtaken or now - each.at < ANSWER_TIMEOUT_S)
-            if tag.repository == manifest.repository and may_be_own and len(each.manifests) < _MAX_ENTRIES:
+            if tag.repository != manifest.repository or all(it.state is StartState.FAILED for it in each.starts):
+                continue
+            if may_be_own and len(each.manifests) < _MAX_ENTRIES:
                 each.manifests.add(digest)
                 if not (each.is_answered or each.is_overtaken):
                     self.pulled(tag, now)
@@ -156,7 +175,7 @@ class RegistryHealth:
         return self._unanswered_at
 
     def failed_pull(self, tag: Key, now: float) -> Referral | None:
-        """Return the last attempt to pull this tag, if it has got no digest."""
+        """Return the last attempt to pull this tag, if it has ended without a digest."""
         known = self.referrals.get(tag) or self._unrepeated.get(tag)
         return known if known and known.has_failed(now) else None
 
@@ -179,7 +198,7 @@ class RegistryHealth:
     def is_suspect(self, tag: Key, now: float) -> bool:
         """Return whether a request for this tag must wait for a check."""
         for key, each in self.referrals.items():
-            if each.has_failed(now) and (each.result is None or (key == tag and each.result.is_failure)):
+            if each.lacks_digest(now) and (each.result is None or (key == tag and each.result.is_failure)):
                 return True
         return now - self.unanswered_at(now) < REFERRAL_TTL_S and any(self._streak(scope, now) for scope in (tag, None))
 
@@ -202,7 +221,7 @@ class RegistryHealth:
             self._streaks.pop(scope, None)
 
     def _settle(self, now: float) -> None:
-        failed = (each.at for each in self.referrals.values() if each.has_failed(now))
+        failed = (each.at for each in self.referrals.values() if each.lacks_digest(now))
         self._unanswered_at = max((self._unanswered_at, *failed))
 
     def _of_repository(self, key: Key) -> list[Referral]:

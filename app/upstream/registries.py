@@ -15,13 +15,14 @@ from gevent.pool import Group
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
+from app.pulls.settings import LEASE_INTERVAL_S
+from app.pulls.start import PullStart
 from app.upstream.health import (
     ANSWER_TIMEOUT_S,
     CHECK_INTERVAL_S,
     CHECK_TIMEOUT_S,
     OUTAGE_CHECK_INTERVAL_S,
     REFERRAL_TTL_S,
-    RESOLVE_TIMEOUT_S,
     Referral,
     RegistryHealth,
 )
@@ -43,11 +44,11 @@ _MAX_FOLLOWED = 16
 class PullRecords(Protocol):
     """What `Registries` needs of the table of pulls."""
 
-    def is_pulling(self, tag: Key) -> bool:
-        """Return whether containerd is downloading or unpacking the image of this tag."""
+    def start_of(self, name: Key) -> PullStart:
+        """Return the latest start of a pull with this name."""
 
-    def unresolved(self, tag: Key, began_at: float, problem: str) -> Callable[[bool], None]:
-        """List an attempt that has got no digest, and why. Call the result when it is known whether it has failed."""
+    def unresolved(self, name: Key, began_at: float, problem: str) -> None:
+        """List an attempt that has failed without a digest, and why."""
 
 
 @dataclass(eq=False)
@@ -81,7 +82,8 @@ class Registries:
             del self._health[max(entries, key=entries.__getitem__)]
         health = self._health[tag.registry] = self._of(tag)
         health.is_proven = health.is_proven or self.has_image_from(tag.registry)
-        health.referred(tag, self.clock(), is_held=is_held, may_leave_no_trace=may_leave_no_trace)
+        start = self.pulls.start_of(tag)
+        health.referred(start, self.clock(), is_held=is_held, may_leave_no_trace=may_leave_no_trace)
         if health not in self._watchers:
             for forgotten in self._watchers.keys() - self._health.values():
                 self._watchers.pop(forgotten).kill(block=False)
@@ -121,7 +123,7 @@ class Registries:
     # -- decisions --
 
     def has_failed_pull(self, tag: Key) -> bool:
-        """Return whether the last attempt to pull this tag has got no digest from the registry."""
+        """Return whether the last attempt to pull this tag has ended without a digest from the registry."""
         return self._of(tag).failed_pull(tag, self.clock()) is not None
 
     def last_check(self, key: Key) -> CheckResult | None:
@@ -223,13 +225,14 @@ class Registries:
         again_at = inf
         try:
             while True:
-                tag, due_at = _next_referral(health)
+                now = self.clock()
+                tag, due_at = _next_referral(health, now)
                 if again_at < due_at:
                     tag, due_at = failing, again_at
                 if tag is None:
                     return
-                if due_at > self.clock():
-                    gevent.sleep(min(due_at - self.clock(), CHECK_INTERVAL_S))
+                if due_at > now:
+                    gevent.sleep(min(due_at - now, CHECK_INTERVAL_S))
                 elif (self._check(health, tag) if due_at == again_at else self._inquire(health, tag)).is_failure:
                     failing, again_at = tag, self._again_at(health, tag)
                 elif tag == failing:
@@ -252,41 +255,40 @@ class Registries:
     def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
         """Find out why a pull has got no digest, and record that for the operator."""
         referral = health.referrals[tag]
-        if not referral.is_overtaken and self.pulls.is_pulling(tag):  # it waits for another pull
-            referral.is_answered = True
-            return CheckResult.UNKNOWN
         referral.result = self._check(health, tag)
         if not referral.is_answered:
             health.causes[tag] = referral.result
-            if problem := _problem(referral):
-                settle = self.pulls.unresolved(tag, referral.at, problem)
-                self._greenlets.spawn(lambda: settle(self._stays_unanswered(health, tag, referral)))
+            self._greenlets.spawn(self._list_if_failed, health, tag, referral)
         return referral.result
 
-    def _stays_unanswered(self, health: RegistryHealth, tag: Key, referral: Referral) -> bool:
-        """Wait until it is known whether an attempt has failed. A check sees no slow response behind a login."""
-        if referral.result not in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.SILENT):
-            return True
-        while tag in health.causes and self.clock() < referral.at + RESOLVE_TIMEOUT_S:
-            gevent.sleep(CHECK_INTERVAL_S)
-        return tag in health.causes
+    def _list_if_failed(self, health: RegistryHealth, tag: Key, referral: Referral) -> None:
+        """Wait for the end of an attempt. A check can't tell whether a slow registry responds to it after all."""
+        while tag in health.causes and referral.is_open(self.clock()):
+            if referral.has_failed(self.clock()):
+                self.pulls.unresolved(tag, referral.at, _problem(referral))
+                return
+            gevent.sleep(LEASE_INTERVAL_S)
 
 
-def _next_referral(health: RegistryHealth) -> tuple[Key | None, float]:
-    """Return the oldest tag that has neither an answer nor a check, and when it needs the check."""
-    waiting = ((tag, each) for tag, each in health.referrals.items() if not each.is_answered and each.result is None)
-    return next(((tag, each.at + ANSWER_TIMEOUT_S) for tag, each in waiting), (None, inf))
+def _next_referral(health: RegistryHealth, now: float) -> tuple[Key | None, float]:
+    """Return the name that needs a check next, and when. While a pull may have a digest, its check is put off."""
+    due_at = {}
+    for tag, each in health.referrals.items():
+        if each.is_open(now) and each.result is None:
+            late_at = each.at + ANSWER_TIMEOUT_S
+            due_at[tag] = late_at if now < late_at or each.lacks_digest(now) else now + CHECK_INTERVAL_S
+    return min(due_at.items(), key=lambda each: each[1], default=(None, inf))
 
 
 def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool) -> bool:
     """Return whether the referral can have led to this manifest. containerd does not request one that `was_here`."""
-    if digest in referral.manifests or digest in referral.awaited:
+    if digest in referral.manifests:
         return referral.is_answered or not (referral.result and referral.result.is_refusal)
     # Such a pull is quick. The requested manifests may be those of other tags of the repository.
     return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_TIMEOUT_S)
 
 
-def _problem(referral: Referral) -> str | None:
+def _problem(referral: Referral) -> str:
     if referral.result in (None, CheckResult.WORKS, CheckResult.ERRS, CheckResult.UNKNOWN):
-        return None
+        return "left to the registry, and the pull ended without a digest: see the pod's events"
     return f"left to the registry, which {referral.result.value}"

@@ -29,7 +29,6 @@ from app.upstream.health import ANSWER_TIMEOUT_S, REFERRAL_TTL_S
 from app.upstream.hints import download_hint, resolve_hint
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
-from app.upstream.slow_pulls import SlowPulls
 
 log = structlog.get_logger()
 
@@ -65,10 +64,11 @@ class TagRule:
     is_open: bool = False
     #: Is told of each tag that the cluster resolves.
     on_resolved: Callable[[Key, TagResolution], None] = lambda _tag, _resolution: None
+    #: See `Leases.age_s`.
+    pull_age_s: Callable[[Key, Image], float] = lambda _tag, _image: 0.0
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)
-        self.slow_pulls = SlowPulls(self.store, self.clock)
         # Repository -> the tag that the cluster last resolved, and when.
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
@@ -106,11 +106,9 @@ class TagRule:
     def requested(self, query: Query) -> None:
         """Call this first for each request."""
         key = query.key
-        if query.kind is not Kind.MANIFEST or key.registry == PROBE_REGISTRY:
+        if query.kind is not Kind.MANIFEST or key.registry == PROBE_REGISTRY or isinstance(key.reference, Tag):
             return
-        if isinstance(key.reference, Tag):
-            self.slow_pulls.attempted(key)
-        elif query.begins_pull:
+        if query.begins_pull:
             self.registries.bypassed(key)
             self.confirmations.seen(key.reference)
         elif query.is_download:
@@ -162,7 +160,7 @@ class TagRule:
         now, digest = self.clock(), image.target.digest
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
-        pulled_s = now - self.slow_pulls.began_at(tag, image)
+        pulled_s = self.pull_age_s(tag, image)
         if (age_s := self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)) is not None:
             self.confirmations.add(tag, digest, max(age_s, pulled_s))
         elif pulled_s > 0 and not self.confirmations.has(tag, digest):  # another pull has downloaded its manifest

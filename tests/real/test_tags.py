@@ -12,7 +12,6 @@ import pytest
 
 from app.upstream.health import ANSWER_TIMEOUT_S
 from app.upstream.result import CheckResult
-from app.upstream.slow_pulls import POLL_INTERVAL_S
 from tests.images import TestImage, build_image, build_index, tar_layer, write_layout
 from tests.real import front_door
 from tests.real.lab.command import CommandFailed
@@ -325,7 +324,7 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
     with tenant.containerd.locking(ref):
         delayed = tenant.start_pull(reference, 180)
         eventually(lambda: for_tag(shared_lab.upstream.requests(), repository), 10, "the tag is resolved")
-        time.sleep(ANSWER_TIMEOUT_S + 2 * POLL_INTERVAL_S)
+        time.sleep(ANSWER_TIMEOUT_S + 1)
         new = push(shared_lab, repository, "new")
         holder.pull(reference)
         with refusing(shared_lab, tenant):

@@ -30,7 +30,7 @@ from app.content.blob import BlobFiles, is_hollow
 from app.content.containerd.api import ContainerdApi, RemoteContents, prepare_grpc
 from app.content.containerd.downloads import Downloads
 from app.content.store import ContentStore
-from app.content.values import ContentInfo, Disk, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
+from app.content.values import ContentInfo, Disk, Image, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
 from app.content.watch import DirectoryWatch
 from app.oci.key import ALGORITHMS, Digest, Key
 from app.telemetry.metrics import Metrics
@@ -130,6 +130,9 @@ class ContainerdStore(ContentStore):
 
     def is_unshared(self, digest: Digest) -> bool:
         return self._downloads.is_unshared(digest)
+
+    def look_up(self, key: Key) -> Image:
+        return self._api.image(key.image_name)
 
     def leases(self) -> Mapping[str, float]:
         return self._api.leases()

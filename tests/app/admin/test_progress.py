@@ -5,10 +5,9 @@ import pytest
 
 from app.admin.documents import PullInfo, to_json
 from app.admin.progress import describe
-from app.oci.key import Key, Tag
 from app.pulls.record import FallbackReason, Origin
 from app.source import Kind
-from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query
+from tests.app.pulls.scene import IMAGE, MB, PullScene, query
 
 FIRST, SECOND, THIRD = IMAGE.layers
 
@@ -57,7 +56,7 @@ def test_failed_pull() -> None:
     scene.grow(FIRST, MB)
     scene.wait(0.2)
     scene.cancel()
-    scene.follow(10)
+    scene.wait(10)
     document = described(scene)
     assert (document.state, document.seconds, document.remaining_s) == ("failed", 1, None)
     assert [part.state for part in document.parts[2:]] == ["failed"] * 3
@@ -69,7 +68,7 @@ def test_a_pull_without_the_mirror_has_no_speed() -> None:
     for blob in IMAGE.blobs.values():
         scene.grow(blob, 0)
         scene.commit(blob)
-    scene.pulls.named(Key(REGISTRY, "app", Tag("v1")), IMAGE.digest)
+    scene.name()
     assert (described(scene).from_registry > 30 * MB, described(scene).bytes_per_s) == (True, 0)
 
 

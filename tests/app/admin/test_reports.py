@@ -36,7 +36,7 @@ def test_an_idle_node_repeats_its_report() -> None:
     bench = Bench()
     bench.scene.registries["quay.io"] = "down"
     bench.pull()
-    assert [pull.state for pull in bench.reports.report(5, True).running] == ["running"]
+    assert [pull.state for pull in bench.reports.report(5, True).running] == ["unpacking"]
     bench.pulling.name()
     bench.pulling.wait(5)
     report = bench.reports.report(5, True)
@@ -48,7 +48,7 @@ def test_an_idle_node_repeats_its_report() -> None:
 
 
 def test_the_time_includes_the_tag_and_the_unpacking() -> None:
-    """The unpacking ends when the image gets its first name, even if the pull counts as finished by then."""
+    """The unpacking ends when the image gets its first name."""
     bench, key = Bench(), Key(REGISTRY, "app", Tag("1"))
     bench.pulling.requested(query(Kind.MANIFEST, key.reference, None))
     bench.clock.now += 1
@@ -56,7 +56,7 @@ def test_the_time_includes_the_tag_and_the_unpacking() -> None:
     bench.pulling.wait(13)
     assert bench.reports.report(5, True).running[0].state == "unpacking"
     for _name in range(2):
-        bench.pulling.pulls.named(key, IMAGE.digest)
+        bench.pulling.name(IMAGE, key)
         bench.pulling.wait(5)
     (pull,) = bench.reports.report(5, True).finished
     assert (pull.resolving_s, pull.seconds, pull.unpacking_s, pull.took_s) == (1, 0, 13, 14)

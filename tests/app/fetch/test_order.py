@@ -20,9 +20,14 @@ def pull_of(layers: int = 40, size: int = 10 * MB, began_at: float = 0.0) -> Pul
 
 
 def rank(
-    pull: Pull, layer: int, others: Sequence[Pull] = (), queued: Sequence[Digest] = DIGESTS, now: float = 0.0
+    pull: Pull,
+    layer: int,
+    others: Sequence[Pull] = (),
+    queued: Sequence[Digest] = DIGESTS,
+    now: float = 0.0,
+    turns: Sequence[int] = (),
 ) -> Rank:
-    return rank_of(pull.parts[DIGESTS[layer]], pull, others, queued, now)
+    return rank_of(pull.parts[DIGESTS[layer]], pull, others, queued, [pull.parts[DIGESTS[each]] for each in turns], now)
 
 
 def test_measured_orders() -> None:
@@ -32,10 +37,9 @@ def test_measured_orders() -> None:
         pull, queue, turns = pull_of(), deque((layer, 0) for layer in order), []
         while queue:
             layer, count = queue.popleft()
-            if count < requeues[rank(pull, layer)]:
+            if count < requeues[rank(pull, layer, turns=turns)]:
                 queue.append((layer, count + 1))
             else:
-                pull.parts[DIGESTS[layer]].has_had_turn = True
                 turns.append(layer)
         assert max(at - layer for at, layer in enumerate(turns)) <= settings.MAX_LAYERS_AHEAD + 1
 

@@ -7,7 +7,7 @@ from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
-from app.source import Kind, Query
+from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from tests.fake_clock import FakeClock
 from tests.fake_peers import REGISTRY, REPOSITORY
@@ -27,7 +27,7 @@ class Pulling:
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
         """Record a request of containerd, and return its pull."""
-        self.pulls.requested(Query(kind, Key(registry, REPOSITORY, digest), start=0))
+        self.pulls.requested(Query(kind, Key(registry, REPOSITORY, digest), start=0, client=Client(is_containerd=True)))
         return self.pulls.running[-1]
 
     def arrive(self, content: bytes) -> None:

@@ -69,7 +69,7 @@ def test_nothing_remains_after_a_pull(node: Pulling, end: str) -> None:
     assert node.roots.owes("n1", besides=None)
     assert node.roots.is_pulled(pull, FIRST)
     if end == "cancelled":
-        del node.store.downloads[FIRST]
+        node.pulls.poll_leases()
     elif end == "stalled":
         node.clock.now += 10
     else:

@@ -2,10 +2,11 @@
 
 from random import Random
 
-from app.content.values import Ingest
+from app.content.values import Image, Ingest
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Pull
+from app.pulls.start import PullStart
 from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
@@ -15,6 +16,7 @@ from tests.images import TestBlob, TestImage, build_image
 
 MB = 1_000_000
 REGISTRY = "registry.test"
+TAG = Key(REGISTRY, "app", Tag("v1"))
 IMAGE = build_image([bytes([number]) * 10 * MB for number in range(3)])
 
 
@@ -28,9 +30,10 @@ def wide_image(number: int, layers: int = 999) -> TestImage:
 
 
 class PullScene:
-    def __init__(self) -> None:
-        self.store, self.clock, self.metrics = FakeStore(), FakeClock(), Metrics()
-        self.pulls = Pulls(self.store, self.clock, self.metrics, Admission(private=("private.test/",)), Random(1))
+    def __init__(self, store: FakeStore | None = None) -> None:
+        self.store, self.clock, self.metrics = store or FakeStore(), FakeClock(), Metrics()
+        admission = Admission(private=("private.test/",))
+        self.pulls = Pulls(self.store, self.clock, self.metrics, admission, Random(1), self.clock)
 
     def requested(self, request: Query) -> None:
         self.pulls.requested(request)
@@ -38,9 +41,18 @@ class PullScene:
     def look(self) -> None:
         self.pulls.look()
 
+    def start(self, name: Key, lease: str | None = None) -> PullStart:
+        """Create a lease, and request the name. Without an id, the client has no lease that the mirror can see."""
+        if lease is not None:
+            self.store.pulls[lease] = self.clock(), set()
+        self.requested(Query(Kind.MANIFEST, name, begins_pull=True))
+        return self.pulls.start_of(name)
+
     def request(self, blob: TestBlob, start: int = 0, kind: Kind = Kind.BLOB) -> Query:
         """Begin a download, and request the blob."""
         self.grow(blob, start)
+        if kind is Kind.MANIFEST and not any(blob.digest in digests for _, digests in self.store.pulls.values()):
+            self.store.pulls[str(blob.digest)] = self.clock(), {blob.digest}
         self.requested(request := query(kind, blob.digest, start))
         return request
 
@@ -60,12 +72,14 @@ class PullScene:
         self.commit(image.config)
         return self.pulls.running[-1]
 
-    def name(self, image: TestImage = IMAGE) -> None:
-        """Name the image, as containerd does after the unpacking."""
-        self.pulls.named(Key(REGISTRY, "app", Tag("v1")), image.digest)
+    def name(self, image: TestImage = IMAGE, name: Key = TAG) -> None:
+        """Name the image and end its leases, as containerd does after the unpacking."""
+        self.pulls.named(name, Image(name.image_name, image.target, self.clock()))
+        self.store.pulls = {id_: it for id_, it in self.store.pulls.items() if it[1].isdisjoint(image.blobs)}
 
     def cancel(self) -> None:
-        """Delete all downloads and blobs, as containerd does after a failed pull."""
+        """Delete all leases, downloads and blobs, as containerd does after a failed pull."""
+        self.store.pulls.clear()
         self.store.downloads.clear()
         for digest in list(self.store.contents):
             self.store.drop_blob(digest)
@@ -73,13 +87,8 @@ class PullScene:
     def wait(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.2)):
             self.clock.now += 0.2
+            self.pulls.poll_leases()
             self.look()
-
-    def follow(self, seconds: int) -> None:
-        """Like `wait`, but with the checks of the leases."""
-        for _ in range(seconds):
-            self.wait(1)
-            self.pulls.check_leases(0)
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0

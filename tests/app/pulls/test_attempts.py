@@ -104,7 +104,7 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     parts = [scene.pull.parts[each.digest] for each in (FIRST, SECOND)]
     assert [(part.origin, part.fallback_reason) for part in parts] == [(Origin.REGISTRY, FallbackReason.DEADLINE)] * 2
     scene.cancel()
-    scene.follow(5)
+    scene.wait(5)
     assert scene.count("rykte_pulls_total", outcome="failed", handed_back="yes") == 1
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key
 from app.pulls.lag import Lag
-from app.pulls.record import Part, Pull, PullOutcome
+from app.pulls.record import Part, Pull, PullState
 from app.pulls.settings import MAX_RIVAL_PARTS, SLACK_S
 
 MB = 1_000_000
@@ -69,7 +69,7 @@ def test_peers_at_half_the_expected_rate_are_fast_enough() -> None:
         pytest.param(replace(pull_of(900 * MB, "large", -1), held=1), True, 20, id="or ahead, but has left a slot"),
         pytest.param(pull_of(900 * MB, "large", -1), True, 10, id="one without a sign of life gets nothing"),
         pytest.param(
-            replace(pull_of(30 * MB, "small"), outcome=PullOutcome.FAILED), False, 10, id="nor one that has ended"
+            replace(pull_of(30 * MB, "small"), state=PullState.FAILED), False, 10, id="nor one that has ended"
         ),
         pytest.param(pull_of(100 * MB), False, 10, id="a common layer counts once"),
     ],

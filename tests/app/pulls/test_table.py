@@ -5,16 +5,19 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
+from app.content.values import Image
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.pulls.deadline import DeadlineEvent, DeadlineState
-from app.pulls.record import FallbackReason, Origin, Part, PullOutcome
+from app.pulls.record import FallbackReason, Origin, Part, PullState
+from app.pulls.settings import ABANDONED_TIMEOUT_S
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
-from tests.app.pulls.scene import IMAGE, MB, REGISTRY, PullScene, query, wide_image
+from tests.app.pulls.scene import IMAGE, MB, REGISTRY, TAG, PullScene, query, wide_image
 from tests.images import TestBlob, TestImage, build_image, build_index, build_manifest
 
 FIRST, SECOND, THIRD = IMAGE.layers
+SIBLING = replace(TAG, reference=Tag("v2"))
 
 
 @pytest.fixture
@@ -34,41 +37,40 @@ def test_a_whole_pull(scene: PullScene) -> None:
     scene.request(FIRST, 4 * MB)  # the peer's body has ended, and the rest comes from the registry
     scene.grow(SECOND, 2 * MB)
     scene.wait(1)
-    assert (pull.missing, pull.outcome) == (24 * MB, None)
+    assert (pull.missing, pull.state) == (24 * MB, PullState.RUNNING)
     for layer in IMAGE.layers:
         scene.commit(layer)
+    scene.name(image)
     scene.wait(3)
-    assert (scene.pulls.running, list(scene.pulls.finished), pull.outcome) == ([], [pull], PullOutcome.DONE)
+    assert (scene.pulls.running, list(scene.pulls.finished), pull.state) == ([], [pull], PullState.DONE)
     assert (pull.name, pull.index, pull.manifest) == (f"{REGISTRY}/app:v1", image.digest, IMAGE.digest)
     part = pull.parts[FIRST.digest]
     assert (part.from_peers, part.from_registry, part.complete_at) == (4 * MB, 6 * MB, pytest.approx(101))
     assert scene.count("rykte_registry_bytes_total") == sum(len(it.content) for it in image.blobs.values()) - 4 * MB
-    scene.name(image)
     assert scene.count("rykte_pulls_total", outcome="done", handed_back="no") == 1
 
 
 def _states(scene: PullScene, seconds: int) -> tuple[list[str], float, float]:
     """Let time pass. Return the states of all pulls, and how many are counted as done and as failed."""
-    scene.follow(seconds)
+    scene.wait(seconds)
     done, failed = (scene.count("rykte_pulls_total", outcome=each, handed_back="no") for each in ("done", "failed"))
     return [pull.state for pull in (*scene.pulls.finished, *scene.pulls.running)], done, failed
 
 
 @pytest.mark.parametrize(("is_named", "end"), [(True, (["done"], 1, 0)), (False, (["failed"], 0, 1))])
 def test_the_unpacking_decides(scene: PullScene, is_named: bool, end: object) -> None:
-    """A pull is done only with its image, which may be seen a bit late. The next attempt's lease does not count."""
-    scene.store.pulls = {"first": (scene.clock(), {IMAGE.digest})}
+    """A pull is done only with its image, which may be seen a bit late."""
     scene.begin()
     for layer in IMAGE.layers:
         scene.request(layer)
         scene.commit(layer)
-    assert _states(scene, 60) == (["unpacking"], 0, 0)
-    scene.store.pulls = {"second": (scene.clock(), {IMAGE.digest})}
-    assert _states(scene, 1) == (["unpacking"], 0, 0)
+    assert _states(scene, 60) == (["running"], 0, 0)
+    scene.store.pulls.clear()
+    assert _states(scene, 1) == (["running"], 0, 0)
     if is_named:
         scene.name()
     assert _states(scene, 5) == end
-    assert not scene.pulls.check_leases(0)
+    assert not scene.pulls.needs_poll
 
 
 @pytest.mark.parametrize(("is_stored", "end"), [(True, (["done"], 1, 0)), (False, (["failed"], 0, 1))])
@@ -83,23 +85,23 @@ def test_a_slow_pull_into_another_namespace(scene: PullScene, is_stored: bool, e
     scene.store.unshared.clear()
     if is_stored:
         scene.store.damage(THIRD.digest, THIRD.content)
-    assert _states(scene, 1) == end
+    assert _states(scene, 3) == end
 
 
 def test_a_pull_that_dies(scene: PullScene) -> None:
-    """It has failed when its lease ends, although its download stays. The next attempt continues its record."""
+    """It has failed when its lease ends, although its download stays. The next attempt has its own record."""
     scene.store.pulls = {"first": (scene.clock(), {IMAGE.digest})}
     pull = scene.begin()
     scene.request(FIRST)
     assert _states(scene, 30) == (["running"], 0, 0)
     scene.store.pulls.clear()
     assert _states(scene, 10) == (["failed"], 0, 1)
-    assert (pull.outcome, pull.seconds(scene.clock())) == (None, pytest.approx(30))
+    assert (pull.state, pull.seconds(scene.clock())) == (PullState.FAILED, pytest.approx(30))
     for layer in IMAGE.layers:
         scene.request(layer)
         scene.commit(layer)
     scene.name()
-    assert (_states(scene, 5), pull.retry_wait_s) == ((["done"], 1, 1), pytest.approx(10))
+    assert _states(scene, 5) == (["failed", "done"], 1, 1)
 
 
 def test_log_line_and_duration(scene: PullScene) -> None:
@@ -120,6 +122,7 @@ def test_log_line_and_duration(scene: PullScene) -> None:
         assert pull.seconds(scene.clock()) == pytest.approx(7)
         scene.wait(5)
         scene.name()
+        scene.wait(0.2)
     (line,) = logs
     assert line == {
         "event": "pull",
@@ -151,7 +154,7 @@ def test_a_pull_without_the_mirror(scene: PullScene, image: TestImage) -> None:
         scene.grow(blob, 0)
         scene.commit(blob)
     for reference in (Tag("v1"), image.digest):
-        scene.pulls.named(Key(REGISTRY, "app", reference), image.digest)
+        scene.name(image, Key(REGISTRY, "app", reference))
     (pull,) = scene.pulls.finished
     size = sum(len(each.content) for each in image.blobs.values()) - 10 * MB
     assert (pull.name, pull.from_registry, scene.metrics.traffic().from_registries) == (
@@ -184,7 +187,7 @@ def test_another_client_at_the_registry(scene: PullScene) -> None:
     pull = scene.begin()
     scene.requested(replace(query(Kind.BLOB, SECOND.digest), client=Client()))
     scene.wait(3)
-    assert (pull.outcome, pull.parts[SECOND.digest].from_registry, pull.missing) == (PullOutcome.DONE, 10 * MB, 0)
+    assert (pull.state, pull.parts[SECOND.digest].from_registry, pull.missing) == (PullState.DONE, 10 * MB, 0)
 
 
 @pytest.mark.parametrize("stores_layers", [False, True])
@@ -199,10 +202,11 @@ def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers:
     scene.wait(400)
     for layer in (SECOND, THIRD) if stores_layers else ():
         scene.pulls.arrived(scene.store.put_blob(layer.content))
-    assert pull.outcome is None
+    assert pull.state is PullState.RUNNING
     scene.store.put_name(f"{REGISTRY}/app:v1", image.target)
-    scene.wait(3)
-    assert (pull.outcome, scene.metrics.traffic().from_registries - before) == (PullOutcome.DONE, 20 * MB)
+    scene.name(image)
+    scene.wait(0.2)
+    assert (pull.state, scene.metrics.traffic().from_registries - before) == (PullState.DONE, 20 * MB)
     assert [part.fallback_reason for part in pull.parts.values() if part.is_layer] == [
         None,
         FallbackReason.SNAPSHOTTER,
@@ -213,20 +217,98 @@ def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers:
 
 
 def test_a_remote_snapshotter_fails(scene: PullScene) -> None:
-    """If containerd deletes the image's parts without a request for a layer, the pull has failed."""
+    """If the lease ends without an image, the pull has failed."""
     scene.store.remote_snapshotter = "soci"
     pull = scene.begin()
     scene.wait(10)
     scene.cancel()
-    scene.wait(0.2)
-    assert (pull.outcome, pull.from_registry < MB) == (PullOutcome.FAILED, True)
+    scene.wait(3)
+    assert (pull.state, pull.from_registry < MB) == (PullState.FAILED, True)
 
 
-def test_ambiguous_tags_give_no_name(scene: PullScene) -> None:
-    """If two tags of a repository were requested, the pull is named by its digest."""
-    for tag in ("v1", "v2"):
-        scene.requested(query(Kind.MANIFEST, Tag(tag), None))
-    assert scene.begin().name == f"{REGISTRY}/app@{IMAGE.digest}"
+def _listed(scene: PullScene) -> list[tuple[str, str]]:
+    return [(pull.name.removeprefix(f"{REGISTRY}/"), pull.state) for pull in scene.pulls.finished]
+
+
+def test_two_tags_of_a_repository(scene: PullScene) -> None:
+    """A pull that may be of either tag is named by its digest, until its lease or its image tells which it is."""
+    other = build_image([b"other"])
+    scene.start(TAG, "first"), scene.start(SIBLING, "second")
+    scene.store.pulls["first"][1].add(IMAGE.digest)
+    pull = scene.begin()
+    assert pull.name == f"{REGISTRY}/app@{IMAGE.digest}"
+    scene.wait(1)
+    assert pull.name == TAG.image_name
+    scene.begin(other)
+    scene.name(other, SIBLING), scene.name()
+    scene.wait(1)
+    assert sorted(_listed(scene)) == [("app:v1", "done"), ("app:v2", "done")]
+
+
+@pytest.mark.parametrize("end", ["present", "refused"])
+def test_an_earlier_tag_takes_no_name(scene: PullScene, end: str) -> None:
+    """A tag that has led to no download does not hide the name of the next pull of its repository."""
+    scene.start(SIBLING, "earlier")
+    if end == "present":
+        scene.name(build_image([b"other"]), SIBLING)
+    scene.store.pulls.clear()
+    scene.start(TAG, "own")
+    assert scene.begin().name == TAG.image_name
+
+
+@pytest.mark.parametrize("second", [SIBLING, replace(TAG, repository="other")])
+def test_two_names_of_one_image(scene: PullScene, second: Key) -> None:
+    """Each name that was pulled gets one record, and the bytes count once. A later pull downloads nothing."""
+    scene.start(TAG, "first")
+    pull = scene.begin()
+    scene.start(second, "second")
+    for name in TAG, replace(TAG, reference=IMAGE.digest), second, second:
+        scene.name(IMAGE, name)
+        scene.wait(1)
+    scene.start(later := replace(TAG, reference=Tag("later")), "third")
+    scene.name(IMAGE, later)
+    assert [(each.name, each.received) for each in scene.pulls.finished] == [
+        (TAG.image_name, pull.received),
+        (second.image_name, 0),
+    ]
+
+
+def test_an_old_name_ends_no_pull(scene: PullScene) -> None:
+    """Each listing of the store repeats all names, also that of an image whose layers are being pulled again."""
+    pull = scene.begin()
+    scene.pulls.named(TAG, Image(TAG.image_name, IMAGE.target, scene.clock() - 60))
+    scene.wait(5)
+    assert pull.state is PullState.RUNNING
+
+
+def test_a_late_event(scene: PullScene) -> None:
+    """If the lease ends before the store has reported the image, the table asks containerd, and the pull is done."""
+    scene.start(TAG, "own")
+    scene.begin()
+    scene.store.put_image(TAG.image_name, IMAGE, updated_at=scene.clock())
+    scene.store.pulls.clear()
+    assert _states(scene, 5) == (["done"], 1, 0)
+
+
+def test_a_quick_retry(scene: PullScene) -> None:
+    """An attempt that begins right after a failed one has its own record, although containerd has kept the manifest."""
+    scene.start(TAG, "first")
+    first = scene.begin()
+    scene.wait(1)
+    scene.store.pulls.clear()
+    scene.start(TAG, "second")
+    scene.request(FIRST)
+    assert (first.state, [pull.name for pull in scene.pulls.running]) == (PullState.FAILED, [TAG.image_name])
+
+
+def test_a_killed_client(scene: PullScene) -> None:
+    """Its lease stays for a day, but its pull ends after half an hour, and then the polls stop."""
+    scene.start(TAG, "left behind")
+    scene.begin()
+    scene.clock.now += ABANDONED_TIMEOUT_S - 5
+    assert _states(scene, 1) == (["running"], 0, 0)
+    assert _states(scene, 5) == (["failed"], 0, 1)
+    assert not scene.pulls.needs_poll
 
 
 def test_only_downloads_of_this_node_count(scene: PullScene) -> None:
@@ -241,14 +323,14 @@ def test_only_downloads_of_this_node_count(scene: PullScene) -> None:
 
 
 def test_a_pull_waits_for_its_slots(scene: PullScene) -> None:
-    """A pull runs as long as containerd keeps its downloads, and has failed if they vanish."""
+    """A pull runs as long as its lease, and has failed if that ends without an image."""
     pull = scene.begin()
     scene.request(FIRST)
     scene.wait(100)
-    assert pull.outcome is None
+    assert pull.state is PullState.RUNNING
     scene.cancel()
-    scene.wait(0.2)
-    assert pull.outcome is PullOutcome.FAILED
+    scene.wait(3)
+    assert pull.state is PullState.FAILED
 
 
 def test_unpacked_layers_are_not_missing(scene: PullScene) -> None:
@@ -259,8 +341,9 @@ def test_unpacked_layers_are_not_missing(scene: PullScene) -> None:
     scene.wait(1.2)
     assert pull.missing == 10 * MB
     scene.commit(THIRD)
+    scene.name()
     scene.wait(3)
-    assert pull.outcome is PullOutcome.DONE
+    assert pull.state is PullState.DONE
 
 
 def test_first_layer_may_come_last(scene: PullScene) -> None:
@@ -303,8 +386,8 @@ def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: 
     scene.cancel()
     scene.wait(pause_s)
     second = scene.begin(image)
-    assert (first.outcome, scene.pulls.running, second.deadline.state is DeadlineState.WAIVED) == (
-        PullOutcome.FAILED,
+    assert (first.state, scene.pulls.running, second.deadline.state is DeadlineState.WAIVED) == (
+        PullState.FAILED,
         [second],
         "refused" in end,
     )
@@ -353,22 +436,10 @@ def test_memory_is_bounded(scene: PullScene) -> None:
     assert len(scene.begin(build_image([b"%d" % number for number in range(1100)])).parts) < 1010
 
 
-def test_a_pull_that_unpacks(scene: PullScene) -> None:
-    """A tag counts as being pulled until containerd has stored its image."""
-    scene.requested(request := query(Kind.MANIFEST, Tag("v1"), None))
-    scene.begin()
-    for layer in IMAGE.layers:
-        scene.request(layer)
-        scene.commit(layer)
-    scene.wait(20)
-    assert (scene.pulls.running, scene.pulls.is_pulling(request.key)) == ([], True)
-    scene.store.put_image(request.key.image_name, IMAGE)
-    assert not scene.pulls.is_pulling(request.key)
-
-
 def test_the_largest_pulls_make_room(scene: PullScene) -> None:
     """Images with many layers push out each other, and neither a running pull nor a finished one of a usual image."""
-    finished = scene.begin(build_image([b"small"]))
+    finished = scene.begin(small := build_image([b"small"]))
+    scene.name(small)
     scene.wait(3)
     running = scene.begin()
     scene.request(FIRST)
@@ -389,6 +460,7 @@ def test_a_flood_of_pulls(scene: PullScene, registry: str, repository: str, rece
     finished = scene.begin(image := build_image([b"small"]))
     scene.request(image.layers[0])
     scene.commit(image.layers[0])
+    scene.name(image)
     scene.wait(3)
     running = scene.begin()
     scene.request(FIRST, MB)
@@ -411,16 +483,11 @@ def test_large_manifests_wait_for_their_turn(scene: PullScene) -> None:
     assert scene.pulls.find(images[-1].layers[0].digest, REGISTRY).manifest == images[-1].digest
 
 
-@pytest.mark.parametrize("has_failed", [False, True])
-def test_an_attempt_without_a_digest(has_failed: bool) -> None:
-    """It counts only once it is known to have failed. Otherwise its pull gets the tag and the time of the wait."""
-    scene, tag = PullScene(), query(Kind.MANIFEST, Tag("v1")).key
-    settle = scene.pulls.unresolved(tag, scene.clock.now - 7, "a problem")
-    pull = scene.begin()
-    assert total(scene.metrics.pulls) == 0
-    settle(has_failed)
-    assert total(scene.metrics.pulls) == len(scene.pulls.finished) == has_failed
-    assert has_failed or (pull.name, pull.resolve_s) == (tag.image_name, 7)
+def test_attempts_without_a_digest(scene: PullScene) -> None:
+    """Each one is counted, and the latest one is listed."""
+    for _ in range(2):
+        scene.pulls.unresolved(TAG, scene.clock.now - 7, "a problem")
+    assert (total(scene.metrics.pulls), _listed(scene)) == (2, [("app:v1", "failed")])
 
 
 def test_a_manifest_that_the_registry_does_not_send() -> None:
@@ -428,6 +495,7 @@ def test_a_manifest_that_the_registry_does_not_send() -> None:
     scene = PullScene()
     for pause_s in 10, 40:
         scene.request(IMAGE.top, kind=Kind.MANIFEST)
+        scene.store.pulls.clear()
         scene.wait(pause_s)
     assert total(scene.metrics.pulls) == 2
     (pull,) = scene.pulls.finished
@@ -445,24 +513,21 @@ def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
     assert [(pull.name, pull.resolve_s) for pull in scene.pulls.running] == [(key.image_name, 0)]
 
 
-@pytest.mark.parametrize("manifest", ["unwanted", "present", "queued", "in another namespace", "late"])
+@pytest.mark.parametrize("manifest", ["unwanted", "present", "late"])
 def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
-    """It has failed, unless containerd has one of the manifests already, or has begun its download."""
-    index = build_index({"linux/arm64": IMAGE}).top
-    scene.request(index, kind=Kind.MANIFEST)
-    scene.commit(index)
-    if manifest == "present":
-        scene.store.put_blob(IMAGE.manifest.content)
-    elif manifest == "queued":
-        scene.grow(IMAGE.manifest, 0)
-    elif manifest == "in another namespace":
-        scene.store.damage(IMAGE.manifest.digest, IMAGE.manifest.content)  # a file that the store does not list
-    elif manifest == "late":
-        scene.wait(8)
+    """If containerd takes no manifest of an index and stores no image, the platform is the likely cause."""
+    image = build_index({"linux/arm64": IMAGE})
+    scene.request(image.top, kind=Kind.MANIFEST)
+    scene.commit(image.top)
+    if manifest == "late":
+        scene.wait(60)
         scene.begin()
-    scene.wait(11)
+    if manifest != "unwanted":
+        scene.name(image)
+    scene.store.pulls.clear()
+    scene.wait(3)
     (pull,) = scene.pulls.finished
-    assert (pull.outcome is PullOutcome.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
+    assert (pull.state is PullState.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
 
 
 def test_a_false_size_is_not_counted(scene: PullScene) -> None:
@@ -473,6 +538,7 @@ def test_a_false_size_is_not_counted(scene: PullScene) -> None:
     pull = scene.begin(replace(IMAGE, top=top, manifests=(top,)))
     scene.requested(query(Kind.BLOB, layer.digest))
     scene.store.put_blob(layer.content)  # the table sees the file before the store reports it
+    scene.name(replace(IMAGE, top=top, manifests=(top,)))
     scene.wait(3)
-    assert pull.outcome is PullOutcome.DONE
+    assert pull.state is PullState.DONE
     assert scene.pulls.received == scene.count("rykte_registry_bytes_total") < MB

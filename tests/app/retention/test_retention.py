@@ -10,9 +10,9 @@ import pytest
 from gevent.event import Event
 
 from app.content.containerd.api import Links
-from app.content.values import Disk, NotFound, StoreUnavailable
+from app.content.values import Disk, Image, NotFound, StoreUnavailable
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key
+from app.oci.key import Digest, Key, parse_image_name
 from app.pulls.table import Pulls
 from app.retention.retention import MAX_LAYERS, MAX_LINKS, LayerRetention
 from app.source import Client, Kind, Query
@@ -100,7 +100,7 @@ class Scene:
         self.restart(Admission())
 
     def restart(self, admission: Admission, *, is_on: bool = True) -> None:
-        self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1))
+        self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1), self.clock)
         self.retention = LayerRetention(
             *(self.api, self.store, self.pulls, admission, self.clock),
             is_on=is_on,
@@ -138,6 +138,7 @@ class Scene:
         self.store.put_image(name, image, updated_at=self.clock.now)
         for digest in image.blobs:
             self.pulls.arrived(digest)
+        self.pulls.named(parse_image_name(name), Image(name, image.target, self.clock.now))
         self.clock.now += 10
         self.pulls.look()
         self.retention.catch_up()
@@ -429,7 +430,7 @@ def test_layers_that_a_pull_holds(scene: Scene, is_named: bool) -> None:
     for layer in layers:
         scene.pulls.arrived(scene.store.put_blob(layer))
     if is_named:
-        scene.pulls.named(Key(*SOURCE, image.digest), image.digest)
+        scene.pulls.named(Key(*SOURCE, image.digest), Image("", image.target, scene.clock.now))
     scene.store.leave_free(20)
     for _ in layers:
         scene.retention.catch_up()

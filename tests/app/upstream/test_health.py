@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key, parse_image_name
+from app.pulls.start import Lease, PullStart
 from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, REFERRAL_TTL_S, RegistryHealth
 from app.upstream.result import CheckResult
 
@@ -14,10 +15,19 @@ MANIFEST = Key("a.test", "app", DIGEST)
 FAILS, SILENT = CheckResult.FAILS, CheckResult.SILENT
 
 
+def waiting(name: Key) -> PullStart:
+    """Return the start of a pull whose lease is alive, and lists nothing."""
+    return PullStart(name, 0.0, leases=[Lease("own", 0.0)])
+
+
+def lacks_digest(health: RegistryHealth, name: Key, now: float) -> bool:
+    return health.referrals[name].lacks_digest(now)
+
+
 def failing(*times: float, key: Key = TAG) -> RegistryHealth:
     """Return a registry whose pull at 0 got no digest, and whose checks failed at these times."""
     health = RegistryHealth()
-    health.referred(key, 0.0)
+    health.referred(waiting(key), 0.0)
     health.referrals[key].result = FAILS if times else None
     for at in times:
         health.checked(key, FAILS, at, at)
@@ -86,7 +96,7 @@ def test_a_broken_repository() -> None:
 def test_a_pull_ends_the_outage() -> None:
     """A digest for a real pull ends the outage, and a check that began before it can't bring it back."""
     health = failing(*range(5, 16, 2), key=OTHER)
-    health.referred(TAG, 16)
+    health.referred(waiting(TAG), 16)
     health.came_back(MANIFEST, DIGEST, 17)
     health.checked(OTHER, SILENT, 16, 31)
     assert not health.is_down(TAG, 31)
@@ -108,10 +118,10 @@ def test_a_pull_that_comes_back() -> None:
     """A request for a manifest answers the tags of its repository, however late."""
     health = RegistryHealth()
     for tag in TAG, SIBLING, OTHER:
-        health.referred(tag, 0.0)
-    assert not health.failed_pull(TAG, ANSWER_TIMEOUT_S - 0.1)
+        health.referred(waiting(tag), 0.0)
+    assert not lacks_digest(health, TAG, ANSWER_TIMEOUT_S - 0.1)
     health.came_back(MANIFEST, DIGEST, 20.0)
-    assert [bool(health.failed_pull(tag, 20.0)) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
+    assert [lacks_digest(health, tag, 20.0) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
 
 
 @pytest.mark.parametrize("other", ["by digest", "resolved by the cluster", "a later tag"])
@@ -119,11 +129,27 @@ def test_another_pull_of_the_repository(other: str) -> None:
     """The requests of another pull don't make a failed attempt look successful."""
     health = failing()
     if other == "a later tag":
-        health.referred(SIBLING, 6.0)
+        health.referred(waiting(SIBLING), 6.0)
     else:
         health.bypassed(MANIFEST if other == "by digest" else SIBLING, 1.0)
     health.came_back(MANIFEST, DIGEST, 7.0)
-    assert health.failed_pull(TAG, 10.0)
+    assert lacks_digest(health, TAG, 10.0)
+
+
+def test_a_pull_that_has_ended_gets_no_answer() -> None:
+    """Once its lease is gone, a request for a manifest is that of another tag, however soon it comes."""
+    health = RegistryHealth()
+    health.referred(PullStart(TAG, 0.0, leases=[Lease("own", 0.0, ended_at=0.1)]), 0.0)
+    health.referred(waiting(SIBLING), 1.0)
+    health.came_back(MANIFEST, DIGEST, 1.1)
+    assert [bool(health.failed_pull(tag, 10.0)) for tag in (TAG, SIBLING)] == [True, False]
+
+
+def test_a_pull_that_waits_for_a_slot_shows_no_outage() -> None:
+    """Checks can fail while pulls with a credential work. Such a pull is silent, but its lease lists a manifest."""
+    health = failing(*range(5, 16, 2))
+    health.referrals[TAG].starts[0].leases[0].may_have_digest = True
+    assert not health.is_suspect(TAG, 16)
 
 
 def test_a_slow_pull_has_not_failed() -> None:

@@ -6,6 +6,8 @@ import gevent
 import pytest
 
 from app.oci.key import Digest, Key, parse_image_name
+from app.pulls.settings import LEASE_INTERVAL_S
+from app.pulls.start import Lease, PullStart
 from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, REFERRAL_TTL_S
 from app.upstream.registries import MAX_TOTAL_ENTRIES
 from app.upstream.result import CheckResult
@@ -33,9 +35,9 @@ def pull(upstream: FakeUpstream, *, gets_digest: bool) -> None:
 
 
 def test_a_healthy_registry_is_not_checked(upstream: FakeUpstream) -> None:
-    """Neither a pull that gets its digest, nor one that waits for the downloads of another, causes a check."""
+    """Neither a pull that gets its digest, nor one whose lease shows that it waits for a slot, causes a check."""
     pull(upstream, gets_digest=True)
-    upstream.pulling.add(TAG)
+    upstream.starts[TAG] = PullStart(TAG, 0.0, leases=[Lease("own", 0.0, may_have_digest=True)])
     pull(upstream, gets_digest=False)
     assert not upstream.registries.confirm_outage(TAG)
     assert upstream.checked == []
@@ -49,17 +51,16 @@ def test_a_healthy_registry_is_not_checked(upstream: FakeUpstream) -> None:
         (CheckResult.LIMITS, "limits the rate"),
         (CheckResult.LACKS, "lacks the image"),
         (CheckResult.FAILS, "responds with a server error"),
-        (CheckResult.WORKS, None),
-        (CheckResult.UNKNOWN, None),
+        (CheckResult.WORKS, "see the pod's events"),
+        (CheckResult.UNKNOWN, "see the pod's events"),
     ],
 )
-def test_why_a_pull_got_no_digest(upstream: FakeUpstream, result: CheckResult, words: str | None) -> None:
-    """One check finds out why. It is recorded only if the check shows a reason."""
+def test_why_a_pull_got_no_digest(upstream: FakeUpstream, result: CheckResult, words: str) -> None:
+    """One check finds out why, and the attempt is listed with what it has shown."""
     upstream.result = result
     pull(upstream, gets_digest=False)
-    problem = words and f"left to the registry, which {words}"
     assert upstream.checked == [TAG]
-    assert upstream.problems == ([(TAG, problem)] if problem else [])
+    assert [(name, words in problem) for name, problem in upstream.problems] == [(TAG, True)]
 
 
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
@@ -178,15 +179,28 @@ def test_invented_registries_are_not_checked_for_ever(upstream: FakeUpstream) ->
     assert len(upstream.checked) <= 16
 
 
-def test_a_slow_response_behind_a_login(upstream: FakeUpstream) -> None:
-    """An attempt that looked failed is withdrawn if it gets its digest after all."""
+@pytest.mark.parametrize("gets_digest", [False, True])
+def test_a_slow_response_behind_a_login(upstream: FakeUpstream, gets_digest: bool) -> None:
+    """An attempt has not failed while its lease is alive, and is never listed if it gets its digest after all."""
     upstream.result = CheckResult.DENIES
+    upstream.starts[TAG] = PullStart(TAG, 0.0, leases=[lease := Lease("own", 0.0)])
     pull(upstream, gets_digest=False)
-    assert upstream.problems
-    upstream.registries.came_back(MANIFEST, DIGEST)
-    gevent.sleep(CHECK_INTERVAL_S)
+    assert (upstream.checked, upstream.problems, upstream.registries.has_failed_pull(TAG)) == ([TAG], [], False)
+    if gets_digest:
+        upstream.registries.came_back(MANIFEST, DIGEST)
+    lease.ended_at = upstream.clock()
+    gevent.sleep(LEASE_INTERVAL_S)
     gevent.idle()
-    assert not upstream.problems
+    assert bool(upstream.problems) == upstream.registries.has_failed_pull(TAG) == (not gets_digest)
+
+
+@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.WORKS, CheckResult.FAILS])
+def test_a_client_without_a_lease(upstream: FakeUpstream, result: CheckResult) -> None:
+    """Its silence proves nothing, so it has failed only if a check shows that the registry gives nothing."""
+    upstream.result = result
+    upstream.starts[TAG] = PullStart(TAG, 0.0, leases=[])
+    pull(upstream, gets_digest=False)
+    assert bool(upstream.problems) == upstream.registries.has_failed_pull(TAG) == (result is CheckResult.FAILS)
 
 
 def test_registries_that_work_push_no_failed_pull_out(upstream: FakeUpstream) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import count
 
 import gevent
 import pytest
@@ -9,7 +10,10 @@ from structlog.testing import capture_logs
 
 from app.content.values import Image
 from app.oci.key import Key, parse_image_name
+from app.pulls.leases import Leases
+from app.pulls.start import PullStart
 from app.source import Client, Kind, Query
+from app.upstream.health import CHECK_INTERVAL_S
 from app.upstream.result import CheckResult
 from app.upstream.rule import TagRoute
 from tests.fake_store import FakeStore
@@ -30,9 +34,15 @@ class Bench:
         self.store.put_image(NAME, OLD)
         self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
         self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, is_open=is_open)
+        self.leases = Leases(self.store, self.clock, self.clock, lambda _key, _image: None)
+        self._numbers = count()
+        self.rule.pull_age_s = self.leases.age_s
 
-    def attempt(self, tag: Key = TAG) -> TagRoute:
-        """Request the tag, as containerd does."""
+    def attempt(self, tag: Key = TAG, lease: str | None = None) -> TagRoute:
+        """Request the tag, as containerd does. Without the id of a lease that stays, the attempt ends in `wait`."""
+        self.store.pulls[lease or f"brief {next(self._numbers)}"] = self.clock.now, set()
+        self.upstream.starts[tag] = PullStart(tag, self.clock.now)
+        self.leases.find_leases(self.upstream.starts[tag])
         self.rule.requested(Query(Kind.MANIFEST, tag, begins_pull=True))
         choice = self.rule.choose(tag)
         if choice is TagRoute.REGISTRY:
@@ -42,15 +52,16 @@ class Bench:
         return choice
 
     def wait(self, seconds: float = 10.0) -> None:
+        self.store.pulls = {name: each for name, each in self.store.pulls.items() if "brief" not in name}
         self.clock.now += seconds
-        self.rule.slow_pulls.poll()
+        self.leases.poll()
         gevent.idle()
 
     def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
         """Make an attempt whose lease stays, and wait for 10 s."""
         self.clock.now += 1
-        self.store.pulls[str(self.clock.now)] = self.clock.now, {each.digest for each in leased}
-        self.attempt(tag)
+        self.attempt(tag, lease := str(self.clock.now))
+        self.store.pulls[lease][1].update(each.digest for each in leased)
         for each in leased:
             self.download(each)
         self.wait()
@@ -148,6 +159,8 @@ def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
     bench = make(is_open=is_open)
     bench.attempt(TAG), bench.attempt(UNHELD)
     bench.wait()
+    gevent.sleep(CHECK_INTERVAL_S)  # the second attempt has let the watcher begin its pause
+    gevent.idle()
     assert bench.upstream.checked == checked
 
 
@@ -211,11 +224,9 @@ def test_other_tags_of_the_repository(make: Make) -> None:
 def test_a_pull_that_waits_for_another_tag(make: Make) -> None:
     """If the image is on its way under another tag, the pull requests nothing and is slow. It still confirms."""
     bench = make()
-    bench.attempt(UNHELD)
-    bench.download(NEW)
-    bench.wait()
-    bench.attempt()
-    bench.wait(60)
+    bench.begin_slow_pull(UNHELD, NEW)
+    bench.begin_slow_pull(TAG, NEW)
+    bench.wait(50)
     assert bench.record(NEW) == 60
 
 

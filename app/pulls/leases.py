@@ -1,0 +1,168 @@
+"""The table of containerd's leases. No other part of the mirror reads them.
+
+The table lists the leases while it holds the first request of a pull. That pull's lease is then alive for certain, so
+not even a pull of a few milliseconds is missed. After that, polls show what each lease lists, and when it ends.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import cache
+
+from gevent.pool import Pool
+
+from app.content.store import ContentStore
+from app.content.values import Image, NotFound, StoreError
+from app.oci.key import Digest, Key
+from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
+from app.pulls.start import Lease, PullStart
+
+#: Maximum number of starts that one lease remembers. A kubelet makes 185 within `RESOLVE_TIMEOUT_S`.
+_MAX_STARTS = 256
+#: Maximum number of starts that wait for containerd's list. Further ones stay unclear.
+_MAX_LISTINGS = 256
+
+
+class Leases:
+    """Call `poll` regularly while `needs_poll` is true. Use it from one hub only.
+
+    `on_image` gets each image that the table finds before the store has reported it.
+    """
+
+    def __init__(
+        self,
+        store: ContentStore,
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+        on_image: Callable[[Key, Image], None],
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._on_image = on_image
+        self._alive: dict[str, Lease] = {}
+        self._ended: list[Lease] = []  # kept for a while, since the store can report their images late
+        self._listings = Pool(_MAX_LISTINGS)
+
+    def stop(self) -> None:
+        """End the background work. May be called twice."""
+        self._listings.kill()
+
+    @property
+    def needs_poll(self) -> bool:
+        """Whether the end of a lease is awaited. One that a killed client has left behind stays for a day."""
+        since = self._clock() - ABANDONED_TIMEOUT_S
+        return bool(self._listings) or any(it.starts and it.starts[-1].at > since for it in self._alive.values())
+
+    def holds(self, digests: Collection[Digest]) -> bool:
+        """Return whether a living lease lists one of these digests."""
+        return any(not each.digests.isdisjoint(digests) for each in self._alive.values())
+
+    def to_clock(self, unix_time: float) -> float:
+        """Convert one of containerd's times."""
+        return unix_time - self._wall_clock() + self._clock()
+
+    def age_s(self, tag: Key, image: Image) -> float:
+        """Return how long ago the earliest pull began that can have stored this record, or 0 if none is known.
+
+        A tenant can delay a pull until the tag has moved, and end it during another attempt. If the image were dated by
+        that attempt, it would look like the latest one, and would win in an outage.
+        """
+        stored_at, digest, now = self.to_clock(image.updated_at), image.target.digest, self._clock()
+        leases = (each for each in (*self._alive.values(), *self._ended) if digest in (each.digests or each.awaited))
+        starts = (start for each in leases if stored_at <= each.ended_at for start in each.starts)
+        return now - min((start.at for start in starts if start.key == tag and start.at <= stored_at), default=now)
+
+    def stored(self, key: Key, image: Image) -> None:
+        """Record that containerd has named an image."""
+        stored_at = self.to_clock(image.updated_at)
+        for lease in (*self._alive.values(), *self._ended):
+            if lease.created_at <= stored_at <= lease.ended_at:
+                lease.has_image |= image.target.digest in lease.digests
+                for start in lease.starts:
+                    start.has_digest |= start.key == key and start.at <= stored_at
+
+    # -- calls of containerd --
+
+    def find_leases(self, start: PullStart) -> None:
+        """Set `PullStart.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`."""
+        if not self._listings.full():
+            self._listings.spawn(self._find_leases, start).join(LEASE_LISTING_TIMEOUT_S)
+
+    def poll(self, wanted: Collection[Digest] = ()) -> None:
+        """Update the table. Raises `StoreError`, and then no lease counts as ended.
+
+        A lease is read only until it lists something, unless the caller looks for those with the `wanted` digests.
+        """
+        self._list()
+        for lease in list(self._alive.values()):
+            if wanted or not lease.digests:
+                self._read(lease, wanted)
+        self._find_awaited()
+
+    def _find_leases(self, start: PullStart) -> None:
+        resolved = {lease for lease in self._alive.values() if lease.digests}  # so they are past their start
+        try:
+            self._list()
+        except StoreError:
+            return  # the start stays unclear, and the store reports that containerd does not respond
+        recent = [lease for lease in self._alive.values() if abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S]
+        possible = [lease for lease in recent if lease not in resolved and len(lease.starts) < _MAX_STARTS]
+        unclaimed = [lease for lease in possible if not lease.is_claimed]
+        # Without claims, a failed pull on a busy node would look alive for as long as its neighbours run. After the
+        # timeout, the client has its response, and its own lease may be gone already.
+        if len(unclaimed) == 1 and self._clock() - start.at < LEASE_LISTING_TIMEOUT_S:
+            unclaimed[0].is_claimed = True
+        # If all are claimed, a client without a lease may have taken this one's.
+        start.leases = unclaimed or possible
+        for lease in start.leases:
+            lease.starts.append(start)
+
+    def _list(self) -> None:
+        known = list(self._alive.values())  # a lease that another listing adds meanwhile may be missing in this one
+        listed = self._store.leases()
+        for name, created_at in listed.items():
+            self._alive.setdefault(name, Lease(name, self.to_clock(created_at)))
+        for lease in known:
+            if lease.id not in listed:
+                self._end(lease)
+        self._ended = [each for each in self._ended if self._clock() - each.ended_at < RESOLVE_TIMEOUT_S]
+
+    def _read(self, lease: Lease, wanted: Collection[Digest]) -> None:
+        try:
+            digests = self._store.leased(lease.id)
+        except NotFound:
+            self._end(lease)
+        except StoreError:
+            lease.may_have_digest = True  # a tenant's lease that is too large to read must not hide the others
+        else:
+            lease.digests |= digests.intersection(wanted) if lease.digests else digests
+            lease.may_have_digest |= bool(digests)
+
+    def _find_awaited(self) -> None:
+        locked = cache(self._store.locked_manifests)
+        for lease in list(self._alive.values()):
+            # Later downloads don't count. Otherwise any pull that hangs would make a new image look old.
+            if lease.starts and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
+                with suppress(StoreError):
+                    lease.awaited |= locked()
+                    holders = (each for each in self._alive.values() if not each.digests.isdisjoint(locked()))
+                    lease.may_have_digest |= any(_repositories(each) & _repositories(lease) for each in holders)
+
+    def _end(self, lease: Lease) -> None:
+        """Record that a lease is gone. Raises `StoreError`.
+
+        containerd stores the image before it ends the lease, but on a busy node the event can be seconds late. Without
+        this lookup, a pull that has succeeded would count as failed.
+        """
+        for key in dict.fromkeys(start.key for start in lease.starts):
+            with suppress(NotFound):
+                self._on_image(key, self._store.look_up(key))
+        if self._alive.get(lease.id) is lease:
+            del self._alive[lease.id]
+            lease.ended_at = self._clock()
+            if lease.starts:
+                self._ended.append(lease)
+
+
+def _repositories(lease: Lease) -> set[tuple[str, str]]:
+    return {(start.key.registry, start.key.repository) for start in lease.starts}
