@@ -63,6 +63,8 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
         return f"The name was {pull.problem}."
     if pull.took_s is None or not pull.parts:
         return None
+    if pull.state == "done" and all(part.requested_s is None for part in pull.parts):
+        return "This node was pulling the same image under another name. The bytes count for that pull."
     why = failure(pull) or (
         f"containerd stopped at {size(pull.received)} of {size(pull.size)}, as after a broken transfer, a timeout"
         " or a restart, or with a full disk"

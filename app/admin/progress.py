@@ -33,7 +33,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     if until is None and pull.is_whole:
         until = {PullState.RUNNING: now, PullState.FAILED: pull.seen_at}.get(pull.state)
     unpacking_s = None if until is None else round(max(0.0, until - pull.began_at - seconds), 3)
-    is_seen = pull.manifest is not None and (_is_timed(pull) or not pull.parts)  # it may only have waited for another
+    is_seen = pull.manifest is not None and (_is_timed(pull) or not pull.received)
     is_unpacking = pull.is_whole and not pull.state.is_over
     return documents.PullInfo(
         id=pull.id,

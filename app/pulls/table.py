@@ -214,6 +214,8 @@ class Pulls:
         pull = Pull(replace(start.key, reference=first.key.reference), start.key.image_name, first.manifest, start.at)
         pull.id = self._new_id()
         pull.resolution = start.resolution
+        pull.config = first.config
+        pull.parts = {key: Part(it.size, is_layer=it.is_layer, is_complete=True) for key, it in first.parts.items()}
         pull.active_at = pull.ready_at = now
         self._end(pull, PullState.DONE)
 
