@@ -193,7 +193,8 @@ class Pulls:
         self.leases.stored(key, image)
         stored_at, top = self.leases.to_clock(image.updated_at), image.target.digest
         start = self._starts.pop(key) if key in self._starts and self._starts[key].at <= stored_at else None
-        pulls = [pull for pull in (*self.finished, *self.running) if self._has_top(pull, key.registry, top)]
+        known = (*self.finished, *self.running) if start else self.running  # each listing repeats all names
+        pulls = [pull for pull in known if self._has_top(pull, key.registry, top)]
         unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
         for pull in unnamed:
             self._take_name(pull, start or PullStart(key, pull.began_at))
@@ -298,10 +299,10 @@ class Pulls:
 
     def _has_unleased_download(self, pull: Pull, ingests: Collection[Digest]) -> bool:
         """Return whether a build, or a pull into another namespace, has a download. Nothing else shows that it runs."""
+        if pull.is_in_namespace and not pull.is_builder:
+            return False
         digests = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
-        if pull.is_builder and any(digest in ingests for digest in digests):
-            return True
-        return not pull.is_in_namespace and any(map(self._store.is_unshared, digests))
+        return any(self._store.is_unshared(digest) or (pull.is_builder and digest in ingests) for digest in digests)
 
     def _ends_without_lease(self, pull: Pull) -> bool:
         """Return whether a pull is over, whatever the leases say."""
