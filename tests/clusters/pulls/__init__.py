@@ -9,6 +9,7 @@ the node's parts. It replaces only what is outside:
 - `membership.py`: the gossip engine, since the real one needs a thread
 
 `scenario.py` describes a run, and `world.py` carries it out. Code takes no time here, and disks are never slow.
+`truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really happened.
 `fleet.py` and `fleet_world.py` do the same for rollouts on up to a thousand hosts.
 """
 
@@ -21,6 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.clusters.pulls.scenario import Outcome, Scenario
+from tests.clusters.pulls.truth import wrong_digests, wrong_listings
 
 Run = Callable[[Scenario], Outcome]
 
@@ -43,10 +45,11 @@ class Simulator:
         return pickle.load(self._process.stdout)
 
     def problems(self, outcome: Outcome) -> list[str]:
-        """Run the outcome's scenario without mirrors too, and return `Outcome.problems`."""
+        """Run the outcome's scenario without mirrors too, and return `Outcome.problems` and those of `truth.py`."""
         if outcome.errors:
             return outcome.errors
-        return outcome.problems(self.run(replace(outcome.scenario, has_mirrors=False)))
+        without = self.run(replace(outcome.scenario, has_mirrors=False))
+        return [*outcome.problems(without), *wrong_digests(outcome), *wrong_listings(outcome)]
 
     def close(self) -> None:
         self._process.communicate()

@@ -11,6 +11,9 @@ What it does was measured with the real releases:
   order, and many in one of the `ORDERS`.
 - With chunks, all further chunks come from the host that has responded with 206, and an error fails the pull. The model
   requests them one after another.
+- Each pull has a lease from before its first request until it has named its image. The lease lists a blob as soon as
+  the pull has opened its download, or found it stored. So it lists a manifest that waits for one of the shared slots,
+  but not one that another pull has locked.
 - With SOCI 0.16 in its parallel mode, it requests only manifests and config. No layer appears in the content store.
 """
 
@@ -19,9 +22,9 @@ import re
 import shutil
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from itertools import count, product
 from pathlib import Path
 from random import Random
@@ -32,7 +35,7 @@ from urllib.parse import urlsplit
 
 import gevent
 import grpc
-from gevent.event import Event
+from gevent.event import AsyncResult, Event
 from gevent.pool import Group
 from gevent.queue import Queue
 from gevent.socket import socket, wait_read
@@ -44,7 +47,7 @@ from tests.clusters.pulls import registry
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import Machine
 from tests.clusters.pulls.registry import Blob, read_head
-from tests.clusters.pulls.scenario import ORDERS, PLATFORMS, Host, PullResult
+from tests.clusters.pulls.scenario import ORDERS, PLATFORMS, Attempt, Host, PullResult
 
 MIRROR = "127.0.0.1", 7950
 NAMESPACE = "k8s.io"
@@ -59,6 +62,8 @@ _HEAD_S = 30.0
 _CONNECT_S = 30.0
 #: The time between a blob's file and its record in the database.
 _RECORD_S = 0.005
+#: A pull that finds a download locked tries again after a random pause. Its limit doubles from the first to the second.
+_MIN_LOCK_PAUSE_S, _MAX_LOCK_PAUSE_S = 0.016, 2.048
 
 
 class PullFailed(Exception):
@@ -112,7 +117,7 @@ class Writer:
         self.blob, self.path = blob, directory / "data"
         if not directory.exists():
             directory.mkdir()
-            _write(directory / "ref", f"{NAMESPACE}/1/layer-{blob.digest}")
+            _write(directory / "ref", f"{NAMESPACE}/1/{blob.ref}")
             _write(directory / "total", str(blob.size))
         self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT)
         self.received = self._written = os.fstat(self._file).st_size
@@ -141,6 +146,27 @@ class Response:
     connection: socket
     status: int
     length: int
+    digest: str
+
+
+@dataclass
+class Lease:
+    created_at: dict[str, int]
+    #: The digests of stored blobs, and the refs of downloads.
+    resources: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Job:
+    """One running attempt of a pull."""
+
+    result: PullResult
+    attempt: Attempt
+    lease: Lease
+
+    @property
+    def repository(self) -> str:
+        return self.attempt.repository.partition("/")[2]
 
 
 class Containerd:
@@ -155,12 +181,13 @@ class Containerd:
         self._idle: defaultdict[tuple[str, int], list[socket]] = defaultdict(list)
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
-        #: The lease of each running pull, and the manifests that it holds.
-        self.leases: dict[str, tuple[dict[str, int], list[str]]] = {}
+        #: The lease of each running pull and check.
+        self.leases: dict[str, Lease] = {}
+        #: The refs of the unfinished downloads. A cancelled pull leaves its own behind, until the garbage is collected.
+        self.ingests: dict[str, None] = {}
         self._lease_ids = count()
         self.checks = 0
         self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
-        self.resolved_checks: set[str] = set()  # the digests of those that wait for a slot
         self.subscribers: list[Callable[[str], None]] = []
         for name in "ingest", "blobs/sha256":
             (root / name).mkdir(parents=True)
@@ -171,45 +198,82 @@ class Containerd:
         """Create the socket's file, whose time tells the mirror when containerd has started."""
         _write(self.socket_path, "")
 
-    def pull(self, result: PullResult, top: Blob) -> None:
-        """Pull an image, and count its bytes in `result`. Raises `PullFailed`. Kill the greenlet to cancel the pull."""
-        lease = str(next(self._lease_ids))
-        self.leases[lease] = _now(), (leased := [])
-        try:
-            self._pull(result, top, leased)
-        finally:
-            self.leases.pop(lease, None)
+    def pull(
+        self, result: PullResult, attempt: Attempt, images: Mapping[str, Blob], now_s: Callable[[], float]
+    ) -> None:
+        """Pull the name of `attempt`, and record there what happens. Count the bytes in `result`.
 
-    def _pull(self, result: PullResult, top: Blob, leased: list[str]) -> None:
-        reference = registry.TAG if result.pull.by_tag else top.digest
+        `images` are all that exist. Raises `PullFailed`. Kill the greenlet to cancel the pull.
+        """
+        with self._lease() as lease:
+            job = Job(result, attempt, lease)
+            digest = self._resolve(job)
+            attempt.image = next(name for name, top in images.items() if top.digest == digest)
+            attempt.resolved_s = now_s()
+            self._pull(job, top := images[attempt.image])
+            self._name(attempt.name, top)
+        # The CRI plugin adds this name after the pull.
+        if (by_digest := f"{attempt.repository}@{top.digest}") not in self.images:
+            self._name(by_digest, top)
+
+    @contextmanager
+    def _lease(self) -> Iterator[Lease]:
+        name = str(next(self._lease_ids))
+        self.leases[name] = Lease(_now())
+        try:
+            yield self.leases[name]
+        finally:
+            del self.leases[name]
+
+    def _resolve(self, job: Job) -> str:
+        """Return the digest that the first host gives for the name."""
+        reference = job.attempt.name[len(job.attempt.repository) + 1 :]
         for address in MIRROR, registry.ADDRESS:
-            if response := self._request(address, "HEAD", f"{result.pull.image}/manifests/{reference}"):
+            if response := self._request(address, "HEAD", f"{job.repository}/manifests/{reference}"):
                 self._idle[address].append(response.connection)
-                result.is_resolved_by_mirror = address == MIRROR
-                break
-        else:
-            raise PullFailed("no host resolves the image")
+                job.result.is_resolved_by_mirror = address == MIRROR
+                return response.digest
+        raise PullFailed("no host resolves the image")
+
+    def _pull(self, job: Job, top: Blob) -> None:
         manifest = top.children[PLATFORMS.index(self.host.platform)] if top.media_type == registry.INDEX else top
         config, *layers = manifest.children
+        job.attempt.manifests = top.digest, manifest.digest
+        job.attempt.is_needed = any(not self._file_of(each).exists() for each in (top, *manifest.walk()))
         for blob in top, manifest, config:
-            leased.append(blob.digest)
-            self._fetch(result, blob, nullcontext())
+            self._wait_for_lock(blob)
+            self._fetch(job, blob, nullcontext())
         if self._is_new:
             self._mix(layers)
         if self.host.snapshotter == "soci":
-            self._bypass(result, layers)
+            self._bypass(job, layers)
         else:
-            self._fetch_all(result, layers, nullcontext() if self._is_new else Slots(_SLOTS))
+            self._fetch_all(job, layers, nullcontext() if self._is_new else Slots(_SLOTS))
         if self.host.unpacks_s:
             gevent.sleep(self.host.unpacks_s)
-        name = f"{registry.NAME}/{result.pull.image}{':' if result.pull.by_tag else '@'}{reference}"
+
+    def _wait_for_lock(self, blob: Blob) -> None:
+        """Poll until no other pull downloads this blob. So a pull may still wait when the other one has long ended."""
+        max_pause_s = _MIN_LOCK_PAUSE_S
+        while not self._locks[blob.digest].is_free:
+            gevent.sleep(self._rng.uniform(0, max_pause_s))
+            max_pause_s = min(2 * max_pause_s, _MAX_LOCK_PAUSE_S)
+
+    def _name(self, name: str, top: Blob) -> None:
         target = pb.Descriptor(media_type=top.media_type.encode(), digest=top.digest, size=top.size)
         self.images[name] = pb.Image(name=name.encode(), target=target, updated_at=_now())
         for notify in self.subscribers:
             notify(name)
 
+    def _file_of(self, blob: Blob) -> Path:
+        return self.root / "blobs/sha256" / blob.digest.partition(":")[2]
+
     def check(self, name: str) -> str:
         """Pull a name of the mirror's check, and return the error. `tests/real/test_check.py` pins its meaning."""
+        with self._lease() as lease:
+            return self._check(name, lease)
+
+    def _check(self, name: str, lease: Lease) -> str:
         repository, _, digest = name.removeprefix(f"{CHECK_REGISTRY}/").partition("@")
         self.checks += repository != "control"
         url = f"http://{MIRROR[0]}:{MIRROR[1]}/v2/{repository}/manifests/{digest}?ns={CHECK_REGISTRY}"
@@ -222,12 +286,13 @@ class Containerd:
             return f'failed to resolve reference: Head "{url}": dial tcp: {error}'
         if status != 200:
             return f"failed to resolve reference: {'not found' if status == 404 else f'status: {status} Fault'}"
-        self.resolved_checks.add(digest)
+        lease.resources.append(ref := f"manifest-{digest}")
+        self.ingests[ref] = None
         try:
             with self._shared_slots:
                 return "failed to copy: not found"
         finally:
-            self.resolved_checks.remove(digest)
+            del self.ingests[ref]
 
     def remove_images(self) -> None:
         """Remove all images and their content."""
@@ -241,6 +306,7 @@ class Containerd:
         """Delete the files of cancelled downloads."""
         for directory in (self.root / "ingest").iterdir():
             if self._locks[f"sha256:{directory.name}"].is_free:
+                del self.ingests[(directory / "ref").read_text().rpartition("/")[2]]
                 shutil.rmtree(directory)
 
     def _mix(self, layers: list[Blob]) -> None:
@@ -253,18 +319,19 @@ class Containerd:
         numbers[layers[-1].digest] = max(order)
         layers.sort(key=lambda each: order.index(numbers[each.digest]))
 
-    def _bypass(self, result: PullResult, layers: list[Blob]) -> None:
+    def _bypass(self, job: Job, layers: list[Blob]) -> None:
         """Download the layers as a remote snapshotter does."""
         for layer in layers:
-            if (response := self._request(registry.ADDRESS, "GET", f"{result.pull.image}/{layer.path}")) is None:
+            if (response := self._request(registry.ADDRESS, "GET", f"{job.repository}/{layer.path}")) is None:
                 raise PullFailed(f"the registry does not send {layer.digest}")
             with response.connection:
-                result.registry_bytes += sum(sum(map(len, each)) for each in _read(response.connection, layer.size))
+                for pieces in _read(response.connection, layer.size):
+                    job.result.registry_bytes += sum(map(len, pieces))
 
-    def _fetch_all(self, result: PullResult, layers: list[Blob], slots: AbstractContextManager[None]) -> None:
+    def _fetch_all(self, job: Job, layers: list[Blob], slots: AbstractContextManager[None]) -> None:
         def fetch(layer: Blob) -> PullFailed | None:
             try:
-                return self._fetch(result, layer, slots)
+                return self._fetch(job, layer, slots)
             except PullFailed as error:
                 return error
 
@@ -276,17 +343,22 @@ class Containerd:
         finally:
             group.kill()
 
-    def _fetch(self, result: PullResult, blob: Blob, slots: AbstractContextManager[None]) -> None:
-        name = blob.digest.partition(":")[2]
+    def _fetch(self, job: Job, blob: Blob, slots: AbstractContextManager[None]) -> None:
+        file, leased = self._file_of(blob), job.lease.resources
         with slots, self._locks[blob.digest]:
-            if not (self.root / "blobs/sha256" / name).exists():
-                with closing(Writer(self.root / "ingest" / name, blob)) as writer:
+            if not file.exists():
+                leased.append(blob.ref)
+                self.ingests[blob.ref] = None
+                with closing(Writer(self.root / "ingest" / file.name, blob)) as writer:
                     while writer.received < blob.size:
-                        self._download(result, writer)
-                writer.path.rename(self.root / "blobs/sha256" / name)
+                        self._download(job, writer)
+                writer.path.rename(file)
                 shutil.rmtree(writer.path.parent)
+                del self.ingests[blob.ref]
                 gevent.sleep(_RECORD_S)
-            self._record(blob, result.pull.image)
+                leased.remove(blob.ref)
+            leased.append(blob.digest)
+            self._record(blob, job.repository)
 
     def _record(self, blob: Blob, repository: str) -> None:
         new = pb.Info(digest=blob.digest, size=blob.size, created_at=_now())
@@ -297,23 +369,23 @@ class Containerd:
                 info.labels.add(key=b"containerd.io/gc.ref.content.%d" % number, value=child.digest.encode())
         info.labels[0].value = b",".join(sorted({*info.labels[0].value.split(b","), repository.encode()} - {b""}))
 
-    def _download(self, result: PullResult, writer: Writer) -> None:
+    def _download(self, job: Job, writer: Writer) -> None:
         """Request the rest of a blob from the first host that has it. Return when the blob or a body ends."""
         for address in MIRROR, registry.ADDRESS:
-            if (has_chunks := self._transfer(result, writer, address)) is not None:
+            if (has_chunks := self._transfer(job, writer, address)) is not None:
                 break
         else:
             raise PullFailed(f"no host sends {writer.blob.digest}")
         while has_chunks:
-            if (has_chunks := self._transfer(result, writer, address)) is None:
+            if (has_chunks := self._transfer(job, writer, address)) is None:
                 raise PullFailed(f"{address[0]} does not send the chunk at {writer.received} of {writer.blob.digest}")
 
-    def _transfer(self, result: PullResult, writer: Writer, address: tuple[str, int]) -> bool | None:
+    def _transfer(self, job: Job, writer: Writer, address: tuple[str, int]) -> bool | None:
         """Send one request, and write the body. Return whether a further chunk follows; None if the host refuses."""
         blob, start = writer.blob, writer.received
         fields = f"Range: bytes={start}-\r\n" if start or self.host.chunks else ""
         with self._shared_slots, ExitStack() as ending:
-            if (response := self._request(address, "GET", f"{result.pull.image}/{blob.path}", fields)) is None:
+            if (response := self._request(address, "GET", f"{job.repository}/{blob.path}", fields)) is None:
                 return None
             ending.callback(response.connection.close)
             skipped = start if response.status == 200 else 0  # the host has ignored the range
@@ -326,7 +398,8 @@ class Containerd:
                 writer.add(pieces)
                 self._wait_for_disk(sum(map(len, pieces)))
                 writer.early_ends = 0
-                result.registry_bytes += sum(map(len, pieces)) if address == registry.ADDRESS else 0
+                job.attempt.has_layer_bytes |= blob.ref.startswith("layer-")
+                job.result.registry_bytes += sum(map(len, pieces)) if address == registry.ADDRESS else 0
             if writer.received == blob.size:
                 ending.pop_all()
                 self._idle[address].append(response.connection)
@@ -343,7 +416,8 @@ class Containerd:
 
     def _request(self, address: tuple[str, int], method: str, path: str, fields: str = "") -> Response | None:
         """Send a request, and read the head of the response. Return None unless the host has the content."""
-        query, token = (f"?ns={registry.NAME}", f"Authorization: {self._token}\r\n") if address == MIRROR else ("", "")
+        query = f"?ns={registry.NAME}" if address == MIRROR else ""
+        token = f"Authorization: {self._token}\r\n" if address == MIRROR else registry.LOGIN
         names = f"Host: {address[0]}:{address[1]}\r\nUser-Agent: containerd/v{self.host.containerd}\r\n"
         is_reused = bool(self._idle[address])
         with ExitStack() as ending:
@@ -363,7 +437,9 @@ class Containerd:
             if (status := int(head.split()[1])) >= 300:
                 return None
             ending.pop_all()
-        return Response(connection, status, int(re.search(r"Content-Length: (\d+)", head, re.IGNORECASE)[1]))
+        length = int(re.search(r"Content-Length: (\d+)", head, re.IGNORECASE)[1])
+        digest = "".join(re.findall(r"Docker-Content-Digest: (\S+)", head, re.IGNORECASE))
+        return Response(connection, status, length, digest)
 
 
 def _head(url: str) -> tuple[int, str]:
@@ -419,20 +495,27 @@ class Channel:
         pass
 
     def _check(self, request: pb.CriPullRequest, timeout: float, **_: object) -> SimpleNamespace:
-        """Return the future of a pull, which will fail."""
+        """Return the future of a pull, which will fail.
 
-        def run() -> _Refusal:
+        The pull runs in containerd's process. Otherwise a killed mirror would keep its lease and its slot for ever.
+        """
+        containerd, mirror, refusal = self.containerd, LOOP.process, AsyncResult()
+
+        def run() -> None:
+            error = _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
             with gevent.Timeout(timeout, False):
-                return _Refusal(grpc.StatusCode.UNKNOWN, self.containerd.check(request.image.value))
-            return _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
+                error = _Refusal(grpc.StatusCode.UNKNOWN, containerd.check(request.image.value))
+            mirror.call_later(0.0, refusal.set, error)
 
         def result(wait_s: float) -> None:
-            pull.join(wait_s)
-            raise pull.get() if pull.dead else grpc.FutureTimeoutError
+            raise refusal.wait(wait_s) or grpc.FutureTimeoutError
 
-        pull = gevent.spawn(run)
-        code, details = lambda: pull.get().code(), lambda: pull.get().details()
-        return SimpleNamespace(result=result, code=code, details=details, cancel=lambda: pull.kill(block=False))
+        def cancel() -> None:
+            containerd.process.call_later(0.0, lambda: pull.kill(block=False))
+
+        pull = containerd.process.spawn(run)
+        code, details = lambda: refusal.get().code(), lambda: refusal.get().details()
+        return SimpleNamespace(result=result, code=code, details=details, cancel=cancel)
 
     def _respond(self, method: str, request: Any) -> Any:
         containerd = self.containerd
@@ -452,16 +535,17 @@ class Channel:
                 return pb.ListImagesResponse(images=[containerd.images[request.value]])
             case "Leases/List":
                 return pb.ListLeasesResponse(
-                    leases=[{"id": it, "created_at": at} for it, (at, _) in containerd.leases.items()]
+                    leases=[{"id": name, "created_at": each.created_at} for name, each in containerd.leases.items()]
                 )
             case "Leases/ListResources" if request.value in containerd.leases:
                 return pb.ListResourcesResponse(
-                    resources=[{"value": it.encode()} for it in containerd.leases[request.value][1]]
+                    resources=[{"value": it.encode()} for it in containerd.leases[request.value].resources]
                 )
             case "Content/List":
                 return [pb.ListContentResponse(info=containerd.contents.values())]
             case "Content/ListStatuses":
-                refs = (f"manifest-{each}" for each in containerd.resolved_checks if each in request.filters[0])
+                pattern = re.fullmatch('ref~="(.*)"', request.filters[0])[1]
+                refs = (each for each in containerd.ingests if re.search(pattern, each))
                 return pb.ListStatusesResponse(statuses=[{"ref": each.encode()} for each in refs])
             case "Content/Info" if request.value in containerd.contents:
                 return pb.ListContentResponse(info=[containerd.contents[request.value]])

@@ -13,13 +13,15 @@ from gevent.socket import socket
 
 from tests.clusters.pulls.kernel import LOOP, Process
 from tests.clusters.pulls.network import TAIL_BYTES, ZEROS, Machine
-from tests.clusters.pulls.scenario import PLATFORMS, STALLS_BODY, Image, RegistryFault
+from tests.clusters.pulls.scenario import PLATFORMS, STALLS_BODY, Image, RegistryFault, Scenario
 
 ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
-TAG = "v1"
+#: The header field with which containerd logs in.
+LOGIN = "Authorization: Basic cHVsbGVyOnJpZ2h0\r\n"
 _OCI = "application/vnd.oci.image."
 INDEX, MANIFEST = f"{_OCI}index.v1+json", f"{_OCI}manifest.v1+json"
+_CONFIG = f"{_OCI}config.v1+json"
 _MIB = 1 << 20
 #: The states of SHA-256 after 0, 1, 2, … MiB of zeros.
 _HASHES = [hashlib.sha256()]
@@ -61,6 +63,12 @@ class Blob:
     def path(self) -> str:
         return f"{'manifests' if self.children else 'blobs'}/{self.digest}"
 
+    @property
+    def ref(self) -> str:
+        """The name of its download in containerd."""
+        kinds = {INDEX: "index", MANIFEST: "manifest", _CONFIG: "config"}
+        return f"{kinds.get(self.media_type, 'layer')}-{self.digest}"
+
     def descriptor(self) -> dict[str, object]:
         return {"mediaType": self.media_type, "digest": self.digest, "size": self.size}
 
@@ -79,7 +87,7 @@ def build(image: Image) -> Blob:
 
     def manifest(platform: str) -> Blob:
         settings = {"os": "linux", "architecture": platform, "author": image.copy_of or image.name}
-        config = Blob.of(f"{_OCI}config.v1+json", json.dumps(settings).encode())
+        config = Blob.of(_CONFIG, json.dumps(settings).encode())
         layers = [
             Blob.of(f"{_OCI}layer.v1.tar", f"{name} {platform}".encode(), size) for name, size in image.named_layers()
         ]
@@ -103,18 +111,27 @@ def read_head(connection: socket) -> str:
 
 
 class Registry:
-    """Serves the images over HTTP. `uplink` is the speed that all nodes share, `stream` that of a connection."""
+    """Serves the images of a scenario over HTTP. A tag exists only after `push`."""
 
-    def __init__(self, images: Sequence[Image], uplink: float, stream: float) -> None:
+    def __init__(self, scenario: Scenario) -> None:
         #: The faults of the moment, each with the number of requests that have matched.
         self.faults: dict[RegistryFault, int] = {}
         #: When this number rises, the running bodies end early.
         self.breaks = 0
-        self.images = {image.name: build(image) for image in images}
-        self._paths = {f"/v2/{name}/{each.path}": each for name, top in self.images.items() for each in top.walk()}
-        self._paths |= {f"/v2/{name}/manifests/{TAG}": top for name, top in self.images.items()}
-        self.machine = Machine(ADDRESS[0], uplink, latency_s=0.005, stream=stream)
+        self.images = {image.name: build(image) for image in scenario.images}
+        self._paths = {
+            f"/v2/{image.repository}/{blob.path}": blob
+            for image in scenario.images
+            for blob in self.images[image.name].walk()
+        }
+        self._needs_login = scenario.needs_login
+        self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, stream=scenario.stream)
         Process("registry", self.machine).spawn(self._accept)
+
+    def push(self, image: Image) -> None:
+        """Let the tags of this image point to it."""
+        for tag in image.tags:
+            self._paths[f"/v2/{image.repository}/manifests/{tag}"] = self.images[image.name]
 
     def _accept(self) -> None:
         listener = socket()
@@ -141,6 +158,9 @@ class Registry:
                     gevent.sleep(0.1)
                 client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
                 return
+        if self._needs_login and LOGIN not in request:
+            client.sendall(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n")
+            return
         if (blob := self._paths.get(path)) is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))
             return
@@ -149,7 +169,8 @@ class Registry:
             return
         wanted = re.search(r"Range: bytes=(\d+)-", request)
         start, status = (int(wanted[1]), "206 Partial Content") if wanted else (0, "200 OK")
-        client.sendall(f"HTTP/1.1 {status}\r\nContent-Length: {blob.size - start}\r\n\r\n".encode())
+        fields = f"Content-Length: {blob.size - start}\r\nDocker-Content-Digest: {blob.digest}\r\n"
+        client.sendall(f"HTTP/1.1 {status}\r\n{fields}\r\n".encode())
         if method == "GET":
             breaks = self.breaks
             while start < blob.zeros:

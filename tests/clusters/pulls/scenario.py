@@ -1,5 +1,6 @@
 """What happens in a simulation, how a seed chooses that, and what is measured. Speeds are in bytes per second."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -21,6 +22,10 @@ ONE_SLOT = {"upload_rate": "1MB"}
 BREAKS_BODIES = 0
 #: The same for a body whose last bytes come only when the fault ends.
 STALLS_BODY = 1
+#: The options of a mirror that resolves any tag after an attempt without a digest.
+FALLBACK_TAGS = {"fallback_tags": "."}
+#: A healthy registry has resolved a tag after this time.
+_RESOLVE_S = 0.1
 
 
 def promised_s(without_s: float) -> float:
@@ -68,6 +73,15 @@ class Image:
     has_index: bool = False
     #: The name of an image that has the same content in another repository.
     copy_of: str = ""
+    #: Its repository, if that is not `name`.
+    pushed_to: str = ""
+    #: At `pushed_at_s`, these tags move to it from any earlier image of the repository.
+    tags: Sequence[str] = ("v1",)
+    pushed_at_s: float = -inf
+
+    @property
+    def repository(self) -> str:
+        return self.pushed_to or self.name
 
     def named_layers(self) -> list[tuple[str, int]]:
         parts = ("base", self.base), (self.copy_of or self.name, self.layers)
@@ -76,12 +90,17 @@ class Image:
 
 @dataclass(frozen=True)
 class Pull:
-    """`host` is an index of `Scenario.hosts`. A pull that is cancelled or fails is repeated."""
+    """`host` is an index of `Scenario.hosts`. A pull that is cancelled or fails is repeated.
+
+    A pull by tag gets another image than `image` if the tag has moved.
+    """
 
     host: int
     image: str
     at_s: float = 0.0
     by_tag: bool = False
+    #: Which of the image's tags a pull by tag uses.
+    tag_number: int = 0
 
 
 class Mishap(Enum):
@@ -144,6 +163,25 @@ class Scenario:
     #: If this is set, it replaces `uplink` at `rollout_at_s`. The pulls before that time prepare the cluster.
     later_uplink: float | None = None
     rollout_at_s: float = 0.0
+    #: The registry refuses requests without a credential. Each pull has one, but no check has.
+    needs_login: bool = False
+    #: An operator watches each mirror's list of pulls, and reads it again in the end; see `Outcome.listings`.
+    is_watched: bool = False
+
+    def image_of(self, pull: Pull) -> Image:
+        (image,) = (each for each in self.images if each.name == pull.image)
+        return image
+
+    def tagged(self, pull: Pull, from_s: float, to_s: float) -> list[Image]:
+        """Return the images that the name of this pull means between these times, the oldest first."""
+        image = self.image_of(pull)
+        if not pull.by_tag:
+            return [image]
+        tag = image.tags[pull.tag_number]
+        pushed = [each for each in self.images if each.repository == image.repository and tag in each.tags]
+        pushed.sort(key=lambda each: each.pushed_at_s)
+        before = [each for each in pushed if each.pushed_at_s <= from_s]
+        return before[-1:] + [each for each in pushed if from_s < each.pushed_at_s <= to_s]
 
     @property
     def size(self) -> int:
@@ -179,9 +217,67 @@ class Scenario:
         return min(self.uplink, self.later_uplink or inf, self.stream, host.link * (1 - host.wavers), host.disk)
 
     def _layers(self, pull: Pull) -> Iterator[tuple[str, str, int]]:
-        (image,) = (each for each in self.images if each.name == pull.image)
-        platform = self.hosts[pull.host].platform if image.has_index else PLATFORMS[0]
-        return ((platform, name, size) for name, size in image.named_layers())
+        for image in self.tagged(pull, pull.at_s, pull.at_s + _RESOLVE_S):
+            platform = self.hosts[pull.host].platform if image.has_index else PLATFORMS[0]
+            yield from ((platform, name, size) for name, size in image.named_layers())
+
+
+class Ending(Enum):
+    DONE = "done"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+@dataclass
+class Attempt:
+    """What has really happened in one attempt of a pull. `name` is the image's full name."""
+
+    name: str
+    began_s: float
+    resolved_s: float = inf
+    ended_s: float = inf
+    ending: Ending = Ending.CANCELLED
+    #: The image that it has got by resolving its name, as `Image.name`.
+    image: str = ""
+    #: The digests of that image's index, if it has one, and of the manifest for this host.
+    manifests: Sequence[str] = ()
+    #: Whether the host lacked a part of the image when the name was resolved.
+    is_needed: bool = False
+    #: Whether it has got any bytes of a layer itself.
+    has_layer_bytes: bool = False
+
+    @property
+    def repository(self) -> str:
+        return repository_of(self.name)
+
+
+def repository_of(name: str) -> str:
+    """Return an image's name without its tag or digest."""
+    return re.sub("[:@][^/]*$", "", name)
+
+
+@dataclass
+class Listing:
+    """What the mirrors of one host have told an operator about its pulls. Entries are those of `/api/v1/pulls`."""
+
+    #: The entries after everything has settled. None if no mirror runs then.
+    entries: list[dict[str, Any]] | None = None
+    #: For each name that the host has pulled: the ids of the entries that `rykte pulls NAME` then finds.
+    found: dict[str, set[str]] = field(default_factory=dict)
+    #: All entries that were shown as failed at any time, by their ids.
+    ever_failed: dict[str, dict[str, Any]] = field(default_factory=dict)
+    #: The failed pulls in the metric `rykte_pulls_total`.
+    counted_failures: float = 0
+
+
+@dataclass
+class Suffering:
+    """When a fault has really hit a host."""
+
+    mishap: Mishap
+    host: int
+    from_s: float
+    to_s: float = inf
 
 
 @dataclass
@@ -195,6 +291,7 @@ class PullResult:
     failures: list[str] = field(default_factory=list)
     #: Whether the mirror has resolved the name in the last attempt, and not the registry.
     is_resolved_by_mirror: bool = False
+    attempts: list[Attempt] = field(default_factory=list)
 
 
 @dataclass
@@ -211,6 +308,9 @@ class Outcome:
     crossed_bytes: int = 0
     #: How often the mirrors have let containerd check the registry.
     checks: int = 0
+    sufferings: list[Suffering] = field(default_factory=list)
+    #: By the number of the host, if the scenario `is_watched`.
+    listings: dict[int, Listing] = field(default_factory=dict)
 
     @property
     def copies(self) -> float:
@@ -274,8 +374,19 @@ class Outcome:
 def scenario_of(seed: int) -> Scenario:
     """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
 
-    In half of the seeds, all hosts pull new images at once. In the others, some hosts have the images already.
+    A quarter of the seeds have busy hosts; see `_with_busy_hosts`.
     """
+    # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
+    scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
+    is_busy, needs_login = rng.random() < 0.25, rng.random() < 0.6
+    options = rng.choice([{}, FALLBACK_TAGS])
+    hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
+    scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
+    return _with_busy_hosts(scenario, rng) if is_busy else scenario
+
+
+def _rollout(seed: int) -> Scenario:
+    """In half of the seeds, all hosts pull new images at once. In the others, some hosts have the images already."""
     rng = Random(seed)
     releases = rng.choice([[Host(OLD)], [Host(NEW)], [Host(OLD), Host(NEW), Host(NEW, chunks=True)]])
     platforms, zones = rng.choice([PLATFORMS[:1], PLATFORMS[:1], PLATFORMS]), rng.choice([[""], [""], ["a", "b"]])
@@ -354,3 +465,66 @@ def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     if outage := rng.choice([None, None, None, Mishap.BLOCK, Mishap.REFUSE]):
         faults += [Fault(outage, at_s - 1, 40, host) for host in range(len(holders), len(hosts))]
     return _with_registry_trouble(replace(scenario, hosts=hosts, pulls=first + later, faults=faults), at_s, rng)
+
+
+def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:
+    """Replace the images, pulls and faults: one or two hosts start many pods, and pull up to 15 images at once.
+
+    The first host has pulled most tags earlier, and some of them have moved since. Often a large image takes all
+    download slots for many seconds.
+    """
+    hosts, uplink = scenario.hosts[:3], rng.choice([0.25 * MB, 0.5 * MB, MB])
+    old = _small_images(rng)
+    names = [Pull(0, image.name, 0, True, number) for image in old for number in range(len(image.tags))]
+    earlier = [each for each in names if rng.random() < 0.8]
+    scenario = Scenario(hosts, old, earlier, (), uplink, seed=scenario.seed, needs_login=scenario.needs_login)
+    at_s = round(scenario.slowest_s + 5)
+    new = [
+        replace(image, name=f"{image.name}-new", pushed_at_s=at_s + rng.choice([-1, -1, round(rng.uniform(0, 10), 3)]))
+        for image in old
+        if rng.random() < 0.5
+    ]
+    large = Image("large", [round(uplink * rng.choice([0.5, 2, 4]))] * 4)
+    pulls = []
+    for host in range(1, len(hosts)):
+        if rng.random() < 0.7:
+            pulls.append(Pull(host, large.name, at_s, by_tag=True))
+        pulls += _pods(host, rng.sample(names, min(14, len(names))), at_s + 0.5, rng)
+    faults = [
+        Fault(
+            rng.choice([Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.BLOCK, Mishap.CANCEL, Mishap.CANCEL]),
+            round(at_s + rng.uniform(0, 10), 3),
+            rng.choice([0.3, 2.0, 8.0, 20.0]),
+            rng.randrange(len(hosts)),
+        )
+        for _ in range(rng.choice([0, 0, 1, 2]))
+    ]
+    return replace(scenario, images=[*old, *new, large], pulls=earlier + pulls, faults=faults, is_watched=True)
+
+
+def _small_images(rng: Random) -> list[Image]:
+    """Return images on a few shared bases. Some are in the same repository, and some have two tags."""
+    bases = [[], [60_000], [200_000, 30_000]]
+    count = rng.choice([2, 4, 8, 14])
+    return [
+        Image(
+            f"app{number}",
+            rng.choices([2_000, 20_000, 100_000], k=rng.randint(1, 2)),
+            rng.choice(bases),
+            has_index=rng.random() < 0.3,
+            pushed_to=f"team{rng.randrange(count)}",
+            tags=rng.choice([[f"v{number}"], [f"v{number}"], [f"v{number}", f"prod{number}"]]),
+        )
+        for number in range(count)
+    ]
+
+
+def _pods(host: int, names: Sequence[Pull], at_s: float, rng: Random) -> list[Pull]:
+    """Return a pull of each name on this host. Some use the digest instead, and some have a later replica."""
+    spread_s, pulls = rng.choice([0.01, 1.0, 5.0]), []
+    for name in names:
+        pull = replace(name, host=host, at_s=round(at_s + rng.uniform(0, spread_s), 3), by_tag=rng.random() < 0.9)
+        pulls.append(pull)
+        if rng.random() < 0.5:
+            pulls.append(replace(pull, at_s=round(pull.at_s + rng.choice([0.01, 2, 7, 12]), 3)))
+    return pulls

@@ -4,7 +4,9 @@ Import this only after `kernel.install` and `network.install`.
 """
 
 import base64
+import json
 import logging
+import re
 import socket
 import traceback
 from collections.abc import Callable, Iterator
@@ -19,11 +21,13 @@ import gevent
 import grpc
 import grpc.experimental.gevent
 import structlog
+from click.testing import CliRunner
 from gevent.event import Event
 from gunicorn.config import Config as GunicornConfig
 from werkzeug.test import Client
 
 from app.access.access import containerd_token, http_key
+from app.commands.pulls import pulls as pulls_command
 from app.config.config import Config
 from app.node.engines import ENGINES, local_node
 from app.node.node import Node
@@ -34,16 +38,21 @@ from tests.clusters.pulls.containerd import Channel, Containerd, PullFailed, Slo
 from tests.clusters.pulls.kernel import KERNEL, LOOP, Process, seed_randomness
 from tests.clusters.pulls.membership import ModelEngine
 from tests.clusters.pulls.network import NETWORK, Machine
-from tests.clusters.pulls.registry import Blob, Registry
+from tests.clusters.pulls.registry import Registry
 from tests.clusters.pulls.scenario import (
     BREAKS_BODIES,
+    Attempt,
+    Ending,
     Fault,
     Host,
+    Listing,
     Mishap,
     Outcome,
+    Pull,
     PullResult,
     RegistryFault,
     Scenario,
+    Suffering,
 )
 
 _KEY = base64.b64encode(bytes(range(32)))
@@ -59,6 +68,10 @@ _BACK_OFF_S = 10.0
 _GARBAGE_S = 1.0
 #: A mirror waits for the reports of its peers for less than this.
 _LOOK_S = 5.0
+#: While a host pulls, the operator reads its list of pulls at this interval.
+_WATCH_INTERVAL_S = 2.0
+#: A mirror must know the result of each pull after this time. That is more than containerd waits for a response.
+_SETTLE_S = 40.0
 
 
 class Mirror:
@@ -66,6 +79,7 @@ class Mirror:
 
     def __init__(self, config: Config, machine: Machine, served: Callable[[Any], Any]) -> None:
         self._served = served
+        self._is_up = False
         self.process = Process(config.node_name, machine)
         self._stopping = Event()
         self._greenlet = self.process.spawn(self._live, config)
@@ -78,7 +92,9 @@ class Mirror:
         port = Listener(node.registry_addr, self._served(node.registry_app), _HTTP, **limits)
         node.start()
         port.open()
+        self._is_up = True
         self._stopping.wait()
+        self._is_up = False
         node.leave()
         port.drain(node.drain_s)
         port.cut()
@@ -87,13 +103,49 @@ class Mirror:
 
     def look(self, seen: Callable[[Any], None]) -> None:
         """Pass on the state and the pulls of all nodes, and then run the doctor. Runs in the mirror's process."""
-        client = Client(self._node.admin_app)
-        get = partial(client.get, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
+        get = self._get
         found = get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json
         for latest in [each for each in found["finished"] if each["digest"]][:1]:
             found["rollout"] = get(f"/api/v1/rollouts/{latest['id']}").json
         seen(found | {"finished": [get(f"/api/v1/pulls/{each['id']}").json for each in found["finished"]]})
         get("/api/v1/doctor")
+
+    @property
+    def responds(self) -> bool:
+        return self._is_up and self.process.runs
+
+    def watch(self, listing: Listing) -> list[dict[str, Any]]:
+        """Return the entries of this node's pulls, and note the failed ones. Runs in the mirror's process."""
+        found = self._get("/api/v1/pulls").json
+        entries = found["running"] + found["finished"]
+        listing.ever_failed |= {each["id"]: each for each in entries if each["state"] == "failed"}
+        return entries
+
+    def read_listing(self, listing: Listing, names: list[str]) -> None:
+        """Read the entries and the metric, and search for these names. Runs in the mirror's process."""
+        listing.entries = self.watch(listing)
+        counts = re.findall(r'^rykte_pulls_total{.*outcome="failed".*} (\S+)', self._get("/metrics").text, re.MULTILINE)
+        listing.counted_failures = sum(map(float, counts))
+        for name in names:
+            # The command asks all nodes, which takes time. So it searches only for the names that no entry shows.
+            shown = {each["id"] for each in listing.entries if each["image"] == name and each["state"] == "done"}
+            others = set() if shown else self._search(name)
+            listing.found[name] = {it["id"] for it in listing.entries if it["image"] == name or it["id"] in others}
+
+    def _search(self, name: str) -> set[str]:
+        """Return the ids of the finished pulls that `rykte pulls NAME` shows."""
+        limits: dict[str, Any] = {"max_connections": 10, "admits": lambda *_: True, "refused": self._node.refused}
+        port = Listener(self._node.metrics_addr, self._node.admin_app, _HTTP, **limits)
+        port.open()
+        result = CliRunner().invoke(pulls_command, [name, "--json"], catch_exceptions=False)
+        port.drain(0)
+        port.cut()
+        if "no recent pull" in result.output:
+            return set()
+        return {each["id"] for each in json.loads(result.stdout)["finished"]}
+
+    def _get(self, path: str) -> Any:
+        return Client(self._node.admin_app).get(path, environ_overrides={"REMOTE_ADDR": "127.0.0.1"})
 
     def stop(self) -> None:
         """Stop the mirror like SIGTERM, and wait for its end."""
@@ -107,6 +159,7 @@ class Computer:
 
     def __init__(self, world: "World", number: int, host: Host) -> None:
         self.name, self._world, folder = f"n{number}", world, world.folder / f"n{number}"
+        self._number, self.listing = number, Listing()
         self.machine = Machine(_address(number), host.link, host.receives, host.options.get("zone", ""))
         self.machine.latency_s, self.machine.has_firewall = host.latency_s, host.has_firewall
         self.containerd = Containerd(host, self.machine, folder / "content", _TOKEN, Random(world.rng.random()))
@@ -140,22 +193,22 @@ class Computer:
         if self._world.scenario.has_mirrors:
             self._mirror = Mirror(self._config, self.machine, self._world.served)
 
-    def pull(self, result: PullResult, image: Blob) -> None:
+    def pull(self, result: PullResult) -> None:
         """Pull an image as the kubelet does: again and again until it is there. Runs in containerd's process."""
         self.results.append(result)
         gevent.sleep(result.pull.at_s)
         began = LOOP.time
         while True:
             self._may_pull.wait()
-            self._attempts.append(attempt := gevent.spawn(self._attempt, result, image))
+            self._attempts.append(attempt := gevent.spawn(self._attempt, result))
             if attempt.get() is True:
                 break
         result.seconds = LOOP.time - began
         self._world.note(self.name, f"has {result.pull.image}, {result.registry_bytes} bytes from the registry")
 
-    def _attempt(self, result: PullResult, image: Blob) -> bool:
+    def _attempt(self, result: PullResult) -> bool:
         try:
-            self.containerd.pull(result, image)
+            self._pull_once(result)
         except PullFailed as error:
             self._world.note(self.name, f"the pull of {result.pull.image} has failed: {error}")
             result.failures.append(str(error))
@@ -163,6 +216,32 @@ class Computer:
             gevent.sleep(_BACK_OFF_S)
             return False
         return True
+
+    def _pull_once(self, result: PullResult) -> None:
+        world = self._world
+        result.attempts.append(attempt := Attempt(world.name_of(result.pull), world.now_s()))
+        try:
+            self.containerd.pull(result, attempt, world.registry.images, world.now_s)
+            attempt.ending = Ending.DONE
+        except PullFailed:
+            attempt.ending = Ending.FAILED
+            raise
+        finally:
+            attempt.ended_s = world.now_s()
+
+    def watch(self) -> None:
+        """From now on, read the mirror's list of pulls regularly while the host pulls, and a moment longer."""
+        since_s = self._world.now_s() - _WATCH_INTERVAL_S
+        is_pulling = any(each.ended_s > since_s for result in self.results for each in result.attempts)
+        if is_pulling and self._mirror.responds:
+            self._mirror.process.spawn(self._mirror.watch, self.listing)
+        KERNEL.call_later(_WATCH_INTERVAL_S, self.watch)
+
+    def read_listing(self) -> Listing:
+        if self._mirror.responds:
+            names = sorted({self._world.name_of(each.pull) for each in self.results})
+            _wait_for([self._mirror.process.spawn(self._mirror.read_listing, self.listing, names)])
+        return self.listing
 
     def look(self, at_s: float) -> None:
         if self._mirror is not None and self._mirror.process.runs:
@@ -185,10 +264,13 @@ class Computer:
         }[fault.mishap]
         with self.one_fault, ExitStack() as healing:
             self._world.note(self.name, f"FAULT: {fault.mishap.value}")
+            suffering = Suffering(fault.mishap, self._number, self._world.now_s())
+            self._world.outcome.sufferings.append(suffering)
             for effect in effects:
                 if self._mirror is not None or effect not in (self._stopped, self._killed, self._frozen):
                     healing.enter_context(effect())
             gevent.sleep(fault.for_s)
+            suffering.to_s = self._world.now_s()
             self._world.note(self.name, f"HEALED: {fault.mishap.value}")
 
     @contextmanager
@@ -276,7 +358,7 @@ class World(logging.Handler):
         (folder / "certs.d" / registry.NAME).mkdir(parents=True)
         mirror = f'[host."http://127.0.0.1:7950"]\nheader.Authorization = "{_TOKEN}"\n'
         (folder / "certs.d" / registry.NAME / "hosts.toml").write_text(f'server = "http://{registry.NAME}"\n{mirror}')
-        self._registry = Registry(scenario.images, scenario.uplink, scenario.stream)
+        self.registry = Registry(scenario)
         self._computers = [Computer(self, number, host) for number, host in enumerate(scenario.hosts)]
         containerds = {each.machine: each.containerd for each in self._computers}
         grpc.insecure_channel = lambda *_, **__: Channel(containerds[LOOP.process.machine])
@@ -289,12 +371,17 @@ class World(logging.Handler):
 
     def run(self) -> Outcome:
         scenario, pulls = self.scenario, []
+        for image in scenario.images:
+            KERNEL.call_later(max(0.0, _START_S + image.pushed_at_s), self.registry.push, image)
         gevent.sleep(_START_S)
         for result in self.outcome.pulls:
-            computer, image = self._computers[result.pull.host], self._registry.images[result.pull.image]
-            pulls.append(computer.containerd.process.spawn(computer.pull, result, image))
+            computer = self._computers[result.pull.host]
+            pulls.append(computer.containerd.process.spawn(computer.pull, result))
+        watched = self._computers if scenario.is_watched and scenario.has_mirrors else []
+        for computer in watched:
+            computer.watch()
         if scenario.later_uplink:
-            KERNEL.call_later(scenario.rollout_at_s, setattr, self._registry.machine, "link", scenario.later_uplink)
+            KERNEL.call_later(scenario.rollout_at_s, setattr, self.registry.machine, "link", scenario.later_uplink)
         for fault in scenario.faults:
             KERNEL.spawn(self._cause, fault)
         for registry_fault in scenario.registry_faults:
@@ -310,18 +397,32 @@ class World(logging.Handler):
         for pull, greenlet in zip(scenario.pulls, pulls, strict=True):
             if not greenlet.successful():
                 self.fail(f"n{pull.host}", f"the pull of {pull.image} does not finish")
+        if watched:
+            gevent.sleep(max(0.0, scenario.healed_s - self.now_s()) + _SETTLE_S)
+            self.outcome.listings = {number: each.read_listing() for number, each in enumerate(watched)}
         self.outcome.crossed_bytes = NETWORK.crossed_bytes
         self.outcome.checks = sum(each.containerd.checks for each in self._computers)
         return self.outcome
 
+    def now_s(self) -> float:
+        """Return the time of the scenario."""
+        return LOOP.time - self._began
+
+    def name_of(self, pull: Pull) -> str:
+        """Return the name that the kubelet asks for."""
+        image = self.scenario.image_of(pull)
+        if pull.by_tag:
+            return f"{registry.NAME}/{image.repository}:{image.tags[pull.tag_number]}"
+        return f"{registry.NAME}/{image.repository}@{self.registry.images[image.name].digest}"
+
     def _break_registry(self, fault: RegistryFault) -> None:
         gevent.sleep(fault.at_s)
         if fault.status == BREAKS_BODIES:
-            self._registry.breaks += 1
+            self.registry.breaks += 1
             return
-        self._registry.faults[fault] = 0
+        self.registry.faults[fault] = 0
         gevent.sleep(fault.for_s)
-        del self._registry.faults[fault]
+        del self.registry.faults[fault]
 
     def served(self, application: Any) -> Any:
         """Return the WSGI application for a mirror's registry port."""
@@ -334,7 +435,7 @@ class World(logging.Handler):
         (root if fault.host is None else self._computers[fault.host]).suffer(fault)
 
     def note(self, name: str, text: str) -> None:
-        self.outcome.log.append(f"{LOOP.time - self._began:9.4f} {name} {text}".replace(str(self.folder), ""))
+        self.outcome.log.append(f"{self.now_s():9.4f} {name} {text}".replace(str(self.folder), ""))
 
     def fail(self, name: str, text: str) -> None:
         self.note(name, f"ERROR: {text}")
