@@ -146,7 +146,9 @@ newest-containerd:
 
 $(OTHER_CONTAINERDS):
 	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/real/test_pull.py tests/real/test_faults.py \
-	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py) $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
+	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py) \
+	  $(if $(findstring chunks,$@),,tests/real/test_parallel_pulls.py::test_replicas_of_an_image_in_download) \
+	  $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
 	  --containerd $@
 
 serf-current:

@@ -3,7 +3,8 @@
   python front_door.py PORT REGISTRY_PORT PLAN
 
 `PLAN` is a JSON file, which is read for each request. Its keys are patterns for the path. Its values are the status to
-respond with, or null for no response. Repositories with `private` in their name need the login, and others any token.
+respond with, null for no response, or `HOLD`. Repositories with `private` in their name need the login, and others any
+token.
 """
 
 import base64
@@ -11,6 +12,7 @@ import json
 import re
 import sys
 import threading
+import time
 from contextlib import closing
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -18,6 +20,8 @@ from pathlib import Path
 
 from tests.real.lab.upstream import LOGIN, NAME
 
+#: In place of a status: the request waits until the plan changes.
+HOLD = 0
 _CHALLENGE = {"WWW-Authenticate": f'Bearer realm="http://{NAME}/token",service="lab"'}
 
 
@@ -25,8 +29,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _answer(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         given = self.headers.get("Authorization", "")
-        plan = json.loads(Path(sys.argv[3]).read_text())
-        planned = [status for pattern, status in plan.items() if re.search(pattern, self.path)]
+        while HOLD in (planned := self._planned()):
+            time.sleep(0.1)
         if planned and planned[0] is None:
             threading.Event().wait()
         elif self.path.startswith("/token"):
@@ -44,6 +48,10 @@ class _Handler(BaseHTTPRequestHandler):
                 self._send(response.status, dict(response.headers), response.read())
 
     do_GET = do_HEAD = do_POST = _answer  # noqa: N815 - http.server looks for these names
+
+    def _planned(self) -> list[int | None]:
+        plan = json.loads(Path(sys.argv[3]).read_text())
+        return [status for pattern, status in plan.items() if re.search(pattern, self.path)]
 
     def _send(self, status: int, headers: dict[str, str], body: bytes = b"") -> None:
         self.send_response(status)

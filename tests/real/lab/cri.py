@@ -2,10 +2,11 @@
 
 The messages follow the Kubernetes CRI API (runtime/v1, Apache-2.0). Both requests have an ImageSpec in field 1, with
 the name in its field 1. The credential of a pull is an AuthConfig in field 2, with the user in field 1 and the password
-in field 2. The responses are ignored.
+in field 2. The response to a pull has the id of the image.
 """
 
 import os
+import re
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +29,8 @@ class Outcome:
     status: str
     message: str
     seconds: float
+    #: After a pull, the image that the pod would run: the digest of its config.
+    image_id: str = ""
 
     @property
     def ok(self) -> bool:
@@ -101,7 +104,8 @@ def _call(channel: grpc.Channel, path: str, request: bytes, timeout_s: float) ->
     started = time.monotonic()
     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
     try:
-        call(request, timeout=timeout_s)
+        response = call(request, timeout=timeout_s)
     except grpc.RpcError as problem:
         return Outcome(problem.code().name, problem.details() or "", time.monotonic() - started)
-    return Outcome("OK", "", time.monotonic() - started)
+    found = re.search(rb"sha256:[0-9a-f]{64}", response)
+    return Outcome("OK", "", time.monotonic() - started, found[0].decode() if found else "")
