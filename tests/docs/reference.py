@@ -135,7 +135,8 @@ def findings() -> Iterator[str]:
 
 def distributions() -> Iterator[str]:
     """Yield the paragraphs of the page about the distributions. Only its first table is generated."""
-    head = ("Distribution", "Works", "containerd", "Discards layers", "What to set", "Limit, and its finding")
+    settings = "containerd", "Discards layers", "Pulls at once"
+    head = ("Distribution", "Works", *settings, "What to set", "Limit, and its finding")
     before, _, rest = _DISTRIBUTIONS.read_text().partition(_table(head, []))
     rows = [
         (
@@ -143,6 +144,7 @@ def distributions() -> Iterator[str]:
             "after setup" if each.needs_node_setup else "yes",
             each.containerd,
             "yes" if each.discards_layers else "no",
+            str(each.max_parallel_pulls),
             each.setup,
             ". ".join(f"{text}: [`{name}`](../reference/findings.md#{name})" for name, text in each.limits.items()),
         )

@@ -5,6 +5,7 @@ of its own. If helm/distributions has a values file of the same name, the chart 
 """
 
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -27,6 +28,7 @@ class Profile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     release: str  # the nearest one that the lab has
     image_gc_used_percent: int  # the kubelet removes unused images if the disk is this full
     eviction_free_percent: int  # it evicts pods if less is free
+    max_parallel_pulls: int | Literal["unlimited"]  # 1 stands for the kubelet's `serializeImagePulls: true`
     files: dict[str, NodeFile]
     config: str = "/etc/containerd/config.toml"
     needs_node_setup: bool = False  # `files` shows the node after this setup

@@ -4,6 +4,7 @@ import json
 import shutil
 import time
 from collections.abc import Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
@@ -47,6 +48,7 @@ def test_story(cluster: Installation) -> None:
     cluster.install()
 
     share_a_download(cluster, first, second)
+    start_many_pods(cluster, first, second)
     if _DROPPED not in limits:
         for node in nodes:
             fill_the_disk(cluster, node)
@@ -80,6 +82,35 @@ def share_a_download(cluster: Installation, first: Node, second: Node) -> None:
     assert first.has_whole(image)
     assert second.has_whole(image)
     assert first.rykte.sample("rykte_sent_bytes_total", source="growing")
+
+
+def start_many_pods(cluster: Installation, holder: Node, node: Node) -> None:
+    """A node pulls as many images at once as its kubelet allows. Each pod gets the right one, and the mirror lists it.
+
+    The images share a base. Two are in one repository, one has two tags, and one tag has moved since a peer pulled it.
+    """
+    base = Image.of("base", 200_000).layers
+    hold(holder, node, f"{COMPANY}/busy/web:v1", push(cluster, "busy/web", "old"))
+    images = {}
+    for reference in ("web:v1", "web:v2", "api:v1", "db:v1", "cache:v1"):
+        repository, _, tag = f"busy/{reference}".partition(":")
+        images[f"{COMPANY}/busy/{reference}"] = image = Image(base + Image.of(reference, 20_000).layers)
+        cluster.upstream.push(image, repository, tag, "latest")
+    pods = [*images, f"{COMPANY}/busy/web:v1", f"{COMPANY}/busy/api:latest"]
+    expected = images | {f"{COMPANY}/busy/api:latest": images[f"{COMPANY}/busy/api:v1"]}
+    limit = cluster.profile.max_parallel_pulls
+    with ThreadPoolExecutor(len(pods) if limit == "unlimited" else limit) as kubelet:
+        outcomes = list(kubelet.map(lambda name: start_pull(node, name).outcome(), pods))
+    assert [each.image_id for each in outcomes] == [expected[name].config.digest for name in pods], outcomes
+
+    eventually(lambda: not node.rykte.api("pulls")["running"], 20, "no pull is listed as running")
+    listed = [each for each in node.rykte.api("pulls")["finished"] if "/busy/" in each["image"]]
+    assert {each["state"] for each in listed} == {"done"}
+    assert {each["digest"] for each in listed} == {image.digest for image in images.values()}
+    for each in listed:
+        assert each["image"] in expected
+        assert each["digest"] == expected[each["image"]].digest
+    assert not node.rykte.sample("rykte_pulls_total", outcome="failed")
 
 
 def follow_a_tag(cluster: Installation, holder: Node, node: Node, registry: str) -> None:
