@@ -37,9 +37,14 @@ def herd(
     return Scenario(hosts, images, pulls, faults, uplink)
 
 
-@pytest.mark.parametrize("seed", [*range(24), 374])  # 374: a holder sends several wrong layers
+# 12: replicas of a moved tag wait for a slot, with fallback tags. 37 and 38: many pulls wait, with a login.
+# 374: a holder sends several wrong layers.
+@pytest.mark.parametrize("seed", [*range(24), 37, 38, 374])
 def test_seed(simulator: Simulator, seed: int) -> None:
-    """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults."""
+    """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
+
+    Each pull also gets the right image, and is listed truthfully.
+    """
     problems = simulator.problems(simulator.run(scenario_of(seed)))
     assert not problems, f"to see the log, run: .venv/bin/python -m tests.clusters.pulls {seed} --log"
 

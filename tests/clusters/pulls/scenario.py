@@ -378,7 +378,7 @@ def scenario_of(seed: int) -> Scenario:
     """
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
-    is_busy, needs_login = rng.random() < 0.25, rng.random() < 0.6
+    is_busy, needs_login = rng.random() < 0.25, rng.random() < 0.7
     options = rng.choice([{}, FALLBACK_TAGS])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
@@ -470,8 +470,8 @@ def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
 def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:
     """Replace the images, pulls and faults: one or two hosts start many pods, and pull up to 15 images at once.
 
-    The first host has pulled most tags earlier, and some of them have moved since. Often a large image takes all
-    download slots for many seconds.
+    The first host has pulled most tags earlier, and some of them have moved since. One has moved to a large image,
+    which takes all download slots for many seconds. Often a host is already pulling that under another tag.
     """
     hosts, uplink = scenario.hosts[:3], rng.choice([0.25 * MB, 0.5 * MB, MB])
     old = _small_images(rng)
@@ -481,10 +481,11 @@ def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:
     at_s = round(scenario.slowest_s + 5)
     new = [
         replace(image, name=f"{image.name}-new", pushed_at_s=at_s + rng.choice([-1, -1, round(rng.uniform(0, 10), 3)]))
-        for image in old
-        if rng.random() < 0.5
+        for image in old[1:]
+        if rng.random() < 0.6
     ]
-    large = Image("large", [round(uplink * rng.choice([0.5, 2, 4]))] * 4)
+    layers = [round(uplink * rng.choice([0.5, 3, 6]))] * 4
+    large = replace(old[0], name="large", layers=layers, tags=["next", *old[0].tags], pushed_at_s=at_s - 1)
     pulls = []
     for host in range(1, len(hosts)):
         if rng.random() < 0.7:
@@ -526,5 +527,5 @@ def _pods(host: int, names: Sequence[Pull], at_s: float, rng: Random) -> list[Pu
         pull = replace(name, host=host, at_s=round(at_s + rng.uniform(0, spread_s), 3), by_tag=rng.random() < 0.9)
         pulls.append(pull)
         if rng.random() < 0.5:
-            pulls.append(replace(pull, at_s=round(pull.at_s + rng.choice([0.01, 2, 7, 12]), 3)))
+            pulls.append(replace(pull, at_s=round(pull.at_s + rng.choice([0.01, 2, 7, 7, 12]), 3)))
     return pulls
