@@ -64,7 +64,7 @@ def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
     if pull.took_s is None or not pull.parts:
         return None
     if pull.state == "done" and all(part.requested_s is None for part in pull.parts):
-        return "This node was pulling the same image under another name. The bytes count for that pull."
+        return "Other pulls on this node have downloaded its parts, so the bytes count for them."
     why = failure(pull) or (
         f"containerd stopped at {size(pull.received)} of {size(pull.size)}, as after a broken transfer, a timeout"
         " or a restart, or with a full disk"

@@ -199,24 +199,22 @@ class Pulls:
         for pull in unnamed:
             self._take_name(pull, start or PullStart(key, pull.began_at))
             pull.ready_at = self._clock()
-        # Two names of one image were pulled at once. Without a record, users would not find the second one.
-        shared = [pull for pull in pulls if start and start.at <= (pull.ready_at or -inf)]
-        if start and shared and all(pull.name != key.image_name for pull in shared):
-            self._list_second_name(shared[-1], start)
+        if start and not unnamed and (other := _downloaded_for(start, pulls)):
+            self._list_without_requests(start, other)
         self._list_unseen(key, top)
 
     def _has_top(self, pull: Pull, registry: str, top: Digest) -> bool:
         """Return whether this is a pull of the image with this index or manifest."""
         return pull.registry == registry and (top in (pull.index, pull.manifest) or top in self._targets(pull))
 
-    def _list_second_name(self, first: Pull, start: PullStart) -> None:
-        """Record a pull that has waited for the downloads of another one. These bytes count only for that one."""
+    def _list_without_requests(self, start: PullStart, other: Pull) -> None:
+        """Record a pull whose parts others have downloaded. Without a record, users would not find its success."""
         now = self._clock()
-        pull = Pull(replace(start.key, reference=first.key.reference), start.key.image_name, first.manifest, start.at)
+        pull = Pull(replace(start.key, reference=other.key.reference), start.key.image_name, other.manifest, start.at)
         pull.id = self._new_id()
         pull.resolution = start.resolution
-        pull.config = first.config
-        pull.parts = {key: Part(it.size, is_layer=it.is_layer, is_complete=True) for key, it in first.parts.items()}
+        pull.config = other.config
+        pull.parts = {key: Part(it.size, is_layer=it.is_layer, is_complete=True) for key, it in other.parts.items()}
         pull.active_at = pull.ready_at = now
         self._end(pull, PullState.DONE)
 
@@ -610,6 +608,17 @@ class Pulls:
 def _has_lease(pull: Pull) -> bool:
     """Return whether a lease shows when this pull ends. That of a build lasts until the whole build is over."""
     return pull.is_containerd and not pull.is_builder
+
+
+def _downloaded_for(start: PullStart, pulls: Sequence[Pull]) -> Pull | None:
+    """Return which of an image's pulls has done the work for a start that has made no request, if any has.
+
+    That is a pull under another name at the same time, or a failed attempt. Otherwise the node had the image already.
+    """
+    concurrent = [pull for pull in pulls if start.at <= (pull.ready_at or -inf)]
+    if concurrent:
+        return concurrent[-1] if all(pull.name != start.key.image_name for pull in concurrent) else None
+    return pulls[-1] if pulls and pulls[-1].state is PullState.FAILED else None
 
 
 def _awaits_record(start: PullStart, now: float) -> bool:
