@@ -8,9 +8,9 @@ the node's parts. It replaces only what is outside:
 - `containerd.py` and `registry.py`: the two other programs of a pull
 - `membership.py`: the gossip engine, since the real one needs a thread
 
-`scenario.py` describes a run, and `world.py` carries it out. Code takes no time here, and disks are never slow.
+`scenario.py` describes a run, and `world.py` carries it out. Code takes no time here.
 `truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really happened.
-`fleet.py` and `fleet_world.py` do the same for rollouts on up to a thousand hosts.
+`fleet.py` and `fleet_world.py` do the same for rollouts on up to a thousand hosts, and `cloud.py` for clouds.
 """
 
 import os

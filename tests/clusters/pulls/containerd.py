@@ -14,6 +14,8 @@ What it does was measured with the real releases:
 - Each pull has a lease from before its first request until it has named its image. The lease lists a blob as soon as
   the pull has opened its download, or found it stored. So it lists a manifest that waits for one of the shared slots,
   but not one that another pull has locked.
+- It calls `fsync` before it commits a blob. It unpacks each layer as soon as that and all earlier ones are there. The
+  model does both only for hosts that ask for it.
 - With SOCI 0.16 in its parallel mode, it requests only manifests and config. No layer appears in the content store.
 """
 
@@ -22,10 +24,11 @@ import re
 import shutil
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import count, product
+from math import inf
 from pathlib import Path
 from random import Random
 from socket import SO_RCVLOWAT, SOL_SOCKET
@@ -54,6 +57,9 @@ NAMESPACE = "k8s.io"
 _PIECE_BYTES = 1 << 20
 _CHUNK_BYTES = 8 << 20
 _SLOTS = 3
+#: Unpacking writes this many bytes for each one of a layer. It is simulated in steps of this size.
+_UNPACKED_RATIO = 2.5
+_UNPACK_STEP_BYTES = 16 << 20
 _MAX_SHUFFLED_LAYERS = 8
 _MAX_EARLY_ENDS = 3
 #: containerd 2 asks the next host if the head of a response takes this long.
@@ -163,6 +169,8 @@ class Job:
     result: PullResult
     attempt: Attempt
     lease: Lease
+    #: For each digest: set when the blob is in the content store.
+    stored: defaultdict[str, Event] = field(default_factory=lambda: defaultdict(Event))
 
     @property
     def repository(self) -> str:
@@ -187,6 +195,8 @@ class Containerd:
         self.ingests: dict[str, None] = {}
         self._lease_ids = count()
         self.checks = 0
+        self._fsyncs = Slots()
+        self._unpacked: set[str] = set()
         self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
         self.subscribers: list[Callable[[str], None]] = []
         for name in "ingest", "blobs/sha256":
@@ -248,9 +258,32 @@ class Containerd:
         if self.host.snapshotter == "soci":
             self._bypass(job, layers)
         else:
-            self._fetch_all(job, layers, nullcontext() if self._is_new else Slots(_SLOTS))
+            with self._unpacking(job, manifest.children[1:]):
+                self._fetch_all(job, layers, nullcontext() if self._is_new else Slots(_SLOTS))
         if self.host.unpacks_s:
             gevent.sleep(self.host.unpacks_s)
+
+    @contextmanager
+    def _unpacking(self, job: Job, layers: Sequence[Blob]) -> Iterator[None]:
+        """Unpack the layers while the `with` block downloads them, and then wait for the last one."""
+        if self.host.unpack_rate == inf:
+            yield
+            return
+        unpacker = gevent.spawn(self._unpack, job, layers)
+        try:
+            yield
+            unpacker.get()
+        finally:
+            unpacker.kill()
+
+    def _unpack(self, job: Job, layers: Sequence[Blob]) -> None:
+        for layer in [each for each in layers if each.digest not in self._unpacked]:
+            job.stored[layer.digest].wait()
+            for offset in range(0, layer.size, _UNPACK_STEP_BYTES):
+                size = min(_UNPACK_STEP_BYTES, layer.size - offset)
+                gevent.sleep(size / self.host.unpack_rate)
+                self._wait_for_disk(round(_UNPACKED_RATIO * size))
+            self._unpacked.add(layer.digest)
 
     def _wait_for_lock(self, blob: Blob) -> None:
         """Poll until no other pull downloads this blob. So a pull may still wait when the other one has long ended."""
@@ -297,6 +330,7 @@ class Containerd:
     def remove_images(self) -> None:
         """Remove all images and their content."""
         names, self.images, self.contents = list(self.images), {}, {}
+        self._unpacked.clear()
         for path in (self.root / "blobs/sha256").iterdir():
             path.unlink()
         for name, notify in product(names, self.subscribers):
@@ -352,6 +386,9 @@ class Containerd:
                 with closing(Writer(self.root / "ingest" / file.name, blob)) as writer:
                     while writer.received < blob.size:
                         self._download(job, writer)
+                if self.host.waits_for_fsync:
+                    with self._fsyncs:
+                        gevent.sleep(min(blob.size, self.host.cached) / self.host.disk)
                 writer.path.rename(file)
                 shutil.rmtree(writer.path.parent)
                 del self.ingests[blob.ref]
@@ -359,6 +396,7 @@ class Containerd:
                 leased.remove(blob.ref)
             leased.append(blob.digest)
             self._record(blob, job.repository)
+        job.stored[blob.digest].set()
 
     def _record(self, blob: Blob, repository: str) -> None:
         new = pb.Info(digest=blob.digest, size=blob.size, created_at=_now())

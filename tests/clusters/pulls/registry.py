@@ -125,6 +125,7 @@ class Registry:
             for blob in self.images[image.name].walk()
         }
         self._needs_login = scenario.needs_login
+        self._first_byte_s = scenario.first_byte_s
         self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, stream=scenario.stream)
         Process("registry", self.machine).spawn(self._accept)
 
@@ -147,6 +148,8 @@ class Registry:
 
     def _respond(self, client: socket, request: str) -> None:
         method, path, _ = request.split(" ", 2)
+        if self._first_byte_s:
+            gevent.sleep(self._first_byte_s)
         stall = None
         for fault in [each for each in self.faults if re.search(each.path, path)]:
             self.faults[fault] += 1

@@ -52,6 +52,10 @@ class Host:
     #: The speed at which its disk writes, and the bytes that the page cache takes ahead of the disk.
     disk: float = inf
     cached: float = 0.0
+    #: Whether containerd commits a blob only when the disk has all of it.
+    waits_for_fsync: bool = False
+    #: The compressed bytes that containerd unpacks in a second. It takes one layer at a time, in the manifest's order.
+    unpack_rate: float = inf
     #: Its link loses up to this share of its speed. The loss changes at random, about once a second.
     wavers: float = 0.0
     #: The order in which containerd 2 requests many layers. Without it, each pull draws one of the `ORDERS`.
@@ -160,6 +164,8 @@ class Scenario:
     registry_faults: Sequence[RegistryFault] = ()
     #: The highest speed of one connection to the registry.
     stream: float = inf
+    #: How long the registry needs for each request before it responds.
+    first_byte_s: float = 0.0
     #: If this is set, it replaces `uplink` at `rollout_at_s`. The pulls before that time prepare the cluster.
     later_uplink: float | None = None
     rollout_at_s: float = 0.0
@@ -167,6 +173,8 @@ class Scenario:
     needs_login: bool = False
     #: An operator watches each mirror's list of pulls, and reads it again in the end; see `Outcome.listings`.
     is_watched: bool = False
+    #: The hosts pull many images at once from a slow registry.
+    has_busy_hosts: bool = False
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)
@@ -341,8 +349,9 @@ class Outcome:
         options = scenario.hosts[0].options
         # An upload limit makes the peers slow, so a canary may leave. Without a deadline, it must cost no copy.
         is_throttled = "upload_rate" in options and options.get("max_slowdown") != "off"
+        # A busy root may have no download slot for a layer. Its children then stop waiting, and use the registry.
         # Manifests and configs are not in `size`, and may come from the registry more than once.
-        max_copies = (2 if is_throttled else 1.05) + 50_000 / scenario.size
+        max_copies = (2 if is_throttled or scenario.has_busy_hosts else 1.05) + 50_000 / scenario.size
         if "herd" not in options and not scenario.troubles and self.copies > max_copies:
             problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
         return problems
@@ -500,7 +509,9 @@ def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:
         )
         for _ in range(rng.choice([0, 0, 1, 2]))
     ]
-    return replace(scenario, images=[*old, *new, large], pulls=earlier + pulls, faults=faults, is_watched=True)
+    return replace(
+        scenario, images=[*old, *new, large], pulls=earlier + pulls, faults=faults, is_watched=True, has_busy_hosts=True
+    )
 
 
 def _small_images(rng: Random) -> list[Image]:
