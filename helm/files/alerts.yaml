@@ -27,6 +27,20 @@ groups:
           description: >-
             Images that a node has can still be pulled, but their tags may be outdated. Pulls of other images fail.
             Check the registry, and the network between it and the nodes.
+      - alert: RyktePullsFailing
+        # The kubelet repeats a failed pull every five minutes. So the first line ignores one pod with a mistyped image,
+        # and the second line ignores a few such pods in a busy cluster.
+        expr: |
+          sum by (job) (increase(rykte_pulls_total{outcome="failed"}[15m])) > 5
+          and sum by (job) (increase(rykte_pulls_total{outcome="failed"}[15m]))
+          > 0.2 * sum by (job) (increase(rykte_pulls_total[15m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: image pulls are failing"
+          description: >-
+            More than five pulls, and more than a fifth of all pulls, failed within 15 minutes, and this continues.
+            Run `rykte pulls --cluster`: it lists the failed pulls, and what is known about their causes.
       - alert: RykteNotAsked
         # The doctor told containerd to pull an image that does not exist, and the mirror got no request.
         expr: rykte_doctor_findings{check="mirror-not-asked"} == 1

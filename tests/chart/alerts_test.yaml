@@ -63,6 +63,28 @@ tests:
       - expr: ALERTS{alertname="RykteRegistryOutage"}
         eval_time: 40m
         exp_samples: []
+  - name: pulls that fail
+    interval: 1m
+    input_series:
+      - series: rykte_pulls_total{job="failing", instance="n1", outcome="failed", handed_back="no"}
+        values: 0+1x40 40x30
+      - series: rykte_pulls_total{job="failing", instance="n1", outcome="done", handed_back="no"}
+        values: 0+1x70
+      # one pod has a mistyped image, and the kubelet's pauses grow to five minutes
+      - series: rykte_pulls_total{job="typo", instance="n1", outcome="failed", handed_back="no"}
+        values: 0 3 4 5x2 6x4 7x4 8x4 9x4 10x4 11x4 12x4 13x4
+      - series: rykte_pulls_total{job="busy", instance="n1", outcome="failed", handed_back="no"}
+        values: 0+1x70
+      - series: rykte_pulls_total{job="busy", instance="n2", outcome="done", handed_back="no"}
+        values: 0+20x70
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="RyktePullsFailing", alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{job="failing"}', value: 1}
+      - expr: ALERTS{alertname="RyktePullsFailing"}
+        eval_time: 60m
+        exp_samples: []
   - name: findings of the doctor
     interval: 1m
     input_series:
