@@ -12,7 +12,7 @@ from app.pulls.start import PullStart
 from app.telemetry.metrics import Metrics
 from app.upstream.health import ANSWER_TIMEOUT_S, MIN_OUTAGE_S
 from app.upstream.registries import Registries
-from app.upstream.result import CheckResult
+from app.upstream.result import CheckReport, CheckResult
 from app.upstream.rule import TagRule
 from tests.fake_clock import FakeClock
 
@@ -37,6 +37,7 @@ class FakeUpstream:
     """Registries whose checks have `result` at once, and the `Registries` that follow them. Call `stop` at the end."""
 
     result: CheckResult = CheckResult.WORKS
+    error: str = ""
     clock: FakeClock = field(default_factory=FakeClock)
     checked: list[Key] = field(default_factory=list)
     #: The starts of pulls. Any other name has a `_BriefLease`.
@@ -63,10 +64,10 @@ class FakeUpstream:
     def unresolved(self, name: Key, began_at: float, problem: str) -> None:
         self.problems.append((name, problem))
 
-    def _check(self, key: Key, timeout_s: float) -> CheckResult:
+    def _check(self, key: Key, timeout_s: float) -> CheckReport:
         self.checked.append(key)
         self.clock.now += min(timeout_s, MIN_OUTAGE_S) if self.result is CheckResult.SILENT else 0.0
-        return self.result
+        return CheckReport(self.result, self.error)
 
 
 def make_tag_rule(
@@ -78,6 +79,7 @@ def make_tag_rule(
     upstream: FakeUpstream | None = None,
     peer_may_have: Callable[[Key], bool] = lambda _key: False,
     is_open: bool = False,
+    policy: tuple[str, ...] = (),
 ) -> TagRule:
     """Return a tag rule. By default all tags are fixed, because most tests are not about the rule."""
     return TagRule(
@@ -88,5 +90,6 @@ def make_tag_rule(
         peer_may_have=peer_may_have,
         metrics=metrics or Metrics(),
         clock=upstream.clock if upstream else time.time,
+        policy=policy,
         is_open=is_open,
     )

@@ -119,7 +119,8 @@ class Status(Document, frozen=True):
 
     `reason` says why it is not ready. `from_peers_at` is when containerd last got a body from a peer. `findings` is
     null before the doctor's first examination. `sharing` names the nodes with which it shares running downloads.
-    `registries` has the state of each, and `members` a count by state.
+    `registries` has the state of each, and `members` a count by state. `registry_errors` has the error of the latest
+    check for the registries that are down.
     """
 
     node: str
@@ -139,6 +140,7 @@ class Status(Document, frozen=True):
     gossip: Gossip | None
     addresses: dict[str, str]
     from_peers_at: float | None = None
+    registry_errors: dict[str, str] = {}
 
 
 class GossipMember(Document, frozen=True):

@@ -55,6 +55,7 @@ class NodeStatus:
     diagnosis: Callable[[], Diagnosis | None]
     registries: Callable[[], Mapping[str, str]]
     sharing: Callable[[], Mapping[str, Sequence[str]]]
+    registry_errors: Callable[[], Mapping[str, str]] = dict
     started: float = field(default_factory=time.monotonic)
 
     def status(self) -> Status:
@@ -87,6 +88,7 @@ class NodeStatus:
             requests_running=int(total(self.metrics.requests_inflight)),
             findings=None if diagnosis is None else len(diagnosis.findings),
             registries=dict(self.registries()),
+            registry_errors=dict(self.registry_errors()),
             members=dict(self.members_by_state()),
             engine=config.engine,
             gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys),

@@ -138,7 +138,7 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
             ("members", f"{members or 'none'}: see `rykte status --cluster`"),
             *((label, ", ".join(status.sharing.get(key, ()))) for key, label in _SHARING.items()),
             ("requests", f"{status.requests_running} running"),
-            *(("upstream", f"{name} is {state}") for name, state in status.registries.items()),
+            *_registries(status),
             *_store(status.store),
             ("access", "open to every client, see --open" if status.open else "by credential"),
             ("engine", status.engine),
@@ -147,6 +147,12 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
         ]
     )
     yield from _problems(nodes, "`rykte doctor` names the remedies.")
+
+
+def _registries(status: Status) -> Iterator[tuple[str, str]]:
+    for name, state in status.registries.items():
+        error = status.registry_errors.get(name)
+        yield "upstream", f"{name} is {state} ({error})" if error else f"{name} is {state}"
 
 
 def _store(store: Store) -> Sequence[tuple[str, str | Styled | None]]:

@@ -175,8 +175,9 @@ class HostsCheck:
             file = self._file_of(name)
             if file.path.parent.name == DEFAULT and file.server is not None:
                 yield f"{name} ({file.path})"
-        private = {each.partition("/")[0] or DEFAULT for each in (self._node.private if self._node else ())}
-        for name in sorted(private | {each for each in registries if host_of(each) in private}):
+        prefixes = (*self._node.private, *self._node.policy) if self._node else ()
+        listed = {each.partition("/")[0] or DEFAULT for each in prefixes}
+        for name in sorted(listed | {each for each in registries if host_of(each) in listed}):
             file = self._file_of(name)
             if file.server in self._mirrors(file):
                 yield f"{'all' if name == DEFAULT else name} ({file.path})"

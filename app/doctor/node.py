@@ -8,6 +8,7 @@ from app.directory.directory import FILTER_TTL_S
 from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, blamed, join_names
 from app.net.address import Address
 from app.peers.tags import latest_starts, node_name, registry_port
+from app.upstream.result import EXPIRED_ERROR
 from gossip.membership import Member, MemberState
 
 #: A node may take this long after its start to find its cluster. Until then, it is no fault if it is not ready.
@@ -76,6 +77,7 @@ class ExaminedNode:
     failed: Sequence[str] = ()
     needs_check: bool = True
     zone: str = ""
+    policy: Collection[str] = ()  # the same as `private`, for `--policy-registry`
 
     @property
     def name(self) -> str:
@@ -102,10 +104,20 @@ class ExaminedNode:
             yield Finding("blobs-damaged", f"{damaged} blobs are damaged")
         if not (self.zone or self.is_new) and (zones := {each.zone for each in self.peers if each.zone}):
             yield Finding("zone-missing", f"{self.name} has no zone, but its peers are in {join_names(sorted(zones))}")
+        yield from self._judge_registries()
         stale = [each.node for each in self.peers if each.is_stale]
         if stale and status["uptime_s"] >= _FILTER_TIMEOUT_S:
             about = blamed(stale, len(self.peers))
             yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown", about)
+
+    def _judge_registries(self) -> Iterator[Finding]:
+        """Name an expired certificate. Registries that have never worked are left out, since any pod can name one."""
+        errors = self.status.get("registry_errors", {})
+        expired = [
+            name for name in errors if errors[name] == EXPIRED_ERROR and self.status["registries"][name] == "down"
+        ]
+        if expired:
+            yield Finding("registry-certificate-expired", f"the certificate of {join_names(expired)} has expired")
 
     def judge_store(self) -> Iterator[Finding]:
         """Yield the faults that the node reports about its store. Don't call this if containerd is silent."""

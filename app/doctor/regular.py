@@ -197,6 +197,7 @@ def node_doctor(
             failed_nodes(membership.members(), membership.local()),
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
+            policy=config.policy_registries,
         )
         return examine(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 

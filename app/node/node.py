@@ -326,6 +326,7 @@ class Node:
             peer_may_have=lambda key: bool(self.directory.sample(key.fingerprint, 1)),
             metrics=self.metrics,
             clock=time.time,
+            policy=config.policy_registries,
             is_open=config.open,
             on_resolved=self.pulls.resolved_by_cluster,
             pull_age_s=self.pulls.leases.age_s,
@@ -436,6 +437,7 @@ class Node:
             metrics=self.metrics,
             diagnosis=lambda: self._doctor.latest(),
             registries=self._registries.summary,
+            registry_errors=self._registries.errors,
             sharing=self._herd.status,
         )
 

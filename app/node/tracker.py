@@ -14,7 +14,7 @@ from app.content.store import ContentStore
 from app.content.values import Image, StoreError
 from app.directory.service import DirectoryService
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key, Tag, parse_image_name
+from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import MANIFEST_TYPES
 from app.telemetry.metrics import Metrics
 
@@ -30,7 +30,7 @@ class Tracker:
     arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
     relisted: Callable[[Digest], None] = lambda _digest: None  # called with each call of `renamed`
     named: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each name of an image
-    recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each tag
+    recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called after each call of `named`
 
     def __post_init__(self) -> None:
         self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
@@ -55,7 +55,6 @@ class Tracker:
         key = parse_image_name(name)
         if image is not None:
             self.named(key, image)
-        if image is not None and isinstance(key.reference, Tag):
             self.recorded(key, image)
 
     def _update(self, digest: Digest) -> None:

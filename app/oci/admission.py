@@ -68,7 +68,7 @@ class Admission:
         return any(self._is_private(*each) for each in repositories)
 
     def _is_private(self, registry: str, repository: str) -> bool:
-        return bool(self.private) and f"{host_of(registry)}/{repository}/".startswith(self.private)
+        return is_listed(self.private, registry, repository)
 
     def _exclusion(self, registry: str, repository: str, tag: Tag | None) -> str | None:
         """Return why a whole repository or one tag in it is excluded.
@@ -89,6 +89,11 @@ class Admission:
             if any(map(each.search, names + tagged)) or any(_matches_host(each.pattern, name) for name in names)
         )
         return next((f"the filter {pattern!r} excludes it (--registry-filter)" for pattern in matching), None)
+
+
+def is_listed(prefixes: tuple[str, ...], registry: str, repository: str) -> bool:
+    """Return whether a repository is below one of these prefixes; see `config.values.private_registry`."""
+    return bool(prefixes) and f"{host_of(registry)}/{repository}/".startswith(prefixes)
 
 
 def _matches_host(pattern: str, name: str) -> bool:

@@ -36,6 +36,8 @@ _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
 #: With this range, a snapshotter that pulls lazily (stargz, SOCI) chooses the host of a layer. It then reads the layer
 #: from that host alone, for as long as containers use it. They get I/O errors once the last holder removes the image.
 _LAZY_RANGE = "bytes=0-1"
+_TAG_IS_LEFT = "the tag is left to its registry (--fixed-tags)"
+_MANIFEST_IS_LEFT = "the manifest is left to its registry while that is up (--policy-registry)"
 
 log = structlog.get_logger()
 
@@ -115,13 +117,14 @@ class ContentHandler:
         if reason is not None:
             record.refusal, record.is_left = reason, query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
-        resolves_tag = query.forwarded_by is None and isinstance(query.key.reference, Tag)
-        choice = self.tag_rule.choose(query.key) if resolves_tag else TagRoute.FIRST
-        if choice is TagRoute.REGISTRY:
-            record.refusal, record.is_left = "the tag is left to its registry (--fixed-tags)", True
+        is_own = query.forwarded_by is None
+        resolves = is_own and self.tag_rule.needs_choice(query)
+        choice = self.tag_rule.choose(query.key) if resolves else TagRoute.FIRST
+        is_tag = isinstance(query.key.reference, Tag)
+        if choice is TagRoute.REGISTRY or (is_own and not resolves and self.tag_rule.withholds(query)):
+            record.refusal, record.is_left = _TAG_IS_LEFT if is_tag else _MANIFEST_IS_LEFT, True
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
-        if choice is TagRoute.LATEST:
-            query = replace(query, latest=True)
+        query = replace(query, latest=True) if choice is TagRoute.LATEST and is_tag else query
         for source, content in self._found(query):
             record.found = source.name, content
             try:
@@ -129,7 +132,7 @@ class ContentHandler:
             except SourceGone as gone:
                 log.info("source could not deliver", key=str(query.key), source=source.name, reason=str(gone))
                 continue
-            if resolves_tag:
+            if resolves:
                 self.tag_rule.resolved(query.key, choice, content.descriptor.digest, content.age_s)
             if not response.body:
                 record.first_byte()

@@ -24,7 +24,7 @@ from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT, Registry
 from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
 from app.oci.key import CHECK_REGISTRY, Digest, Key, is_local
-from app.upstream.result import CheckResult, read_error
+from app.upstream.result import CheckReport, CheckResult, read_error, report
 
 log = structlog.get_logger()
 
@@ -37,6 +37,7 @@ _NOWHERE = "end:"
 _CONTROL_TIMEOUT_S = 2.0
 #: containerd refuses longer names, and a check's host may be longer than the image's. The redirect has the whole name.
 _MAX_NAME_LENGTH = 255
+_WORKS, _UNKNOWN = CheckReport(CheckResult.WORKS), CheckReport(CheckResult.UNKNOWN)
 
 
 @dataclass(slots=True)
@@ -64,7 +65,7 @@ class RegistryCheck:
     is_own_token: Callable[[str], bool]  # whether an `Authorization` header is containerd's credential for a mirror
     _running: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
 
-    def __call__(self, key: Key, timeout_s: float) -> CheckResult:
+    def __call__(self, key: Key, timeout_s: float) -> CheckReport:
         """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
 
         A host that may deliver the image decides. Otherwise the last one that responds does. So a cache's 404 hides no
@@ -75,18 +76,19 @@ class RegistryCheck:
             hosts = _route_of(key.registry, routes).hosts
             asks = [group.spawn(self._ask, host, key, routes, timeout_s) for host in hosts]
             for each in gevent.iwait(asks):
-                if (result := each.get()) is CheckResult.WORKS:
-                    return result
-                if result is CheckResult.DENIES or result is CheckResult.ERRS:
+                found: CheckReport | None = each.get()
+                if found == _WORKS:
+                    return _WORKS
+                if found and found.result in (CheckResult.DENIES, CheckResult.ERRS):
                     # Another host may still give the digest. But one that hangs must not delay the verdict for long.
                     others = gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
-                    return CheckResult.WORKS if any(it.get() is CheckResult.WORKS for it in others) else result
+                    return _WORKS if any(it.get() == _WORKS for it in others) else found
         finally:
             group.kill(block=False)
-        results = [result for each in asks if (result := each.get())]
-        if not results or CheckResult.UNKNOWN in results:
-            return CheckResult.UNKNOWN
-        return ([each for each in results if each.is_response] or results)[-1]
+        reports = [found for each in asks if (found := each.get())]
+        if not reports or _UNKNOWN in reports:
+            return _UNKNOWN
+        return ([each for each in reports if each.result.is_response] or reports)[-1]
 
     def works(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
         """Return whether all registries can be checked. None is asked."""
@@ -130,7 +132,7 @@ class RegistryCheck:
         error = self._run(check, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
-    def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckResult | None:
+    def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckReport | None:
         """Return what one host says. None if it is this mirror."""
         name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
         blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
@@ -140,16 +142,17 @@ class RegistryCheck:
         if check.is_circular:
             return None
         if error is None:
-            return CheckResult.UNKNOWN
+            return _UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
         # containerd 2 also requests the manifest after a 403, to read the reason.
         if check.is_resolved and result is not CheckResult.DENIES:
-            return CheckResult.WORKS
+            return _WORKS
         # A pull may trust more than this check: containerd verifies no certificate of localhost.
-        if result is CheckResult.UNTRUSTED and (host.check_registry not in routes or is_local(key.registry)):
-            return CheckResult.ERRS
+        may_trust_more = host.check_registry not in routes or is_local(key.registry)
+        if result in (CheckResult.UNTRUSTED, CheckResult.EXPIRED) and may_trust_more:
+            return CheckReport(CheckResult.ERRS)
         # A timeout does not name its cause. That may be containerd itself, or a further host of `CHECK_REGISTRY`.
-        return CheckResult.UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else result
+        return _UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else report(result, error)
 
     def _run(self, check: _RunningCheck, repository: str, timeout_s: float) -> str | None:
         """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""

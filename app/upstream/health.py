@@ -16,7 +16,7 @@ from math import inf
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key, Tag
 from app.pulls.start import PullStart, StartState
-from app.upstream.result import CheckResult
+from app.upstream.result import CheckReport, CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
 ANSWER_TIMEOUT_S = 5.0
@@ -94,6 +94,8 @@ class RegistryHealth:
         self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
         #: The names that have got no digest since a failed attempt, with the result of its check.
         self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
+        #: The latest check of each name, and when it ended, unless the name has got a digest since.
+        self.reports: LimitedDict[Key, tuple[CheckReport, float]] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last got a digest, and when one last began in vain.
         self.pulled_at = self._unanswered_at = -inf
         #: When the registry last gave a verdict, to a pull or to a check.
@@ -113,7 +115,7 @@ class RegistryHealth:
         """The number of names and digests in all tables."""
         referrals = (*self.referrals.values(), *self._unrepeated.values())
         manifests = sum(1 + len(each.manifests) + len(each.starts) for each in referrals)
-        return manifests + len(self.causes) + len(self._streaks)
+        return manifests + len(self.causes) + len(self.reports) + len(self._streaks)
 
     # -- real pulls --
 
@@ -206,6 +208,11 @@ class RegistryHealth:
         """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
         return any(each and each.is_outage for each in (self._streak(key, now), self._streak(None, now)))
 
+    def outage_report(self, now: float) -> CheckReport | None:
+        """Return what the latest check has seen, if the whole registry is down."""
+        reports = [report for report, _ in self.reports.values()]
+        return reports[-1] if reports and self.is_down(None, now) else None
+
     def check_timeout_s(self, tag: Key, now: float) -> float:
         """Return the time limit for a request's check. It is short if the registry is known to hang."""
         streak = self._streak(tag, now) or self._streak(None, now)
@@ -217,6 +224,7 @@ class RegistryHealth:
 
     def _responded(self, key: Key, now: float) -> None:
         self.responded_at = now
+        self.reports.pop(key, None)
         for scope in key, None:
             self._streaks.pop(scope, None)
 

@@ -26,7 +26,7 @@ from app.upstream.health import (
     Referral,
     RegistryHealth,
 )
-from app.upstream.result import CheckResult
+from app.upstream.result import CheckReport, CheckResult
 
 log = structlog.get_logger()
 
@@ -55,7 +55,7 @@ class PullRecords(Protocol):
 class Registries:
     """Tells for which tags a registry is down, and whether it can deliver an image. Use it from one hub only."""
 
-    check: Callable[[Key, float], CheckResult]  # see `RegistryCheck`
+    check: Callable[[Key, float], CheckReport]  # see `RegistryCheck`
     pulls: PullRecords
     clock: Callable[[], float]  # monotonic
     rng: Random
@@ -91,6 +91,10 @@ class Registries:
 
     def bypassed(self, key: Key) -> None:
         self._of(key).bypassed(key, self.clock())
+
+    def proven(self, name: Key) -> None:
+        """Record that a node has delivered this name. So its registry has worked before, and no pod has invented it."""
+        self._of(name).is_proven = True
 
     def came_back(self, manifest: Key, digest: Digest) -> None:
         self._of(manifest).came_back(manifest, digest, self.clock())
@@ -130,6 +134,12 @@ class Registries:
         """Return the result of the check after the last failed attempt, unless the name has got a digest since."""
         health, now = self._of(key), self.clock()
         return health.causes.get(key) if now - health.unanswered_at(now) < REFERRAL_TTL_S else None
+
+    def last_report(self, key: Key) -> CheckReport | None:
+        """Return what a recent check of this name has seen, or else the check that shows an outage of its registry."""
+        health, now = self._of(key), self.clock()
+        report, at = health.reports.get(key, (None, -inf))
+        return report if now - at < REFERRAL_TTL_S else health.outage_report(now)
 
     def gives_no_digest(self, tag: Key) -> bool:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
@@ -192,6 +202,11 @@ class Registries:
                 states[name] = "up"
         return states
 
+    def errors(self) -> Mapping[str, str]:
+        """Return the error of the latest check for each registry that is down, if the error is understood."""
+        reports = ((name, each.outage_report(self.clock())) for name, each in sorted(self._health.items()))
+        return {name: report.error for name, report in reports if report and report.error}
+
     # -- checks --
 
     def _of(self, key: Key) -> RegistryHealth:
@@ -199,13 +214,16 @@ class Registries:
 
     def _check(self, health: RegistryHealth, key: Key, timeout_s: float = CHECK_TIMEOUT_S) -> CheckResult:
         began_at = self.clock()
-        result = self.check(key, timeout_s)
+        report = self.check(key, timeout_s)
+        result = report.result
         was_down = health.is_down(None, began_at)
         # A short silence must not keep an outage alive.
         if result is not CheckResult.SILENT or timeout_s == CHECK_TIMEOUT_S:
             health.checked(key, result, began_at, self.clock())
+        if result is not CheckResult.UNKNOWN and began_at >= health.pulled_at:
+            health.reports[key] = report, self.clock()
         if health.is_down(None, self.clock()) and not was_down:
-            log.warning("registry is down", registry=key.registry, key=str(key))
+            log.warning("registry is down", registry=key.registry, key=str(key), error=report.error)
         elif was_down and health.responded_at >= began_at:
             log.info("registry responds again", registry=key.registry)
         return result

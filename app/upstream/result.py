@@ -4,7 +4,9 @@ The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/re
 """
 
 import re
+from dataclasses import dataclass
 from enum import Enum
+from http.client import responses
 
 
 class CheckResult(Enum):
@@ -16,6 +18,7 @@ class CheckResult(Enum):
     LACKS = "lacks the image"
     LIMITS = "limits the rate"
     UNTRUSTED = "has a certificate that this node does not accept"
+    EXPIRED = "has a certificate that has expired"
     FAILS = "responds with a server error"
     UNREACHABLE = "can't be reached"
     SILENT = "does not respond"
@@ -24,7 +27,7 @@ class CheckResult(Enum):
     @property
     def is_failure(self) -> bool:
         """Whether the registry has given no verdict."""
-        return self in (CheckResult.FAILS, CheckResult.UNREACHABLE, CheckResult.SILENT)
+        return self in (CheckResult.EXPIRED, CheckResult.FAILS, CheckResult.UNREACHABLE, CheckResult.SILENT)
 
     @property
     def is_response(self) -> bool:
@@ -37,12 +40,26 @@ class CheckResult(Enum):
         return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
 
 
+@dataclass(frozen=True, slots=True)
+class CheckReport:
+    """The result of a check, and its error in containerd's standard words, such as `502 Bad Gateway`.
+
+    `error` is empty if the error is not understood. It never has a text that the registry has chosen.
+    """
+
+    result: CheckResult
+    error: str = ""
+
+
+EXPIRED_ERROR = "x509: certificate has expired"
 #: The first match counts. A name can't imitate these texts, since it has no spaces.
 _ERRORS = {
     r": 40[13]\b|pull access denied|no basic auth credentials": CheckResult.DENIES,
     r": 429\b": CheckResult.LIMITS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,
     r"context deadline exceeded": CheckResult.SILENT,
+    # Go has the same words for a certificate that is not valid yet. That is rather a wrong clock than an outage.
+    rf": {EXPIRED_ERROR} or is not yet valid: current time \S+ is after": CheckResult.EXPIRED,
     r": x509: ": CheckResult.UNTRUSTED,
     r": 5\d\d\b": CheckResult.FAILS,
     r": (dial tcp|proxyconnect tcp|net/http: (TLS handshake )?timeout)": CheckResult.UNREACHABLE,
@@ -52,6 +69,28 @@ _ERRORS = {
     r"\A(?>.*?failed to resolve ).*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
 }
 _BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
+#: The usual errors that have no status. The first one that containerd's text contains is reported.
+_PHRASES = (
+    "x509: certificate signed by unknown authority",
+    "x509: certificate has expired or is not yet valid",
+    "server gave HTTP response to HTTPS client",
+    "pull access denied",
+    "no basic auth credentials",
+    "TLS handshake timeout",
+    "timeout awaiting response headers",
+    "i/o timeout",
+    "no such host",
+    "server misbehaving",
+    "connection refused",
+    "connection reset by peer",
+    "no route to host",
+    "network is unreachable",
+    "unexpected EOF",
+    # Go reports the status of a proxy without its number.
+    *(responses[status] for status in (407, 500, 502, 503, 504)),
+)
+#: The error of these results if no status or phrase says more.
+_DEFAULT_ERRORS = {CheckResult.UNTRUSTED: "x509: certificate not accepted", CheckResult.SILENT: "timeout"}
 
 
 def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
@@ -62,3 +101,14 @@ def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
     errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.UNREACHABLE}
     otherwise = CheckResult.ERRS if "failed to resolve" in text else CheckResult.WORKS
     return next((result for error, result in errors.items() if re.search(error, text)), otherwise)
+
+
+def report(result: CheckResult, text: str) -> CheckReport:
+    """Return the report of a check that has this result, and has ended with containerd's error `text`."""
+    if result is CheckResult.EXPIRED:
+        return CheckReport(result, EXPIRED_ERROR)
+    if result in (CheckResult.WORKS, CheckResult.LACKS, CheckResult.UNKNOWN):
+        return CheckReport(result)
+    if status := re.search(r": ([45][0-9][0-9])(?: |$)", text):
+        return CheckReport(result, f"{status[1]} {responses.get(int(status[1]), '')}".rstrip())
+    return CheckReport(result, next((each for each in _PHRASES if each in text), _DEFAULT_ERRORS.get(result, "")))

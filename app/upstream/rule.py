@@ -6,6 +6,10 @@ checks the credential. The cluster resolves a tag only in three cases:
 - The tag never moves (`--fixed-tags`).
 - The last attempt has got no digest from the registry, a check gets none either, and the tag is in `--fallback-tags`.
 - The registry is down; see `health.py`.
+
+Some registries decide and count only when a manifest is downloaded: Harbor blocks vulnerable images and records pulls
+then. For a *policy registry* (`--policy-registry`), only the last case applies. It also resolves the pulls by digest,
+and each pull gets its manifests from whoever has resolved its name.
 """
 
 import re
@@ -20,12 +24,12 @@ import structlog
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
+from app.oci.admission import is_listed
 from app.oci.key import PROBE_REGISTRY, Digest, InvalidName, Key, Tag, parse_image_name
 from app.pulls.record import TagResolution
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
-from app.upstream.health import ANSWER_TIMEOUT_S, REFERRAL_TTL_S
 from app.upstream.hints import download_hint, resolve_hint
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
@@ -33,7 +37,8 @@ from app.upstream.result import CheckResult
 log = structlog.get_logger()
 
 #: If containerd requests content that no node has, and the cluster resolved a tag of the same repository at most this
-#: many seconds ago, the tag probably led to this content. The registry may have deleted it.
+#: many seconds ago, the tag probably led to this content. The registry may have deleted it. For as long,
+#: the cluster serves the manifests of a policy registry after it has resolved a name in an outage.
 _RESOLUTION_TTL_S = 60.0
 #: If that tag is fixed, it then counts as a fallback tag for this many seconds.
 _DEAD_END_TTL_S = 600.0
@@ -60,7 +65,8 @@ class TagRule:
     peer_may_have: Callable[[Key], bool]  # looks at the peers' filters in memory, which give some false positives
     metrics: Metrics
     clock: Callable[[], float]  # wall clock in seconds: containerd's timestamps are compared with it
-    #: Anybody can send requests (`--open`). Then only tags that a node has may make containerd check a registry.
+    policy: tuple[str, ...] = ()  # the prefixes of the repositories of policy registries, see `is_listed`
+    #: Anybody can send requests (`--open`). Then only names that a node has may make containerd check a registry.
     is_open: bool = False
     #: Is told of each tag that the cluster resolves.
     on_resolved: Callable[[Key, TagResolution], None] = lambda _tag, _resolution: None
@@ -69,15 +75,26 @@ class TagRule:
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)
-        # Repository -> the tag that the cluster last resolved, and when.
+        # Repository -> the name that the cluster last resolved, and when.
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
         self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
-        # Content -> when its download was last left to the registry.
-        self._left_at: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
+
+    def needs_choice(self, query: Query) -> bool:
+        """Return whether `choose` decides about this request: it has a tag, or begins a policy registry's pull."""
+        is_by_digest = query.begins_pull and query.kind is Kind.MANIFEST
+        return isinstance(query.key.reference, Tag) or (is_by_digest and self._has_policy(query.key))
+
+    def withholds(self, query: Query) -> bool:
+        """Return whether this request by digest must go to a policy registry, which has resolved its pull's name."""
+        key = query.key
+        # After a 404 for a pull by digest, containerd tries to resolve the digest as a blob. If the mirror confirmed
+        # that, a pull would get past the registry's refusal.
+        may_be_manifest = query.kind is Kind.MANIFEST or query.begins_pull
+        return may_be_manifest and self._has_policy(key) and self._last_resolved(key) is None
 
     def choose(self, tag: Key) -> TagRoute:
-        """Decide who resolves this tag. After a failed pull, this may wait for checks of the registry."""
+        """Decide who resolves this name. After a failed pull, this may wait for checks of the registry."""
         if self._is_fixed(tag):
             return TagRoute.FIRST
         is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.confirm_outage
@@ -97,7 +114,7 @@ class TagRule:
             return TagRoute.LATEST, f"{tag.registry} is down"
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
-        elif is_held and self.fixed.search(tag.image_name):
+        elif is_held and self._matches(self.fixed, tag):
             why = "the tag matches --fixed-tags, but it has lately led to content that no node has"
         else:
             why = f"{tag.registry} checks the credential, and says which image the tag means now"
@@ -115,13 +132,15 @@ class TagRule:
             self.registries.came_back(key, key.reference)
 
     def resolved(self, tag: Key, choice: TagRoute, digest: Digest, age_s: float | None) -> None:
-        """Record that the cluster resolves the tag to this digest, which the registry confirmed `age_s` ago."""
+        """Record that the cluster resolves the name to this digest, which the registry confirmed `age_s` ago."""
         if choice is TagRoute.LATEST:
             self.on_resolved(tag, TagResolution("fallback" if self._falls_back(tag) else "outage", age_s))
         else:
             self.on_resolved(tag, TagResolution("fixed", age_s))
         self.registries.bypassed(tag)
-        self.confirmations.add(tag, digest, age_s)
+        self.registries.proven(tag)
+        if isinstance(tag.reference, Tag):
+            self.confirmations.add(tag, digest, age_s)
         self._resolved[tag.registry, tag.repository] = tag, self.clock()
         if choice is TagRoute.LATEST:
             self.metrics.outage_tags.inc()
@@ -131,35 +150,30 @@ class TagRule:
     def hint(self, query: Query, containerd: int) -> str | None:
         """Return where to redirect this major version of containerd instead of a 404; see `hints.py`."""
         key = query.key
+        if key.registry == PROBE_REGISTRY:  # the doctor's test image is in no registry
+            return None
         if query.begins_pull and containerd >= 2:
-            # If a private manifest is here, nothing shows whether an attempt has failed; see `not_found`.
-            result = CheckResult.UNKNOWN if key.reference in self.store.contents else self.registries.last_check(key)
-            return resolve_hint(key.registry, result) if result else None
-        if query.start == 0 and ANSWER_TIMEOUT_S <= self.clock() - self._left_at.get(key, -inf) < REFERRAL_TTL_S:
+            return resolve_hint(key.registry, self.registries.last_report(key))
+        if query.is_download and isinstance(key.reference, Digest):
             return download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
         return None
 
     def not_found(self, query: Query) -> None:
         """Record that the client gets a 404, and so goes to the registry."""
         key = query.key
-        # containerd does not request a manifest that it has, so nothing would show that a pull by digest has worked.
-        is_traceable = query.kind is Kind.MANIFEST and key.reference not in self.store.contents
-        if query.begins_pull and is_traceable and key.registry != PROBE_REGISTRY:
-            is_held = isinstance(key.reference, Tag) and self._is_held(key)
-            if is_held or not self.is_open:
-                self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
-        if isinstance(key.reference, Tag) or not query.is_download:
-            return
-        self._left_at[key] = self.clock()
-        tag, at = self._resolved.get((key.registry, key.repository), (key, -inf))
-        if abs(self.clock() - at) < _RESOLUTION_TTL_S:
+        if query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
+            self._referred(query)
+        if isinstance(key.reference, Digest) and query.is_download and (tag := self._last_resolved(key)):
             self._dead_ends[tag] = self.clock()
 
     def recorded(self, tag: Key, image: Image) -> None:
-        """Call this when containerd has created or changed the record of this tag. Returns at once."""
+        """Call this when containerd has created or changed the record of this name. Returns at once."""
         now, digest = self.clock(), image.target.digest
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
+        if isinstance(tag.reference, Digest):  # no request shows that a pull has worked if its manifest was here
+            self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
+            return
         pulled_s = self.pull_age_s(tag, image)
         if (age_s := self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)) is not None:
             self.confirmations.add(tag, digest, max(age_s, pulled_s))
@@ -173,16 +187,44 @@ class TagRule:
         with suppress(InvalidName):
             self.registries.may_have_ended(parse_image_name(name))
 
+    def _referred(self, query: Query) -> None:
+        """Record that a manifest is left to the registry. If the request resolves a name, follow that attempt."""
+        key, needs_choice = query.key, self.needs_choice(query)
+        if needs_choice and self._has_policy(key):
+            # The registry may be back. It must then get the requests for the manifests too, or it could not block them.
+            self._resolved.pop((key.registry, key.repository), None)
+        # Without a choice, the mirror refuses a digest that this node has only if it is private. No check changes that.
+        if query.begins_pull and (needs_choice or key.reference not in self.store.contents):
+            is_held = needs_choice and self._is_held(key)
+            if is_held or not self.is_open:
+                # A pod can put a known digest behind any name, so only a held tag shows that the registry exists.
+                is_held = is_held and isinstance(key.reference, Tag)
+                self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
+
+    def _last_resolved(self, key: Key) -> Key | None:
+        """Return the name of this repository that the cluster has just resolved, if any."""
+        name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
+        return name if abs(self.clock() - at) < _RESOLUTION_TTL_S else None
+
+    def _has_policy(self, key: Key) -> bool:
+        return is_listed(self.policy, key.registry, key.repository)
+
+    def _matches(self, pattern: re.Pattern[str], tag: Key) -> bool:
+        """Return whether `fixed` or `fallback` applies. Neither may take a decision away from a policy registry."""
+        return bool(pattern.search(tag.image_name)) and not self._has_policy(tag)
+
     def _is_fixed(self, tag: Key) -> bool:
         is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S  # the clock may be set back
-        return bool(self.fixed.search(tag.image_name)) and not is_dead_end
+        return self._matches(self.fixed, tag) and not is_dead_end
 
     def _falls_back(self, tag: Key) -> bool:
-        is_named = self.fallback.search(tag.image_name) or self.fixed.search(tag.image_name)
-        return bool(is_named) and self.registries.has_failed_pull(tag)
+        is_named = self._matches(self.fallback, tag) or self._matches(self.fixed, tag)
+        return is_named and self.registries.has_failed_pull(tag)
 
     def _is_held(self, tag: Key) -> bool:
-        """Return whether this node or a peer may have the tag."""
+        """Return whether this node or a peer may have the tag or digest."""
+        if isinstance(tag.reference, Digest):
+            return tag.reference in self.store.contents or self.peer_may_have(tag)
         with suppress(NotFound):
             return bool(self.store.resolve(tag))
         return self.peer_may_have(tag)

@@ -67,6 +67,7 @@
 {{- range list
   (list "mirroredRegistries" $v.mirroredRegistries (printf "^(_default|(https?://)?%s)$" $host) "write a host such as registry.example:5000, without a path. An empty list means all registries")
   (list "privateRegistries" $v.privateRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
+  (list "policyRegistries" $v.policyRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
   (list "registryFilters" $v.registryFilters "^[^*+?\\s]\\S*$" "write a regular expression, such as .* instead of *")
   (list "fixedTags" (list ($v.fixedTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")

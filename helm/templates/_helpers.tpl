@@ -94,7 +94,7 @@ same when a tag changes or another entry is removed.
 {{- $hub := "^((index|registry|registry-1)\\.docker\\.io|registry\\.hub\\.docker\\.com)" -}}
 {{- $image = regexReplaceAll $hub $image "docker.io" -}}
 {{- /* Ports are ignored. */ -}}
-{{- range .Values.privateRegistries -}}
+{{- range concat (.Values.privateRegistries | default list) (.Values.policyRegistries | default list) -}}
 {{- $private := regexReplaceAll $hub (regexReplaceAll "^https?://|:[0-9]+|(/v1)?/$" . "") "docker.io" -}}
 {{- if or (eq . "*") (regexMatch (printf "^%s[/:@]" (regexQuoteMeta $private)) (regexReplaceAll ":[0-9]+/" $image "/")) }}yes{{ end -}}
 {{- end -}}
@@ -225,6 +225,7 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_FALLBACK_TAGS" $v.fallbackTags) }}
 {{- include "rykte.variable" (list "RYKTE_MIRRORED_REGISTRY" (ternary "" (join " " $v.mirroredRegistries) (has "_default" $v.mirroredRegistries))) }}
 {{- include "rykte.variable" (list "RYKTE_PRIVATE_REGISTRY" (join " " $v.privateRegistries)) }}
+{{- include "rykte.variable" (list "RYKTE_POLICY_REGISTRY" (join " " $v.policyRegistries)) }}
 {{- include "rykte.variable" (list "RYKTE_REGISTRY_FILTER" (join " " $v.registryFilters)) }}
 {{- /* YAML reads `off` as false. */}}
 {{- include "rykte.variable" (list "RYKTE_MAX_SLOWDOWN" ($v.maxSlowdown | default "off" | toString)) }}

@@ -134,12 +134,13 @@ def test_test_pod(render):
         ("registry-1.docker.io/team/rykte", ["https://index.docker.io/v1/"], False),
     ],
 )
-def test_the_test_pulls_no_private_image(render, image, private, pulls):
+@pytest.mark.parametrize("value", ["privateRegistries", "policyRegistries"])
+def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
     """`helm test` pulls no private image, because the mirrors don't serve it.
 
     Docker Hub's other names are recognized, too.
     """
-    pod = only(render({"image.repository": image, "privateRegistries": private}), "Pod", "-test")
+    pod = only(render({"image.repository": image, value: private}), "Pod", "-test")
     assert len(pod["spec"]["containers"]) == 1 + pulls
 
 
@@ -208,15 +209,12 @@ def test_notes(notes):
 
 
 @pytest.mark.helm
-def test_notes_on_private_registries(notes):
-    """The notes suggest `privateRegistries` only if it is empty and the kubelet checks pull secrets (since 1.35).
-
-    They warn if it lists registries that containerd never asks.
-    """
-    assert "privateRegistries" not in notes(kubernetes="1.34.0")
-    private = {"privateRegistries": ["reg.test"]}
-    assert "privateRegistries" not in notes(private)
-    assert "images of privateRegistries can't be pulled" in notes({**private, "containerd.hosts.upstream": False})
+@pytest.mark.parametrize("value", ["privateRegistries", "policyRegistries"])
+def test_notes_on_who_decides(notes, value):
+    """The notes name the default's consequence until a registry is listed. They warn if containerd never asks that."""
+    assert f"--set {value}=" in notes()
+    assert "Registries" not in notes({value: ["reg.test"]})
+    assert f"images of {value} can't be pulled" in notes({value: ["reg.test"], "containerd.hosts.upstream": False})
 
 
 @pytest.mark.helm

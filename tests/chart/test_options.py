@@ -32,6 +32,7 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--fallback-tags": ("fallbackTags", ":v", ":v"),
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
+    "--policy-registry": ("policyRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
     "--private-registry": ("privateRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
     "--min-free-disk": ("containerd.minFreeDisk", 0, "0"),
     "--keep-layers": ("containerd.keepLayers", False, "false"),

@@ -61,6 +61,10 @@ REFUSED = {
         {"privateRegistries": ["reg.test", "reg.test/*"]},
         "privateRegistries has the invalid entry reg.test/\\*: write a registry or repository",
     ),
+    "a policy registry with a tag": (
+        {"policyRegistries": ["reg.test/app:1"]},
+        "policyRegistries has the invalid entry",
+    ),
     "a private repository without its registry": ({"privateRegistries": ["acme/app"]}, "privateRegistries"),
     "a repository among the mirrored registries": (
         {"mirroredRegistries": ["reg.test/team"]},

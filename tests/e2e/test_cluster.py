@@ -271,11 +271,12 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
         finally:
             cluster.run("kubectl", "delete", "pods", *causes, "--wait=false")
 
+    needs_login = f"rykte: fell back to {REGISTRY}, whose last check without a login got .*; the pull secret"
     with cluster.upstream.login_needed(), upstream_blocked(cluster, refusing=["n3"]):
         expect(
-            ("no-secret", "n1", right, f"rykte: {REGISTRY} needs a login: check the pull secret"),
-            ("wrong-private", "n2", wrong, f"rykte: {REGISTRY} needs a login: .* the image's name"),
-            ("outage", "n3", right, f"rykte: {REGISTRY} can't be reached"),
+            ("no-secret", "n1", right, needs_login),
+            ("wrong-private", "n2", wrong, needs_login),
+            ("outage", "n3", right, f"rykte: fell back to {REGISTRY}, whose last check failed .connection refused"),
         )
     # The mirror of n2 still sends its hint for these names. That must not hide the registry's own 404.
     expect(("wrong-public", "n2", wrong, ": not found\n"))
@@ -512,7 +513,7 @@ def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster,
         eventually(partial(cluster.pod_runs, "with-secret"), 60, "the pod with the secret runs")
         for name, reference, cause in (
             ("by-tag", image, "no basic auth credentials"),  # containerd does not ask the mirror
-            ("by-digest", f"{image.rpartition(':')[0]}@{content.target.digest}", "check the pull secret"),
+            ("by-digest", f"{image.rpartition(':')[0]}@{content.target.digest}", "the cause is unknown .maybe login"),
         ):
             cluster.run_pod(name, "n1", reference)
             eventually(partial(cluster.pod_lacks_image, name), 60, f"the pod {name} can't pull its image")

@@ -30,6 +30,8 @@ from tests.real.lab.waiting import eventually
 HOST, PLAIN, TLS, CLOSED = "registry.test", 5001, 5002, 5003
 #: These ports have the certificate of `TLS`, but no hosts.toml with its CA. The second has `skip_verify`.
 STRANGE, UNVERIFIED = 5004, 5005
+#: This port has an expired certificate, and a hosts.toml with its CA. Nothing says that the other speaks plain HTTP.
+EXPIRED, NO_TLS = 5006, 5007
 BLOB = f"sha256:{'b' * 64}"
 #: By repository. Most have the name of the status with which the registry, or its token service, responds.
 EXPECTED = {
@@ -107,14 +109,19 @@ class Scene:
         curve = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"
         names = "-subj", "/CN=own", "-addext", f"subjectAltName=DNS:{HOST}"
         run("openssl", "req", "-x509", *curve, "-nodes", *names, "-keyout", pem, "-out", f"{pem}.crt")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(f"{pem}.crt", pem)
-        for number, more in (PLAIN, {}), *((each, {"ssl_context": context}) for each in (TLS, STRANGE, UNVERIFIED)):
+        run("openssl", "x509", "-in", f"{pem}.crt", "-signkey", pem, "-days", "-1", "-out", f"{pem}.old")
+        certificates = {**dict.fromkeys((TLS, STRANGE, UNVERIFIED), f"{pem}.crt"), EXPIRED: f"{pem}.old"}
+        for number in PLAIN, NO_TLS, *certificates:
+            more = {}
+            if number in certificates:
+                more["ssl_context"] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+                more["ssl_context"].load_cert_chain(certificates[number], pem)
             with lab.upstream.namespace.entered():
                 server = WSGIServer(("0.0.0.0", number), self.registry, spawn=1000, log=None, error_log=None, **more)
                 server.start()
             ending.callback(server.stop, 0)
         lines = {PLAIN: f'server = "http://{HOST}:{PLAIN}"', TLS: f'ca = "{pem}.crt"', UNVERIFIED: "skip_verify = true"}
+        lines[EXPIRED] = lines[TLS]
         for number, line in lines.items():
             (self.node.containerd.certs / f"{HOST}:{number}").mkdir()
             (self.node.containerd.certs / f"{HOST}:{number}/hosts.toml").write_text(f"{line}\n[host]")
@@ -147,14 +154,30 @@ def test_checks(shared_lab: Lab) -> None:
         expected |= {
             tag("any", CLOSED): CheckResult.UNREACHABLE,
             tag("200", STRANGE): CheckResult.UNTRUSTED,
+            tag("200", EXPIRED): CheckResult.EXPIRED,
+            tag("200", NO_TLS): CheckResult.ERRS,
             tag("503", UNVERIFIED): CheckResult.FAILS,
             parse_image_name(f"{HOST}:{PLAIN}/layer@{BLOB}"): CheckResult.WORKS,
             parse_image_name(f"{HOST}:{PLAIN}/404@{BLOB}"): CheckResult.LACKS,
             parse_image_name(f"{HOST}:{PLAIN}/503@{BLOB}"): CheckResult.FAILS,
         }
         running = {key: gevent.spawn(check, key, 60) for key in expected}
-        assert {str(key): each.get() for key, each in running.items()} == {str(k): it for k, it in expected.items()}
-        eventually(lambda: check(tag("silent"), 1) is CheckResult.SILENT, 30, "a silent registry counts as silent")
+        results = {str(key): each.get().result for key, each in running.items()}
+        assert results == {str(key): result for key, result in expected.items()}
+        errors = {
+            tag("502"): "502 Bad Gateway",
+            tag("token-503"): "503 Service Unavailable",
+            tag("token-401"): "401 Unauthorized",
+            tag("token-429"): "429 Too Many Requests",
+            tag("any", CLOSED): "connection refused",
+            tag("200", STRANGE): "x509: certificate signed by unknown authority",
+            tag("200", EXPIRED): "x509: certificate has expired",
+            tag("200", NO_TLS): "server gave HTTP response to HTTPS client",
+        }
+        assert {key: running[key].get().error for key in errors} == errors
+        eventually(
+            lambda: check(tag("silent"), 1).result is CheckResult.SILENT, 30, "a silent registry counts as silent"
+        )
         assert scene.registry.credentials == {"", "Bearer guest"}
         scene.node.collect_garbage()
         assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
@@ -162,24 +185,26 @@ def test_checks(shared_lab: Lab) -> None:
         # As on k3s: the mirror can't read the files, so containerd brings it their hosts.
         check.certs_dir = lambda: containerd.config
         assert check.works(30)
-        assert [check(tag("503", port), 60) for port in (PLAIN, TLS)] == [CheckResult.FAILS] * 2
+        assert [check(tag("503", port), 60).result for port in (PLAIN, TLS)] == [CheckResult.FAILS] * 2
         check.certs_dir = lambda: containerd.certs
 
         # From containerd 2.1 on, these pulls hold all download slots. That is just when the deadline needs a check.
         others = [gevent.spawn(scene.api.pull, f"{HOST}:{PLAIN}/stuck@sha256:{digit * 64}", 60) for digit in "123"]
         ending.callback(gevent.killall, others)
         eventually(lambda: scene.registry.stuck == len(others), 30, "three downloads hang")
-        assert check(tag("200"), 15) is CheckResult.WORKS
+        assert check(tag("200"), 15).result is CheckResult.WORKS
 
         hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
         hosts.write_text(hosts.read_text().replace("[host]", '[header]\nX-Key = "secret"\n[host]'))
-        assert (check(tag("503"), 60), check.works(30)) == (CheckResult.UNKNOWN, False)
+        assert (check(tag("503"), 60).result, check.works(30)) == (CheckResult.UNKNOWN, False)
 
         # As on Bottlerocket: the files have no token, and the name of the checks has a dead host behind the mirror.
         mirror = f'[host."http://127.0.0.1:{REGISTRY_PORT}"]\n'
         (containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n{mirror}')
         hosts.write_text(f'server = "http://{HOST}:{CLOSED}"\n{mirror}')
-        failures = [name for name in ("200", "token-401", "404", "429", "502") if check(tag(name), 60).is_failure]
+        failures = [
+            name for name in ("200", "token-401", "404", "429", "502") if check(tag(name), 60).result.is_failure
+        ]
         assert failures == ["502"]
         hosts.write_text(f'server = "http://{HOST}:{PLAIN}/v2/silent"\noverride_path = true\n{mirror}')
-        assert not check(tag("token-401"), 1).is_failure
+        assert not check(tag("token-401"), 1).result.is_failure

@@ -1,10 +1,11 @@
-"""Private registries with real containerds: the registry checks each pull secret, and the layers come from peers."""
+"""Private and policy registries with real containerds: the registry decides each pull, and peers send the layers."""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
 
 import pytest
 
+from app.upstream.result import CheckResult
 from tests.real.lab.containerd import Release
 from tests.real.lab.image import MEBIBYTE, Image
 from tests.real.lab.lab import Lab
@@ -12,18 +13,27 @@ from tests.real.lab.node import Node
 from tests.real.lab.rykte import Rykte
 from tests.real.lab.upstream import LOGIN, NAME
 from tests.real.lab.waiting import eventually
-from tests.real.test_tags import push, requests_during, wait_until_known, wait_until_served
+from tests.real.test_tags import (
+    behind_front_door,
+    push,
+    push_for_two_platforms,
+    requests_during,
+    wait_for_problem,
+    wait_until_known,
+    wait_until_served,
+)
 
 PRIVATE, PUBLIC = "team/private", "team/public"
+POLICY = "team/policy-private"  # the front door demands a login for this name
 LOGINS = ("", "puller:wrong")
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A lab in which all tags are fixed, so only `--private-registry` prevents the mirrors from resolving them."""
+    """A lab in which all tags are fixed, so only the two options prevent the mirrors from resolving them."""
     with Lab(release, ("n1", "n2", "n3")) as lab:
         for node in lab.nodes.values():
-            node.rykte.options = ("--private-registry", f"{NAME}/{PRIVATE}")
+            node.rykte.options = ("--private-registry", f"{NAME}/{PRIVATE}", "--policy-registry", f"{NAME}/{POLICY}")
         lab.start_upstream()
         lab.start_containerds()
         lab.start_mirrors()
@@ -82,6 +92,54 @@ def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     assert all_fail(nodes[:2], [f"team/another@{public.digest}"], [""])
     nodes[1].pull(f"{PUBLIC}@{public.digest}")
     nodes[2].pull(f"{PUBLIC}:outage")
+
+
+def test_a_rollout_from_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry sees each node download the manifest, by tag and by digest, and sends one copy of the layers."""
+    image = Image.of("rollout", 8 * MEBIBYTE, 9 * MEBIBYTE)
+    shared_lab.upstream.push(image, POLICY, "rollout")
+    names = f"{POLICY}:rollout", f"{POLICY}:rollout", f"{POLICY}@{image.digest}"
+
+    def roll_out() -> None:
+        calls = [node.start_pull(name) for node, name in zip(nodes, names, strict=True)]
+        assert all(call.outcome().ok for call in calls)
+
+    downloads = [each.path for each in requests_during(shared_lab, roll_out) if each.method == "GET"]
+    counts = [
+        sum(digest in path for path in downloads) for digest in (image.digest, *(it.digest for it in image.layers))
+    ]
+    assert counts == [len(nodes), 1, 1]
+
+
+def test_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """Its refusals count, by tag and by digest. Only in an outage does the cluster serve the manifests."""
+    holder, first, second = nodes
+    image, blocked = (push_for_two_platforms(shared_lab, POLICY, tag, tag) for tag in ("fine", "blocked"))
+    names = f"{POLICY}:fine", f"{POLICY}@{image.digest}"
+    blocked_names = f"{POLICY}:blocked", f"{POLICY}@{blocked.digest}"
+    # Like Harbor, the registry lets the index pass, and refuses everything below it.
+    block = {f"/manifests/{digest}": 412 for digest in blocked.blobs if digest != blocked.digest}
+    with behind_front_door(shared_lab) as set_plan:
+        for name in names[0], blocked_names[0]:
+            holder.pull(name, login=LOGIN)
+            for node in first, second:
+                wait_until_served(node, holder, name)
+        set_plan(block)
+        assert all_fail([holder, first], names, LOGINS)
+        assert all_fail([first], blocked_names, [LOGIN])
+
+        set_plan({".": 503})
+        attempts = (first, names[0]), (second, names[1]), (holder, names[1])
+        for node, name in attempts:
+            assert not node.try_pull(name, login=LOGIN).ok
+        for node, name in attempts:
+            wait_for_problem(node, name, CheckResult.FAILS.value)
+        calls = [node.start_pull(name, login=LOGIN) for node, name in attempts]
+        assert [call.outcome().message for call in calls] == [""] * len(calls)
+
+        set_plan(block)
+        assert all_fail([first, second], blocked_names, [LOGIN])
+        assert all_fail([first, second], names, LOGINS)
 
 
 def test_a_manifest_during_its_pull(shared_lab: Lab, nodes: Sequence[Node]) -> None:

@@ -212,12 +212,28 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         for name in "team/private:main", unknown:
             wait_for_problem(nodes[1], name, CheckResult.DENIES.value)
             assert re.search(
-                "needs a login|no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message
+                "the pull secret|no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message
             )
         assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
         asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
         assert for_tag(asked, "team/private")
         assert not [request for request in asked if image.layers[1].digest in request.path]
+
+
+def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
+    words = {"login": "502 Bad Gateway|timeout", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
+    images = {name: push(shared_lab, f"team/error-{name}", "1") for name in words}
+    with behind_front_door(shared_lab) as set_plan:
+        set_plan({"^/token.*error-login": 502, images["manifest"].digest: 429, images["layer"].layers[1].digest: 503})
+        calls = {name: nodes[3].start_pull(f"team/error-{name}:main") for name in words}
+        for name, call in calls.items():
+            assert re.search(words[name], call.outcome().message)
+            assert "not found" not in call.outcome().message
+        assert nodes[3].try_pull("team/error-layer:missing").message.endswith("not found")
+        wait_for_problem(nodes[3], "team/error-login:main", CheckResult.FAILS.value)
+        assert "502 Bad Gateway" in nodes[3].try_pull("team/error-login:main").message
+    nodes[3].rykte.stop()  # its checks would go on during the next tests
 
 
 def test_fixed_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:

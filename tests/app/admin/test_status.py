@@ -61,6 +61,7 @@ def test_status() -> None:
         "from_peers_at": None,
         "requests_running": 0,
         "findings": None,
+        "registry_errors": {},
         "registries": {"docker.io": "up"},
         "members": {"alive": 2, "suspect": 1},
         "engine": "swim",

@@ -90,6 +90,11 @@ def _closed_at_a_port(scene: Scene) -> None:
     scene.more["private"] = ("reg.test/",)
 
 
+def _closed_with_a_policy(scene: Scene) -> None:
+    _closed_at_a_port(scene)
+    scene.more["policy"], scene.more["private"] = scene.more["private"], ()
+
+
 def _closed_with_own_registry(scene: Scene) -> None:
     _closed("localhost:5000")(scene)
     scene.write_hosts("localhost:5000", f'[host."{MIRROR}"]\n')
@@ -135,6 +140,13 @@ def _socket_of_another_group(scene: Scene) -> None:
 
 def _status(**values: Any) -> Plant:
     return lambda scene: scene.status.update(values)
+
+
+def _with_errors() -> Plant:
+    """Let three registries fail. Only the first one has worked before, and has an expired certificate."""
+    states = {"a.test": "down", "b.test": "down", "invented.test": "unreachable"}
+    errors = {**dict.fromkeys(states, "x509: certificate has expired"), "b.test": "502 Bad Gateway"}
+    return _status(registries=states, registry_errors=errors)
 
 
 def _store(**values: Any) -> Plant:
@@ -360,6 +372,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
     "dropped": (_store(dropped_layers=3), "layers-dropped", "dropped 3", ()),
     "no zone": (_member(zone="b"), "zone-missing", "n1 has no zone, but its peers are in b", ()),
+    "expired certificate": (_with_errors(), "registry-certificate-expired", "of a.test has", ()),
     "over budget": (_store(over_budget=["a.test/big:1"]), "images-over-budget", "a.test/big:1", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
     "classic store": (_docker(Driver="overlay2", DriverStatus=None), "docker-store-classic", "overlay2", ()),
@@ -392,6 +405,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "empty directory": (_own_directory("docker.io", None), "registry-not-mirrored", "docker.io (", ()),
     "named ones only": (_past_the_default, "registry-not-mirrored", "reg.test:5000 (", ()),
     "own registry": (_closed("localhost:5000"), "registry-cut-off", "localhost:5000 (", ()),
+    "policy registry": (_closed_with_a_policy, "registry-cut-off", "reg.test:5000 (", ()),
     "private registry": (_closed("docker.io", "reg.test/team/"), "registry-cut-off", "reg.test (", ()),
     "private at a port": (_closed_at_a_port, "registry-cut-off", "reg.test:5000 (", (_EXPOSED,)),
     "all private": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),

@@ -359,11 +359,14 @@ def test_warning_about_chunks(registry: Registry, version: str, warnings: int) -
     assert sum("update containerd" in line["event"] for line in logs) == warnings
 
 
-@pytest.mark.parametrize(("agent", "has_body"), [("containerd/1.6.20", False), ("skopeo/1.9.3", True)])
-def test_body_of_a_miss(registry: Registry, agent: str, has_body: bool) -> None:
-    """containerd gets a 404 without a body, so that it keeps its connection. Other clients get the error document."""
-    answer = registry.client().get(blob_path(b"new"), headers={"User-Agent": agent})
-    assert (answer.status_code, answer.content_length) == (404, len(answer.data))
+@pytest.mark.parametrize(
+    ("agent", "status", "has_body"),
+    [("containerd/1.6.20", 307, False), ("buildkit/v0.25", 404, False), ("skopeo/1.9.3", 404, True)],
+)
+def test_body_of_a_miss(registry: Registry, agent: str, status: int, has_body: bool) -> None:
+    """Only containerd gets a hint. Clients with its code get no body, so that they keep their connection."""
+    answer = registry.client().get(blob_path(b"new"), query_string={"ns": "docker.io"}, headers={"User-Agent": agent})
+    assert (answer.status_code, answer.content_length) == (status, len(answer.data))
     assert (b"BLOB_UNKNOWN" in answer.data) is has_body is bool(answer.data)
 
 

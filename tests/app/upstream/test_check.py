@@ -53,7 +53,7 @@ def test_the_redirect(tmp_path: Path) -> None:
         return ERRORS["401"]
 
     containerd = Containerd(tmp_path, respond)
-    assert containerd.check(TAG, 1.0) is CheckResult.DENIES
+    assert containerd.check(TAG, 1.0).result is CheckResult.DENIES
     assert again == ["https://a.test/v2/team/app/manifests/v1", "end:"]
     assert containerd.request("HEAD", "manifests") is None
     assert not containerd.check.is_running(containerd.environ)
@@ -71,7 +71,7 @@ def test_a_digest_may_be_a_blob(tmp_path: Path) -> None:
 def test_a_credential_is_never_redirected(tmp_path: Path, field: str) -> None:
     """A request with a header that containerd does not send by itself gets no redirect. Its check says nothing."""
     containerd = Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "secret"})
-    assert containerd.check(TAG, 1.0) is CheckResult.UNKNOWN
+    assert containerd.check(TAG, 1.0).result is CheckResult.UNKNOWN
     assert not containerd.check.works()
     assert set(containerd.targets) == {None}
 
@@ -87,13 +87,13 @@ def test_a_credential_is_never_redirected(tmp_path: Path, field: str) -> None:
 )
 def test_whose_failure(tmp_path: Path, error: str, control: str, result: CheckResult) -> None:
     """A failure of containerd itself, or of its way to the mirror, is not one of the registry."""
-    assert Containerd(tmp_path, lambda url: control if url == "end:" else error).check(TAG, 1.0) is result
+    assert Containerd(tmp_path, lambda url: control if url == "end:" else error).check(TAG, 1.0).result is result
 
 
 def test_a_request_for_the_manifest(tmp_path: Path) -> None:
     """If containerd requests the manifest, the registry has given a digest, whatever happens afterwards."""
     containerd = Containerd(tmp_path, lambda _url: containerd.request("GET", "manifests") or LATE)
-    assert containerd.check(TAG, 1.0) is CheckResult.WORKS
+    assert containerd.check(TAG, 1.0).result is CheckResult.WORKS
 
 
 def test_without_cri(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_without_cri(tmp_path: Path) -> None:
         raise StoreUnavailable("UNIMPLEMENTED")
 
     check = RegistryCheck(refuse, lambda: tmp_path, lambda _token: False)
-    assert check(TAG, 1.0) is CheckResult.UNKNOWN
+    assert check(TAG, 1.0).result is CheckResult.UNKNOWN
     assert not check.works()
 
 
@@ -128,7 +128,7 @@ def test_a_cache_before_the_registry(tmp_path: Path, cache: str, registry: str, 
     (tmp_path / "a.test").mkdir()
     (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://cache"]')
     containerd = Containerd(tmp_path, lambda url: ERRORS[cache if "cache" in url else registry])
-    assert containerd.check(TAG, 1.0) is result
+    assert containerd.check(TAG, 1.0).result is result
 
 
 @pytest.mark.parametrize(("registry", "result"), [("closed", CheckResult.UNREACHABLE), ("200", CheckResult.WORKS)])
@@ -137,7 +137,7 @@ def test_an_open_mirror_does_not_check_itself(tmp_path: Path, registry: str, res
     (tmp_path / "a.test").mkdir()
     (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://mirror"]')
     containerd = Containerd(tmp_path, lambda url: ERRORS[registry if url else "404"])
-    assert containerd.check(TAG, 1.0) is result
+    assert containerd.check(TAG, 1.0).result is result
     assert set(containerd.targets) == {None, "https://a.test/v2/team/app/manifests/v1"}
 
 
@@ -153,7 +153,7 @@ def test_a_header_for_all_registries(tmp_path: Path, field: str, text: str, resu
     """A header that is not from hosts.toml goes to every registry anyway, so it does not stop a check."""
     (tmp_path / "_default").mkdir()
     (tmp_path / "_default/hosts.toml").write_text(text)
-    assert Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "value"}).check(TAG, 1.0) is result
+    assert Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "value"}).check(TAG, 1.0).result is result
 
 
 def test_a_long_name_can_be_checked(tmp_path: Path) -> None:

@@ -2,9 +2,10 @@
 
 import pytest
 
-from app.upstream.result import CheckResult, read_error
+from app.upstream.result import CheckResult, read_error, report
 
 _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
+_DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
 
 
 @pytest.mark.parametrize(
@@ -21,12 +22,36 @@ _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.
         ("Forbidden", CheckResult.UNREACHABLE),
         ("remote error: tls: certificate required", CheckResult.ERRS),
         ("http: server gave HTTP response to HTTPS client", CheckResult.ERRS),
+        (f"{_DATES} is after 2026-01-01T00:00:00Z", CheckResult.EXPIRED),
+        (f"{_DATES} is before 2027-01-01T00:00:00Z", CheckResult.UNTRUSTED),
+        ("x509: certificate signed by unknown authority", CheckResult.UNTRUSTED),
         ("words of a later release", CheckResult.ERRS),
     ],
 )
 def test_errors(error: str, result: CheckResult) -> None:
     """A failure of the way to the registry counts as an outage. An error that is not understood does not."""
     assert read_error(f"{_HEAD.format('v1')}: {error}") is result
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"),
+    [
+        ("502 Visit evil.test", "502 Bad Gateway"),
+        ("522 ", "522"),
+        ("403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
+        ("Proxy Authentication Required", "Proxy Authentication Required"),
+        ("net/http: TLS handshake timeout", "TLS handshake timeout"),
+        ("dial tcp 10.0.0.1:443: connect: connection refused", "connection refused"),
+        ("x509: certificate is valid for evil.test, not a.test", "x509: certificate not accepted"),
+        ("context deadline exceeded", "timeout"),
+        ("not found", ""),
+        ("words of a later release", ""),
+    ],
+)
+def test_reports(error: str, reported: str) -> None:
+    """A report has the status and its standard phrase, but never words that the registry has chosen."""
+    text = f"{_HEAD.format('v1')}: {error}"
+    assert report(read_error(text), text).error == reported
 
 
 @pytest.mark.parametrize("tag", ["502", "EOF", "429", "401"])

@@ -3,13 +3,14 @@
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import count
+from typing import Any
 
 import gevent
 import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Image
-from app.oci.key import Key, parse_image_name
+from app.oci.key import PROBE_REGISTRY, Key, parse_image_name
 from app.pulls.leases import Leases
 from app.pulls.start import PullStart
 from app.source import Client, Kind, Query
@@ -23,17 +24,19 @@ from tests.images import TestImage, build_image
 NAME = "docker.io/library/nginx:main"
 TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")
 OLD, NEW = build_image([b"one"]), build_image([b"two"])
+BY_DIGEST = replace(TAG, reference=OLD.digest)
+POLICY = ("docker.io/library/",)
 
 
 class Bench:
     """The tag rule of a node that has had `OLD` under the tag for long, with no confirmation."""
 
-    def __init__(self, fixed: str = NO_TAG, fallback: str = NO_TAG, *, is_open: bool = False) -> None:
+    def __init__(self, fixed: str = NO_TAG, fallback: str = NO_TAG, **more: Any) -> None:
         self.upstream, self.store = FakeUpstream(), FakeStore()
         self.clock = self.upstream.clock
         self.store.put_image(NAME, OLD)
         self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
-        self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, is_open=is_open)
+        self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, **more)
         self.leases = Leases(self.store, self.clock, self.clock, lambda _key, _image: None)
         self._numbers = count()
         self.rule.pull_age_s = self.leases.age_s
@@ -95,6 +98,18 @@ def test_fixed_tags(make: Make, fixed: str, choice: TagRoute) -> None:
     bench = make(fixed)
     assert bench.rule.predict(TAG, is_held=True)[0] is bench.attempt() is choice
     assert bench.upstream.checked == []
+
+
+def test_an_expired_certificate(make: Make) -> None:
+    """It is an outage like a 5xx, and has a name. An unknown CA is none."""
+    for result, route in (CheckResult.EXPIRED, TagRoute.LATEST), (CheckResult.UNTRUSTED, TagRoute.REGISTRY):
+        bench = make()
+        bench.upstream.go_down(UNHELD)
+        bench.upstream.result, bench.upstream.error = result, "x509"
+        assert bench.attempt() is route
+        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route is TagRoute.LATEST else {})
+        hint = bench.rule.hint(Query(Kind.MANIFEST, BY_DIGEST, begins_pull=True), containerd=2) or ""
+        assert ("x509" in hint) is (route is TagRoute.LATEST)  # this name has had no check of its own
 
 
 def test_an_outage(make: Make) -> None:
@@ -284,34 +299,76 @@ def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
 
 @pytest.mark.parametrize("key", [TAG, replace(TAG, reference=NEW.digest)])
 def test_the_hint_for_a_name(make: Make, key: Key) -> None:
-    """containerd 2 gets the cause in each attempt after a failed one, until the name gets a digest."""
+    """containerd 2 gets a hint in each attempt. It has the last check's error until the name gets a digest."""
     bench, query, hints = make(), Query(Kind.MANIFEST, key, begins_pull=True), []
-    bench.upstream.result = CheckResult.DENIES
+    bench.upstream.result, bench.upstream.error = CheckResult.LIMITS, "429 Too Many Requests"
     for pause_s in 10, 20, 1, 0:
         bench.rule.requested(query)
-        hints.append("needs a login" in (bench.rule.hint(query, containerd=2) or ""))
+        hints.append(bench.rule.hint(query, containerd=2) or "")
         bench.rule.not_found(query)
         bench.wait(pause_s)
-    assert hints == [False, True, True, True]
+    assert ["429 Too Many Requests" in each for each in hints] == [False, True, True, True]
+    assert "unknown" in hints[0]
     assert bench.rule.hint(query, containerd=1) is None
     bench.download(NEW)
-    assert bench.rule.hint(query, containerd=2) is None
+    assert bench.rule.hint(query, containerd=2) == hints[0]
 
 
-@pytest.mark.parametrize("kind", [Kind.MANIFEST, Kind.BLOB])  # containerd tries both paths for a digest
-def test_the_hint_for_a_private_digest_that_is_here(make: Make, kind: Kind) -> None:
-    """Such a pull leaves no trace, whether it works or fails. So each attempt gets a hint."""
-    query = Query(kind, replace(TAG, reference=OLD.digest), begins_pull=True)
-    assert "check the pull secret" in (make().rule.hint(query, containerd=2) or "")
+@pytest.mark.parametrize(
+    ("query", "has_hint"),
+    [
+        (Query(Kind.MANIFEST, BY_DIGEST, start=0), True),
+        (Query(Kind.BLOB, BY_DIGEST, start=0), True),
+        (Query(Kind.BLOB, BY_DIGEST, start=1000), True),
+        (Query(Kind.BLOB, BY_DIGEST, skips=1000), True),
+        (Query(Kind.BLOB, BY_DIGEST, begins_pull=True), True),
+        (Query(Kind.BLOB, BY_DIGEST), False),
+        (Query(Kind.MANIFEST, TAG, start=0), False),
+        (Query(Kind.MANIFEST, replace(BY_DIGEST, registry=PROBE_REGISTRY), begins_pull=True), False),
+    ],
+)
+def test_which_requests_get_a_hint(make: Make, query: Query, has_hint: bool) -> None:
+    """Each request of a pull does, also one that resumes. Others keep their 404, since their clients may expect it."""
+    assert bool(make().rule.hint(query, containerd=2)) is has_hint
 
 
-def test_the_hint_for_a_download(make: Make) -> None:
-    """If a manifest is requested again after the registry has had its turn, each containerd gets a hint."""
-    bench = make()
-    bench.rule.not_found(query := bench.download(NEW))
-    assert bench.rule.hint(query, containerd=1) is None
+@pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
+@pytest.mark.parametrize("name", [TAG, BY_DIGEST])
+def test_a_policy_registry_that_is_up(make: Make, name: Key, result: CheckResult) -> None:
+    """Whatever it responds, it gets each name and manifest, also if the tag is fixed or may fall back."""
+    bench = make(".", ".", policy=POLICY)
+    bench.upstream.result = result
+    for _ in range(3):
+        assert bench.rule.needs_choice(Query(Kind.MANIFEST, name, begins_pull=True))
+        assert bench.attempt(name) is TagRoute.REGISTRY
+        assert bench.rule.withholds(Query(Kind.MANIFEST, BY_DIGEST, start=0))
+        assert bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, begins_pull=True))
+        assert not bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, start=0))
+        bench.wait()
+    assert not bench.rule.withholds(Query(Kind.MANIFEST, replace(BY_DIGEST, repository="team/other"), start=0))
+
+
+@pytest.mark.parametrize("name", [TAG, BY_DIGEST])
+def test_a_policy_registry_that_is_down(make: Make, name: Key) -> None:
+    """A pull that the cluster resolves gets its manifests there. The next one that the registry resolves does not."""
+    bench, manifest = make(policy=POLICY), Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), start=0)
+    bench.upstream.go_down(UNHELD)
+    assert bench.rule.withholds(manifest)
+    assert bench.attempt(name) is TagRoute.LATEST
+    assert not bench.rule.withholds(manifest)
+    assert bench.upstream.registries.summary() == {"docker.io": "down"}
+    bench.upstream.result = CheckResult.DENIES
+    assert bench.attempt(name) is TagRoute.REGISTRY
+    assert bench.rule.withholds(manifest)
+
+
+def test_a_pull_by_digest_that_needs_no_manifest(make: Make) -> None:
+    """If the node has the image, only containerd's record shows that the policy registry has resolved the digest."""
+    bench = make(policy=POLICY)
+    bench.attempt(BY_DIGEST)
+    bench.rule.recorded(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
     bench.wait()
-    assert "does not send this manifest" in (bench.rule.hint(query, containerd=1) or "")
+    assert bench.upstream.checked == []
 
 
 @pytest.mark.parametrize("waits_for", ["layers", "manifest"])
