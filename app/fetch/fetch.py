@@ -32,6 +32,7 @@ from app.peers.connection import PeerStream
 from app.peers.errors import Declined, NoConnection, PeerError
 from app.peers.health import PROOF_BYTES
 from app.peers.http_message import ResponseHead
+from app.peers.liveness import MAX_MISSES
 from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
 from app.peers.tags import node_name, zone
 from app.pulls.attempts import Attempt
@@ -81,6 +82,7 @@ class _Transfer:
     stream: PeerStream
     zones: set[str]  # of both nodes; empty if the bytes are not those of a pull
     allowed_s: float = 0.0
+    silent_s: float = 0.0  # for how long this node has waited since the last byte
     missing: int = 0
 
     def renew(self) -> None:
@@ -366,10 +368,13 @@ class Fetch:
         stream, name = transfer.stream, transfer.source.name
         received, waited_s = stream.received, 0.0
         while (count := take(stream)) is None and transfer.allowed_s > 0:
+            self._check_machine(transfer)
             began = time.monotonic()
-            stream.wait_readable(transfer.allowed_s)
+            stream.wait_readable(min(transfer.allowed_s, settings.SILENCE_TIMEOUT_S / 2))
             passed_s = time.monotonic() - began
-            waited_s, transfer.allowed_s = waited_s + passed_s, transfer.allowed_s - passed_s
+            waited_s += passed_s
+            transfer.allowed_s -= passed_s
+            transfer.silent_s += passed_s
         if waited_s:
             self.waited_s += waited_s
             self.part.waited(node_name(stream.member), waited_s)
@@ -379,10 +384,26 @@ class Fetch:
             return None
         if stream.received // PROOF_BYTES > received // PROOF_BYTES:
             self._health.delivered(name)
+        transfer.silent_s = 0.0
         transfer.missing -= count
         if transfer.missing <= 0:
             transfer.renew()
         return count
+
+    def _check_machine(self, transfer: _Transfer) -> None:
+        """Raise `NoConnection` if a silent source's machine is gone, and the registry can send the rest.
+
+        In an outage, the body stays open, since the machine may come back. Dropping it would fail the pull.
+        Case: `test_the_only_holder_fails_in_an_outage`.
+        """
+        if transfer.silent_s < settings.SILENCE_TIMEOUT_S:
+            return
+        member = transfer.stream.member
+        misses = self.services.peers.liveness.misses(member)
+        # The check of the registry begins at the first miss, so that its result is there at the last one.
+        if misses and self.check_registry() and misses >= MAX_MISSES and not self._health.is_delivering(member.name):
+            self._health.died(member.name)
+            raise NoConnection("timeout", member.name, "is silent, and its machine accepts no connection")
 
     def count(self, count: int) -> None:
         """Record that the client gets this many bytes from the open body."""

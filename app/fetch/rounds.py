@@ -80,6 +80,10 @@ class HolderRounds:
 
     def next_turn(self) -> Open | Copy | None:
         """Give the next due holder its turn. Return None if there is none; then `stage` says what follows."""
+        # A dead holder in another zone must drop out too. While this node names it, the coordinator keeps offering it.
+        # Case: `test_the_only_holder_vanishes`.
+        if any(self._health.state(each.name) is PeerState.UNRESPONSIVE for each in self._far):
+            self._use_far_holders()
         for holder in [each for each in self.queue if each.is_due]:
             if self._check_holder(holder):
                 holder.is_due = False
@@ -140,6 +144,8 @@ class HolderRounds:
         if source.parent is not None:  # the coordinator may name it again, since it may only lack further bytes
             self.source, self.stage = None, RoundStage.SEARCH
             self._count_break(source, event)
+            if event.failure is SourceFailure.UNREACHABLE:  # its machine has vanished, so nobody may wait for it
+                self._drop(source)
             self.fallback_reason = FallbackReason.PEERS_FAILED if self._breaks[source.name] else self.fallback_reason
             return
         self.queue.remove(source)

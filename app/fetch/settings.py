@@ -13,6 +13,9 @@ _KIB, _MIB = 1024, 1024 * 1024
 #: slot. Only the time in which this node waits for the holder counts, since the client may be slow too.
 #: Case: `test_holders_freeze`.
 HOLDER_TIMEOUT_S = 1.0
+#: If a body gets no byte for this long, the mirror tests whether the source's machine is still there.
+#: Case: `test_the_only_holder_vanishes`.
+SILENCE_TIMEOUT_S = 0.5
 #: A holder must send this much in each `HOLDER_TIMEOUT_S`: about 1 Mbit/s. Case: `test_a_better_holder_appears`.
 MIN_PROGRESS_BYTES = 128 * _KIB
 #: A parent is slow if it pauses for this many times the registry's longest pause so far. The result is at least

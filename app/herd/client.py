@@ -5,6 +5,7 @@ from math import inf
 from typing import Any
 
 import structlog
+from msgspec.structs import replace
 
 from app.herd.members import SharingMembers
 from app.herd.messages import Advice, CurrentRoot, ParentRequest, ReplaceRoot, Report, ReportReply, ToCoordinator
@@ -12,6 +13,7 @@ from app.herd.server import CoordinatorServer, post
 from app.herd.settings import COORDINATOR_TIMEOUT_S, ISOLATION_TTL_S, MAX_COORDINATORS_TRIED, MAX_IDLE_BEFORE_HOLD_S
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
+from app.peers.health import PeerState
 
 log = structlog.get_logger()
 
@@ -29,7 +31,8 @@ class CoordinatorClient:
         self._alone_until = -inf
 
     def ask(self, request: ParentRequest) -> Advice | None:
-        reply: Advice | None = self._send(request, Advice, request.hold_ms / 1000)
+        dead = tuple(name for name in request.avoid if self._peers.health.state(name) is PeerState.UNRESPONSIVE)
+        reply: Advice | None = self._send(replace(request, dead=dead), Advice, request.hold_ms / 1000)
         return reply
 
     def report(self, report: Report) -> ReportReply | None:

@@ -128,9 +128,13 @@ class _NodeProgress:
 
         A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
         Case: `test_a_chain`. Case: `test_a_gate_gives_way`. Case: `test_a_gate_is_far_ahead`.
+
+        A holder has no speed to compare with. Its gate always gives way, or the holder would send each layer twice.
+        Case: `test_a_gate_below_a_holder`.
         """
-        is_near = self.offset - sibling.offset < settings.PROGRESS_TTL_S * (parent.speed or 0.0)
-        is_starved_gate = self.zone != parent.zone and is_near and self.lags(parent, parent)
+        is_near = self.offset - sibling.offset < settings.PROGRESS_TTL_S * (parent.speed or self.speed or 0.0)
+        is_starved = parent.state is _NodeState.COMPLETE or self.lags(parent, parent)
+        is_starved_gate = self.zone != parent.zone and is_near and is_starved
         return self.verdict is _SpeedVerdict.SLOW or is_starved_gate
 
     def is_fresh(self, now: float) -> bool:
@@ -373,6 +377,7 @@ class Coordinator:
         now = self._clock()
         herd = self._use(ask.herd, now)
         herd.total = max(herd.total, ask.total)
+        self._forget_dead(herd, ask, now)
         if ask.holder and ask.holder != ask.node:
             self._update(herd, ask.holder, now, herd.total, complete=True)
             herd.offer(ask.holder)
@@ -386,6 +391,17 @@ class Coordinator:
         if parent := _ParentSearch(herd, ask, now).find():
             return self._adopt(herd, ask, parent, now)
         return self._without_parent(herd, ask, now)
+
+    def _forget_dead(self, herd: _HerdTable, ask: ParentRequest, now: float) -> None:
+        """Forget the nodes that the asking one can't connect to. All others would wait until their reports are old.
+
+        A node that has just reported is alive, and only the way to it is blocked. A holder sends no reports, but comes
+        back as soon as another node names it. Case: `test_a_machine_vanishes`.
+        """
+        for name in filter(herd.rows.__contains__, ask.dead):
+            row = herd.rows[name]
+            if row.state is _NodeState.COMPLETE or now - row.heard_at > 2 * settings.ROOT_REPORT_INTERVAL_S:
+                self._forget(herd, name)
 
     def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> UseRegistry | KeepWaiting:
         """Decide by the rules 2 to 5."""

@@ -62,7 +62,7 @@ class ParentRequest(_AboutDownload, frozen=True):
 
     `root` is the node that downloads this image from the registry, as far as `node` knows. `avoid`: parents that
     failed. `holder` has the complete content of `total` bytes, but gave `node` no upload slot. `hold_ms`: how long the
-    response may take. `spare_ms`: see `Pull.spare_s`.
+    response may take. `spare_ms`: see `Pull.spare_s`. `dead`: those of `avoid` that `node` can't connect to.
     """
 
     node: Name
@@ -73,6 +73,7 @@ class ParentRequest(_AboutDownload, frozen=True):
     total: Count
     hold_ms: Count
     spare_ms: Count = 0
+    dead: Names = ()
 
     def __post_init__(self) -> None:
         _AboutDownload.__post_init__(self)

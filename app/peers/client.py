@@ -18,6 +18,7 @@ from app.peers.connection import PeerConnection, PeerStream
 from app.peers.errors import Declined, NoConnection, PeerError
 from app.peers.health import PeerHealth
 from app.peers.http_message import MessageError, ResponseHead, write_request
+from app.peers.liveness import Liveness
 from app.peers.tags import registry_port
 from gossip.membership import Member
 
@@ -71,6 +72,9 @@ class Peers:
     _proven_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MAX_PROVEN), init=False)
     _closed: bool = field(default=False, init=False)
 
+    def __post_init__(self) -> None:
+        self.liveness = Liveness(self._connect_only, time.monotonic)
+
     def head(
         self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None
     ) -> ResponseHead:
@@ -109,7 +113,11 @@ class Peers:
     def close(self) -> None:
         """Close all idle connections, and keep none from now on. Idempotent."""
         self._closed = True
+        self.liveness.stop()
         self._drop(self.idle[:])
+
+    def _connect_only(self, member: Member, timeout_s: float) -> None:
+        PeerConnection(member.name, *address_of(member), timeout_s, self.source).close()
 
     def _request(
         self,

@@ -183,6 +183,11 @@ class PeerHealth:
             failures.is_unreachable |= asked_at >= failures.refused_at
             failures.refused_at = min(failures.refused_at, self._clock())
 
+    def died(self, name: str) -> None:
+        """Record that the peer's machine accepts no connection; see `liveness.py`. That makes it unresponsive."""
+        self.unanswered(name, self._clock(), is_connected=False)
+        self._record(name).failures.is_unreachable = True
+
     def reported_load(self, name: str, load: int) -> None:
         """Record how many bodies the peer is sending, according to itself."""
         record = self._record(name)

@@ -39,7 +39,7 @@ class FleetWorld(World):
         _Inotify.schedule()
         app.directory.antientropy.MAX_REQUESTS = 0
         NodeDoctor.start = lambda _self: None
-        network.allow_speed(min(scenario.buffered_for, max(host.receives for host in scenario.hosts)))
+        network.allow_speed(min(scenario.buffered_for, max(host.receives or host.link for host in scenario.hosts)))
         self.engine = _CalmEngine
         super().__init__(scenario, folder)
 

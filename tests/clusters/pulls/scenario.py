@@ -116,9 +116,14 @@ class Mishap(Enum):
     REFUSE = "the registry refuses to send blobs to the machine"
     LIE = "the mirror sends wrong bytes"
     SLOW = "the link has a tenth of its speed"
+    QUEUE = "a full queue makes each round trip take more than a second"
     CANCEL = "the pulls are cancelled"
     REBOOT = "the machine is off"
     REMOVE = "the images are removed"
+
+
+#: The seeds don't draw these for a rollout.
+_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.QUEUE
 
 
 @dataclass(frozen=True)
@@ -430,7 +435,7 @@ def _rollout(seed: int) -> Scenario:
     busy_s = spread_s + scenario.fastest_s
     faults = [
         Fault(
-            rng.choice([each for each in Mishap if each not in (Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE)]),
+            rng.choice([each for each in Mishap if each not in _NOT_DRAWN]),
             round(rng.uniform(0, busy_s), 3),
             rng.choice([0.3, 2.0, 8.0, 20.0]),
             rng.choice([None, rng.randrange(len(hosts))]),

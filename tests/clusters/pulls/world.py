@@ -66,6 +66,8 @@ _START_S = 2.0
 _BACK_OFF_S = 10.0
 #: containerd deletes the files of a cancelled pull after about this time.
 _GARBAGE_S = 1.0
+#: What a full queue adds in each direction.
+_QUEUE_S = 0.55
 #: A mirror waits for the reports of its peers for less than this.
 _LOOK_S = 5.0
 #: While a host pulls, the operator reads its list of pulls at this interval.
@@ -258,6 +260,7 @@ class Computer:
             Mishap.REFUSE: [self._refused],
             Mishap.LIE: [self._lying],
             Mishap.SLOW: [self._slow],
+            Mishap.QUEUE: [self._queued],
             Mishap.CANCEL: [self._cancelled],
             Mishap.REBOOT: [self._cancelled, self._killed, self._cut, self._off],
             Mishap.REMOVE: [self._emptied],
@@ -331,6 +334,12 @@ class Computer:
         self.machine.link, self.machine.receives = link / 10, receives / 10
         yield
         self.machine.link, self.machine.receives = link, receives
+
+    @contextmanager
+    def _queued(self) -> Iterator[None]:
+        self.machine.latency_s += _QUEUE_S
+        yield
+        self.machine.latency_s -= _QUEUE_S
 
     @contextmanager
     def _cancelled(self) -> Iterator[None]:
