@@ -192,7 +192,10 @@ class Attempts:
         elif attempt.held_at < inf and not attempt.waits_for_containerd:
             attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
-        if self.exchange.rate(pull.registry).alone and not attempt.held and _is_downloading(pull):
+        # A layer with all its bytes only waits for fsync. A root would be replaced for that, which costs a second copy.
+        # Case: `test_a_root_waits_for_its_disk`.
+        awaits_registry = any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
+        if self.exchange.rate(pull.registry).alone and not attempt.held and awaits_registry:
             pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.rate(pull.registry).expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:

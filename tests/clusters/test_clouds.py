@@ -6,7 +6,7 @@ import pytest
 
 from tests.clusters.pulls import Run
 from tests.clusters.pulls.cloud import USUAL, WEB_MB, CloudRollout
-from tests.clusters.pulls.scenario import MB, NEW, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from tests.clusters.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: The holder has pulled the image by this time, and the other hosts begin.
 _AT_S = 30.0
@@ -68,6 +68,14 @@ def test_a_gate_below_a_holder(run: Run) -> None:
     outcome = run(rollout(hosts, is_held=True, image=Image("app", [70 * MB, 50 * MB, 30 * MB])))
     assert max(each.seconds for each in outcome.pulls[1:]) < 21
     assert sum(each.registry_bytes for each in outcome.pulls[1:]) < _NO_LAYER
+
+
+def test_a_root_waits_for_its_disk(run: Run) -> None:
+    """A root that has all bytes is not slow, however long its fsync takes. Its child goes on copying."""
+    root = Host(NEW, link=8 * MB, receives=30 * MB, disk=10 * MB, cached=200 * MB, waits_for_fsync=True)
+    images = [Image("earlier", [36 * MB]), Image("app", [150 * MB])]
+    pulls = [Pull(1, "earlier"), Pull(0, "app", 5), Pull(1, "app", 5.5)]
+    assert run(Scenario([root, Host(NEW, options=NO_DEADLINE)], images, pulls, uplink=30 * MB)).copies < 1.01
 
 
 def test_usual_machines(run: Run) -> None:

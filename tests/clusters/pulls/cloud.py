@@ -37,7 +37,7 @@ _AGENTS_S = 5.0
 
 @dataclass(frozen=True)
 class PodStarts:
-    """The copies that the registry has sent, and the seconds until the pod can start: on the median and the last node."""
+    """The copies from the registry, and the seconds until the pod can start on the median and on the last node."""
 
     copies: float
     median_s: float
