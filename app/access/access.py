@@ -73,8 +73,11 @@ def http_key(line: bytes) -> bytes:
 
 
 def password(key: bytes) -> str:
-    """Return the token as a password for other clients than containerd. It is made from this HTTP key."""
-    return _mac(key, "containerd")
+    """Return the token as a password for other clients than containerd. It is made from this HTTP key.
+
+    By its prefix, `app/hosts/plan.py` recognizes the token of any key in a hosts.toml.
+    """
+    return f"rykte_{_mac(key, 'containerd')}"
 
 
 def containerd_token(key: bytes) -> str:

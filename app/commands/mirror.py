@@ -133,9 +133,10 @@ def add(
 ) -> None:
     """Let containerd ask the mirrors before the registries.
 
-    Hosts and certificates that containerd used before stay in use, after the mirrors. `mirror remove` restores the
-    files. Running this again changes nothing; with other options or certificates it updates the files. If the settings
-    of a registry can't be kept, they are reported and not changed.
+    Hosts and certificates that containerd used before stay in use, after the mirrors. Only hosts that get a token of
+    Rykte are replaced: they are the mirrors of other nodes. `mirror remove` restores the files. Running this again
+    changes nothing; with other options or certificates it updates the files. If the settings of a registry can't be
+    kept, they are reported and not changed.
 
     It also writes files for check.rykte.invalid and names below it. With these, containerd tells the mirror whether a
     registry is down.

@@ -91,7 +91,7 @@ def signed(target: str = TARGET, host: str = HOST, *, key: bytes = KEY, at: floa
 def test_credentials_never_change() -> None:
     """The HTTP key is derived from the gossip key by HKDF-SHA256 (RFC 5869), and must never change."""
     assert KEY.hex() == "b394d764147e5ee34954c8938a0accac930a628b663e8c330dee534b8dc8b81f"
-    assert containerd_token(KEY) == "Bearer 1fed1ecdefa0383a072e5e9bf7228fd60e6f12d5790110c4002ed46aebaa8852"
+    assert containerd_token(KEY) == "Bearer rykte_1fed1ecdefa0383a072e5e9bf7228fd60e6f12d5790110c4002ed46aebaa8852"
 
 
 def test_containerd_with_a_token() -> None:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from app.access.access import containerd_token
 from app.hosts.plan import (
     DEFAULT,
     OPTIONS,
@@ -429,3 +430,12 @@ def test_no_upstream_with_a_local_registry(registry: str) -> None:
     assert parsed.get("server") == own.server, "containerd finds it by itself if no server is named"
     assert list(parsed["host"]) == [_URL, "https://cache.test", "http://own.test"]
     assert parsed["host"]["https://cache.test"]["capabilities"] == ["pull"]
+
+
+@pytest.mark.parametrize("header", ["Authorization = {!r}", "authorization = [{!r}]"])
+def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
+    """A host with a token of Rykte is left out, even if the key has changed since. Hosts with other tokens stay."""
+    tokens = {"http://10.0.0.1:7950": containerd_token(b"old"), "https://cache.test": f"Bearer {'0' * 64}"}
+    content = "".join(f'[host."{url}".header]\n{header.format(token)}\n' for url, token in tokens.items())
+    mirrors = Mirrors((_URL,), token=containerd_token(b"new"))
+    assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [_URL, "https://cache.test"]
