@@ -5,5 +5,6 @@
   while somebody looks (`collector.py`), and merges them (`overview.py`). `bounds.py` limits their size.
 - `causes.py` says where the time of a pull has gone, in the words of `units.py`. `rollouts.py` does so for a rollout.
 - `pull_history.py` gives the figures and latest pulls to neighbours, so that they outlive the mirror.
+- `new_nodes.py` finds out whether new nodes pull before their mirror runs.
 - `status.py` and `explain.py` answer from what this node knows, and from a few requests for content.
 """

@@ -217,14 +217,20 @@ class NodeState(StrEnum):
     found an error of it. `warning`: that is something less serious, or its report is too large. `other_version`: it
     responds, but not with a report that this mirror can read. `pending`: it has not been asked yet, or its response is
     on its way.
+
+    A mirror knows nothing about pods, so only `kubectl rykte status` has the following states. `missing`: the node has
+    a mirror's pod, but no mirror in the cluster. `starting` and `stopping`: that is so only for the moment.
     """
 
+    MISSING = "missing"
     FAILED = "failed"
     UNREACHABLE = "unreachable"
     UNHEALTHY = "unhealthy"
     WARNING = "warning"
     OTHER_VERSION = "other_version"
     PENDING = "pending"
+    STARTING = "starting"
+    STOPPING = "stopping"
     HEALTHY = "healthy"
 
 
@@ -281,6 +287,9 @@ class NodeList(Document, frozen=True):
     while their mirror did not run.
 
     `history` covers the last `history_s` seconds. It is sorted by time, and leaves out the steps without bytes.
+
+    `early_nodes` is empty, unless new nodes keep pulling images for their pods before their mirror runs. It then names
+    the latest of them.
     """
 
     node: str
@@ -293,6 +302,7 @@ class NodeList(Document, frozen=True):
     step_s: int
     since_at: float
     incomplete_nodes: int
+    early_nodes: list[str] = []
 
 
 # -- pulls --
@@ -447,6 +457,7 @@ class ImageInfo(Document, frozen=True):
 
     `copies` counts the nodes that have all its parts. `nodes` names the first eight of them, and `zones` has the zones
     of all. `incomplete` counts the nodes that have the image without some layers. `size` is that of the download.
+    `stored_at` is when the first of these nodes stored the manifest, with which a pull begins; null if that is unknown.
     """
 
     names: list[str]
@@ -457,6 +468,7 @@ class ImageInfo(Document, frozen=True):
     incomplete: int
     nodes: list[str]
     zones: list[str]
+    stored_at: float | None = None
 
 
 class ImageList(Document, frozen=True):

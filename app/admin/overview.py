@@ -27,6 +27,7 @@ from app.admin.documents import (
     Traffic,
     UncheckedTopic,
 )
+from app.admin.new_nodes import early_nodes
 from app.admin.pull_history import Totals, counted_since
 from app.admin.reports import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, ImagesReport, StateReport
 from app.admin.rollouts import describe_rollout, rollout_of, start_of
@@ -55,6 +56,8 @@ def nodes_of(collected: Sequence[NodeReport[StateReport]], now: float, *, is_clu
     runs: list[StateReport | Totals] = [*reports, *ended.values()]
     findings = _findings_by_node(collected)
     nodes = (_node(each, findings[each], earlier[node_name(each.member)]) for each in collected)
+    arrivals = {node_name(it.member): it.report.arrival for it in collected if it.report and it.report.arrival}
+    first_start_at = min(each.started_at for each in runs)
     return NodeList(
         node=node_name(collected[0].member),
         now_at=round(now, 3),
@@ -64,8 +67,9 @@ def nodes_of(collected: Sequence[NodeReport[StateReport]], now: float, *, is_clu
         history=_history(reports, now),
         history_s=TRAFFIC_TTL_S,
         step_s=TRAFFIC_INTERVAL_S,
-        since_at=max(counted_since(now), min(each.started_at for each in runs)),
+        since_at=max(counted_since(now), first_start_at),
         incomplete_nodes=len(_incomplete(collected, ended.values())),
+        early_nodes=early_nodes(arrivals, first_start_at),
     )
 
 
@@ -227,6 +231,7 @@ class _Copies:
     platforms: set[str] = field(default_factory=set)
     nodes: list[str] = field(default_factory=list)
     zones: set[str] = field(default_factory=set)
+    stored_at: list[float] = field(default_factory=list)
     size: int = 0
     incomplete: int = 0
 
@@ -241,8 +246,11 @@ def images_of(collected: Sequence[NodeReport[ImagesReport]], search: str, only_l
         if any(text in name.lower() for name in (digest, *each.names) for text in texts):
             nodes, zones, names = sorted(each.nodes)[:_NAMED_NODES], sorted(each.zones - {""}), sorted(each.names)
             platforms = sorted(each.platforms)
+            stored_at = min(each.stored_at, default=None)
             images.append(
-                ImageInfo(names, digest, platforms, each.size, len(each.nodes), each.incomplete, nodes, zones)
+                ImageInfo(
+                    names, digest, platforms, each.size, len(each.nodes), each.incomplete, nodes, zones, stored_at
+                )
             )
     last = [image for image in images if image.copies == 1]
     shown = sorted(last if only_last else images, key=lambda image: (image.names, image.digest, image.platforms))
@@ -261,6 +269,8 @@ def _count_copies(collected: Sequence[NodeReport[ImagesReport]]) -> dict[tuple[s
             copies.names.update(held.names)
             copies.platforms.add(entry.report.platform)
             copies.size = copies.size or held.size
+            if held.stored_at is not None:
+                copies.stored_at.append(held.stored_at)
             if held.is_complete:
                 copies.nodes.append(node)
                 copies.zones.add(its_zone)

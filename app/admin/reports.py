@@ -21,6 +21,7 @@ from app import __version__
 from app.admin.bounds import fit_entries, fit_pulls
 from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import MAX_NUMBER, Amount, Count, Document, FindingInfo, PullInfo, Sample, Traffic
+from app.admin.new_nodes import NEW_NODE_TTL_S, Arrival, arrival_of
 from app.admin.progress import describe
 from app.admin.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
 from app.admin.status import NodeStatus, findings_of
@@ -34,6 +35,8 @@ from app.pulls.table import Pulls
 
 TRAFFIC_INTERVAL_S = 5  # time between two samples of the traffic
 TRAFFIC_TTL_S = 1800  # how long the samples are kept
+#: How often a new node lists its pods. A container shows its image only when the pull has ended.
+_ARRIVAL_INTERVAL_S = 10
 #: Number of finished pulls that outlive the mirror.
 _SAVED_PULLS = 20
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
@@ -66,16 +69,21 @@ class StateReport(Document, frozen=True):
     earlier: Annotated[list[Totals], _FEW] = msgspec.field(default_factory=list)
     found_pull_at: Amount = 0
     unreachable: Annotated[list[str], _FEW] = msgspec.field(default_factory=list)
+    arrival: Arrival | None = None
 
 
 class HeldImage(Document, frozen=True):
-    """An image of a node. `manifest` is the one for the node's platform, or empty if the node lacks it."""
+    """An image of a node. `manifest` is the one for the node's platform, or empty if the node lacks it.
+
+    `stored_at`: see `ImageInfo`.
+    """
 
     names: list[str]
     digest: str
     manifest: str
     size: Count
     is_complete: bool
+    stored_at: Amount | None = None
 
 
 class ImagesReport(Document, frozen=True):
@@ -104,6 +112,7 @@ class Reports:
         self._is_running = False
         self._counting_since = self._started_at
         self._found_pull_at: float | None = None
+        self._arrival: Arrival | None = None
         self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
         self._hours: dict[int, Traffic] = {}
         self._finished: WeakKeyDictionary[record.Pull, PullInfo] = WeakKeyDictionary()
@@ -111,17 +120,20 @@ class Reports:
         self._parts: dict[Digest, tuple[Digest, Sequence[Descriptor]]] = {}
         self._task = BackgroundTask("history of the traffic", self.sample, retry_s=TRAFFIC_INTERVAL_S)
         self._saving = BackgroundTask("pull history", self.save, retry_s=TRAFFIC_INTERVAL_S)
+        self._arriving = BackgroundTask("first pods", self.note_arrival, retry_s=_ARRIVAL_INTERVAL_S)
 
     def start(self) -> None:
         self._counting_since = self.wall_clock()
         self._task.start()
         self._saving.start()
+        self._arriving.start(_ARRIVAL_INTERVAL_S)
         self._is_running = True
 
     def stop(self) -> None:
         """Stop the background work, and pass on the pull histories. May be called twice."""
         self._task.stop()
         self._saving.stop()
+        self._arriving.stop()
         was_running, self._is_running = self._is_running, False
         if was_running and self.histories.cluster.alive:
             self.save(is_stopping=True)
@@ -139,6 +151,14 @@ class Reports:
         self.histories.send(is_stopping=is_stopping)
         # The same moment as in `sample`, which saves a wake-up.
         return TRAFFIC_INTERVAL_S - self.wall_clock() % TRAFFIC_INTERVAL_S
+
+    def note_arrival(self) -> float | None:
+        """Look at the node's first pods. Return the seconds until the next call, or None if the result is final."""
+        with suppress(StoreError):
+            self._arrival = arrival_of(self._store.sandboxes(), self._store.contents, self._counting_since)
+            if self._arrival is None or self._arrival.has_pulled_early:
+                return None
+        return _ARRIVAL_INTERVAL_S if self.wall_clock() < self._counting_since + NEW_NODE_TTL_S else None
 
     def _found_pull(self) -> float:
         """Return when containerd stored the last blob that it pulled before this run, or 0."""
@@ -185,6 +205,7 @@ class Reports:
             finished=[pull for pull in pulls if pull.is_over],
             earlier=self.histories.earlier(),
             found_pull_at=self._found_pull(),
+            arrival=self._arrival,
         )
 
     def _whole_history(self) -> list[Sample]:
@@ -246,4 +267,6 @@ class Reports:
         manifest_digest, parts = self._parts[digest]
         sizes, contents = {part.digest: part.size for part in parts}, self._store.contents
         is_complete = all(each in contents for each in (manifest_digest, *sizes))
-        return HeldImage(names, str(digest), str(manifest_digest), min(sum(sizes.values()), MAX_NUMBER), is_complete)
+        size = min(sum(sizes.values()), MAX_NUMBER)
+        stored_at = contents[manifest_digest].committed_at if manifest_digest in contents else None
+        return HeldImage(names, str(digest), str(manifest_digest), size, is_complete, stored_at)

@@ -5,7 +5,7 @@ Every store, real or fake, must pass the tests in `tests/contracts/content_store
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import gevent
@@ -14,7 +14,7 @@ from gevent.event import Event
 
 from app.content.blob import is_hollow
 from app.content.inventory import MAX_TURN_WEIGHT, Inventory
-from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreError, StoreWatcher
+from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, Sandbox, StoreError, StoreWatcher
 from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest, has_config
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
@@ -201,6 +201,10 @@ class ContentStore:
     def leased(self, lease: str) -> set[Digest]:
         """Return what the pull with this lease has got or is downloading. Calls containerd; raises `StoreError`."""
         raise NotFound(f"there is no lease {lease}")
+
+    def sandboxes(self) -> Sequence[Sandbox]:
+        """Return the pods of the node. Raises `StoreError`."""
+        return ()
 
     def locked_manifests(self) -> set[Digest]:
         """Return the manifests in download, for which other pulls must wait. Calls containerd; raises `StoreError`."""

@@ -38,6 +38,18 @@ class Image:
 
 
 @dataclass(frozen=True, slots=True)
+class Sandbox:
+    """A pod as containerd knows it. `images` has a digest of each container's image: its config, manifest or index.
+
+    `is_workload` is false for static pods and those of DaemonSets, which start beside the mirror on every node.
+    """
+
+    created_at: float
+    is_workload: bool
+    images: frozenset[Digest]
+
+
+@dataclass(frozen=True, slots=True)
 class ContentInfo:
     """What the store knows about one blob."""
 

@@ -34,7 +34,7 @@ from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
 
 from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
-from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreError, StoreUnavailable
+from app.content.values import ContentInfo, Descriptor, Image, NotFound, Sandbox, StoreError, StoreUnavailable
 from app.content.walk import bounded_type
 from app.oci.key import Digest
 
@@ -294,6 +294,18 @@ class ContainerdApi:
             return {}
         return document if isinstance(document, dict) else {}
 
+    def sandboxes(self) -> list[Sandbox]:
+        """Return the node's pods, also those that have ended. Raises `NotServed` if the CRI plugin is not loaded."""
+        pods = self._call("/runtime.v1.RuntimeService/ListPodSandbox", Empty(), pb.CriSandboxesResponse).items
+        listed = self._call("/runtime.v1.RuntimeService/ListContainers", Empty(), pb.CriContainersResponse)
+        images: dict[str, list[bytes]] = {}
+        for container in listed.containers:
+            images.setdefault(container.pod_sandbox_id, []).append(container.image_ref)
+        return [
+            Sandbox(pod.created_at / 1e9, _is_workload(pod), frozenset(_to_digests(images.get(pod.id, ()))))
+            for pod in pods
+        ]
+
     def pull(self, name: str, timeout_s: float) -> None:
         """Pull an image as the kubelet does, over CRI."""
         request = pb.CriPullRequest(image=StringValue(value=name))
@@ -534,6 +546,12 @@ def to_links(info: pb.Info) -> Links:
         elif name.startswith(_DROPPED_LABEL):
             dropped.add(digest)
     return Links(frozenset(by_containerd), frozenset(by_mirror), to_content(info).sources, frozenset(dropped))
+
+
+def _is_workload(pod: pb.CriSandbox) -> bool:
+    """The DaemonSet controller sets this label. The kubelet names another source than `api` for a static pod."""
+    is_static = pod.annotations.get("kubernetes.io/config.source", b"api") != b"api"
+    return not is_static and "pod-template-generation" not in pod.labels
 
 
 def _has_ended(call: "grpc.Future[Empty]", wait_s: float) -> bool:

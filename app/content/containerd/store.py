@@ -13,7 +13,7 @@ Events and file changes can be lost. The listing is complete, and keeps newer ch
 
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count, islice
@@ -27,10 +27,20 @@ from gevent.pool import Group
 
 from app.background import in_turns
 from app.content.blob import BlobFiles, is_hollow
-from app.content.containerd.api import ContainerdApi, RemoteContents, prepare_grpc
+from app.content.containerd.api import ContainerdApi, NotServed, RemoteContents, prepare_grpc
 from app.content.containerd.downloads import Downloads
 from app.content.store import ContentStore
-from app.content.values import ContentInfo, Disk, Image, Ingest, NotFound, StoreError, StoreUnavailable, StoreWatcher
+from app.content.values import (
+    ContentInfo,
+    Disk,
+    Image,
+    Ingest,
+    NotFound,
+    Sandbox,
+    StoreError,
+    StoreUnavailable,
+    StoreWatcher,
+)
 from app.content.watch import DirectoryWatch
 from app.oci.key import ALGORITHMS, Digest, Key
 from app.telemetry.metrics import Metrics
@@ -139,6 +149,12 @@ class ContainerdStore(ContentStore):
 
     def leased(self, lease: str) -> set[Digest]:
         return self._api.leased(lease)
+
+    def sandboxes(self) -> Sequence[Sandbox]:
+        try:
+            return self._api.sandboxes()
+        except NotServed:
+            return ()
 
     def locked_manifests(self) -> set[Digest]:
         return self._api.ingests("^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$")
