@@ -1,4 +1,4 @@
-// The first view: what the mirrors save, whether all nodes are healthy, and the pulls.
+// The first view: what the mirrors save, whether those that it knows are healthy, and the pulls.
 
 import { bytes, clock, count, number, percent, rate, roughly, shortNode, sum } from "./format.js";
 import { STATES, isUnhealthy, needNodes } from "./nodes.js";
@@ -98,16 +98,17 @@ function health({ nodes, outages }) {
   const only = nodes.length - inState("healthy") === 1 ? `: ${shortNode(nodes[0].node)}` : "";
   return html`
     <section aria-labelledby="health">
-      <h2 id="health">Nodes</h2>
+      <h2 id="health">Mirrors</h2>
       <p class="big">${number(inState("healthy"))} <small>of ${number(nodes.length)} ${inState("healthy") === 1 ? "is" : "are"} healthy</small></p>
       <div class="cells" aria-hidden="true">${nodes.filter((_, index) => index % Math.ceil(nodes.length / MAX_CELLS) === 0).map(cell)}</div>
       <ul class="lines">
         ${states ? line(nodes.some(isUnhealthy) ? STATES[nodes[0].state].kind : "waiting", html`<a href="#/nodes?unhealthy=true">${states}${only}</a>`) : nothing}
-        ${!states && nodes.length > 1 ? line("good", "All mirrors respond") : nothing}
+        ${!states && nodes.length > 1 ? line("good", "All known mirrors respond") : nothing}
         ${nodes.length === 1 ? line("notice", html`No peers yet. Start more mirrors, or check <code>--bootstrap</code>.`) : nothing}
         ${unreachable.length ? line("notice", `Down, or a wrong name: ${unreachable.slice(0, 3).join(", ")}${further}`) : nothing}
         ${outages.length ? nothing : line("good", "No registry is known to be down")}
       </ul>
+      <p class="note"><span>Nodes without a mirror are not counted. <code>kubectl rykte status</code> lists them.</span></p>
     </section>
   `;
 }
