@@ -15,8 +15,9 @@ import msgspec
 import requests
 from click.core import ParameterSource
 
-from app.admin.documents import LEFT_OUT, Document, Failure
+from app.admin.documents import LEFT_OUT, Document, Failure, NodeList
 from app.commands.kubectl import KubectlError, Tunnel
+from app.commands.pods import with_pods
 from app.commands.terminal import Block, Terminal, printable
 from app.config.config import OPTIONS
 from app.net.address import host_port
@@ -120,6 +121,11 @@ class ApiClient:
         """Return the response about this node, or about the cluster. The node waits for its peers less long than we."""
         wait = f"{min(self.timeout_s * _WAIT_SHARE, _MAX_PEER_WAIT_S):g}"
         return self.get(path, kind, None, scope="cluster" if cluster else None, wait=wait, **query)
+
+    def all_nodes(self) -> NodeList:
+        """Return the nodes of the cluster. With a kubeconfig, that includes those whose mirror does not run."""
+        nodes = self.collect("/api/v1/nodes", NodeList, cluster=True)
+        return with_pods(nodes, self.tunnel.pods) if self.tunnel else nodes
 
     def _decode(self, status: int, body: bytes, kind: type[_D]) -> _D:
         if status == 401:

@@ -1,15 +1,17 @@
 """`rykte doctor`: lets mirrors examine themselves, and shows what they find."""
 
+import os
 import random
 import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 import msgspec
@@ -17,14 +19,25 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import ExaminationInfo, ExaminationList, Outage
+from app.admin.documents import ExaminationInfo, ExaminationList, NodeList, NodeState, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
-from app.commands.wording import advice, at_fault, by_check, counted, headline, outage_lines, with_advice
+from app.commands.wording import (
+    advice,
+    at_fault,
+    by_check,
+    counted,
+    early_pull_lines,
+    finding,
+    headline,
+    outage_lines,
+    with_advice,
+)
 from app.config.config import OPTIONS
 from app.config.values import peer
-from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
+from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, join_names
+from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address, host_port
 from app.registry.probes import EXAMINATION
 
@@ -34,6 +47,14 @@ _MAX_PARALLEL_EXAMINATIONS = 64
 _SHOWN = 5
 #: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
 _FULL_BYTES = 65_000
+#: How often `--daemonset` looks for the nodes that are still missing.
+_RETRY_INTERVAL_S = 2.0
+#: The finding for each state that follows from a node's pod.
+_POD_CHECKS = {
+    NodeState.MISSING: "mirror-missing",
+    NodeState.STARTING: "mirror-in-transition",
+    NodeState.STOPPING: "mirror-in-transition",
+}
 #: Pulls can fail for reasons that the doctor does not examine, such as a certificate or a full disk.
 _SEE_PULLS = "; for failed pulls, see `rykte pulls`"
 
@@ -52,6 +73,11 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     help="Let all nodes with this name examine themselves. It is usually that of a headless Service; PORT is the"
     " registry port.",
 )
+@click.option(
+    "--daemonset",
+    metavar="NAME",
+    help="With --nodes, in a pod: wait up to --timeout for all nodes of this DaemonSet, and fail if one is missing.",
+)
 @_place("--key-file")
 @serve_option("--containerd-namespace", default=OPTIONS["--containerd-namespace"].default)
 @_place("--containerd-socket")
@@ -59,23 +85,92 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @_place("--certs-dir")
 @_place("--docker-socket")
 def doctor(
-    api: ApiClient, as_json: bool, cluster: bool, nodes: str | None, key_file: Path | None, **places: Any
+    api: ApiClient,
+    as_json: bool,
+    cluster: bool,
+    nodes: str | None,
+    daemonset: str | None,
+    key_file: Path | None,
+    **places: Any,
 ) -> None:
     """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
 
     The mirror examines itself. If it does not respond, this command examines the containerd that the options describe.
     A registry that is down is named first. It is no fault of a mirror, so it does not change the exit code.
     """
+    if daemonset and nodes is None:
+        raise click.UsageError("--daemonset has an effect only with --nodes: add it")
     if nodes is None and not (cluster or api.is_any_node):
         seen, responds = _examine(api, places)
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
-    if nodes is None:
-        all_seen = api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes
-    else:
-        all_seen = _examine_all(nodes, api.timeout_s, key_file)
+    if nodes is not None:
+        count_nodes = partial(_node_count, daemonset) if daemonset else None
+        check_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json)
+    listed = api.all_nodes()
+    all_seen = _with_pods(api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes, listed)
     code = _exit_code(all_seen)
-    finish({"healthy": code is Exit.OK, "nodes": all_seen}, _text_of_all(all_seen), code, as_json=as_json)
+    document = {"healthy": code is Exit.OK, "nodes": all_seen, "early_nodes": listed.early_nodes}
+    finish(document, [*early_pull_lines(listed), *_text_of_all(all_seen)], code, as_json=as_json)
+
+
+def _with_pods(all_seen: Sequence[ExaminationInfo], listed: NodeList) -> list[ExaminationInfo]:
+    """Return the examinations. For a node without a working mirror, the status of its pod takes their place."""
+    by_pod = {
+        each.node: ExaminationInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
+        for each in listed.nodes
+        if each.state in _POD_CHECKS
+    }
+    return [*(each for each in all_seen if each.node not in by_pod), *by_pod.values()]
+
+
+def check_by_name(
+    name: str, count_nodes: Callable[[], int] | None, timeout_s: float, key_file: Path | None, *, as_json: bool
+) -> NoReturn:
+    """Let the nodes behind HOST:PORT examine themselves, and end the command.
+
+    DNS servers cache the addresses, so after an install they may name only some of the nodes. If `count_nodes` says
+    how many there are, the command waits for the others.
+    """
+    deadline = time.monotonic() + timeout_s
+    responses: dict[Address, ExaminationInfo] = {}
+    while True:
+        is_last = count_nodes is None or time.monotonic() > deadline
+        try:
+            responses = _examine_all(name, timeout_s, key_file, responses)
+            wanted = count_nodes() if count_nodes else 0
+        except ApiError:
+            if is_last:
+                raise
+        else:
+            all_seen = _each_node_once(list(responses.items()))
+            responding = {each.node for each in all_seen if each.member}
+            if is_last or (len(responding) >= wanted and all(map(_has_started, all_seen))):
+                break
+        time.sleep(min(_RETRY_INTERVAL_S, timeout_s))
+    code = _exit_code(all_seen)
+    text = list(_text_of_all(all_seen))
+    if len(responding) < wanted:
+        code = Exit.FAULT
+        counts = f"the DaemonSet has {counted(wanted, 'node')}, but only {len(responding):,} responded"
+        text[-1] = Paragraph(f"error: {counts}: `kubectl rykte status` names those without a mirror", "bold red")
+    finish({"healthy": code is Exit.OK, "nodes": all_seen}, text, code, as_json=as_json)
+
+
+def _has_started(seen: ExaminationInfo) -> bool:
+    return seen.member is not None and all(each.topic != Topic.NODE for each in seen.unchecked)
+
+
+def _node_count(daemonset: str) -> int:
+    """Return the number of nodes that should have a mirror. Raises `ApiError`."""
+    try:
+        with closing(KubernetesApi(server_of(os.environ))) as cluster:
+            found = cluster.get(Resource("daemonsets", daemonset, account_file("namespace"), "apps"))
+    except KubernetesError as error:
+        raise ApiError(f"the number of nodes is unknown: {error}") from error
+    if found is None:
+        raise ApiError(f"this pod's namespace has no DaemonSet {daemonset!r}: is the chart installed?")
+    return int(found.get("status", {}).get("desiredNumberScheduled", 0))
 
 
 def _exit_code(all_seen: Sequence[ExaminationInfo]) -> Exit:
@@ -104,8 +199,10 @@ def _unreachable(error: ApiError, found: Diagnosis) -> ExaminationInfo:
     return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), ExaminationInfo)
 
 
-def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[ExaminationInfo]:
-    """Let the nodes behind HOST:PORT examine themselves. A node that does not respond is named by its address."""
+def _examine_all(
+    name: str, timeout_s: float, key_file: Path | None, earlier: Mapping[Address, ExaminationInfo]
+) -> dict[Address, ExaminationInfo]:
+    """Ask the nodes behind HOST:PORT, unless `earlier` has their result. A silent node is named by its address."""
     try:
         access = Access(() if key_file is None else read_http_keys(key_file), time.time)
         host, port = peer(name)
@@ -123,6 +220,8 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
         click.echo(f"warning: {missing}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
 
     def ask(address: Address) -> ExaminationInfo:
+        if address in earlier and _has_started(earlier[address]):
+            return earlier[address]
         host = host_port(*address)
         signed = {"Authorization": access.sign("GET", host, EXAMINATION, {}), FORWARDED_BY: "rykte-doctor"}
         try:
@@ -131,7 +230,7 @@ def _examine_all(name: str, timeout_s: float, key_file: Path | None) -> list[Exa
             return replace(_unreachable(error, Diagnosis()), node=address[0])
 
     with ThreadPoolExecutor(_MAX_PARALLEL_EXAMINATIONS) as pool:
-        return _each_node_once(list(zip(addresses, pool.map(ask, addresses), strict=True)))
+        return dict(zip(addresses, pool.map(ask, addresses), strict=True))
 
 
 def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[ExaminationInfo]:
@@ -177,4 +276,5 @@ def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
     is_healthy = not any(seen.findings or seen.unchecked for seen in nodes)
     healthy = f", the mirrors are healthy{_SEE_PULLS}"
-    yield Paragraph(f"{counted(len(nodes), 'node')} examined{healthy if is_healthy else ''}")
+    examined = sum(all(each.check not in _POD_CHECKS.values() for each in seen.findings) for seen in nodes)
+    yield Paragraph(f"{counted(examined, 'node')} examined{healthy if is_healthy else ''}")

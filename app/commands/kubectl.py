@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import SystemRandom
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
 
 import click
 
+from app.commands.pods import Pod
 from app.commands.terminal import printable
 from app.doctor.diagnosis import join_names
 
@@ -31,6 +31,14 @@ _FIELDS = (
     '.status.containerStatuses[?(@.name=="mirror")].state.running.startedAt',
     '.status.conditions[?(@.type=="Ready")].status',
     ".metadata.deletionTimestamp",
+    ".metadata.creationTimestamp",
+    ".spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[*]"
+    '.matchFields[?(@.operator=="In")].values[*]',
+    ".status.phase",
+    ".status.reason",
+    '.status.conditions[?(@.type=="PodScheduled")].reason',
+    ".status.initContainerStatuses[*].state.*.reason",
+    '.status.containerStatuses[?(@.name=="mirror")].state.*.reason',
 )
 _TEMPLATE = "{range .items[*]}" + ",".join(f"{{{each}}}" for each in _FIELDS) + r'{"\n"}{end}'
 #: The node of a pod, a comma, and all its images.
@@ -60,35 +68,12 @@ class _NotPermitted(KubectlError):
     """The user lacks a permission, so another pod would not help."""
 
 
-class Pod(NamedTuple):
-    """The pod of a mirror. A field is empty if the pod does not have it."""
-
-    namespace: str
-    name: str
-    node: str
-    chart: str
-    release: str
-    #: Any pod can have the labels. But a tenant can't mount a directory of the node, as a mirror does.
-    host_mount: str
-    port: str
-    running_since: str
-    ready: str
-    deleted_at: str
-
-    @property
-    def installation(self) -> str:
-        return f"{self.namespace}/{self.release}"
-
-    @property
-    def is_ready(self) -> bool:
-        return self.ready == "True" and not self.deleted_at
-
-
 @dataclass(kw_only=True)
 class Tunnel:
     """A local port that leads to the metrics port of a mirror. Call `close` at the end.
 
     Without `namespace`, all namespaces are searched. Without `node`, any mirror is used. `port` 0 is a free one.
+    After `url`, `pods` has the pods of that mirror's installation, on all nodes.
     """
 
     kubeconfig: str | None = None
@@ -97,6 +82,7 @@ class Tunnel:
     node: str | None = None
     timeout_s: float
     port: int = 0
+    pods: list[Pod] = field(default_factory=list, init=False)
     _process: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
     _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
 
@@ -158,7 +144,7 @@ class Tunnel:
         running = [each for each in pods if each.running_since]
         if not running:
             where = f"kubectl -n {pods[0].namespace} describe pod {pods[0].name}"
-            raise KubectlError(f"no mirror is running: `{where}` shows why")
+            raise KubectlError(f"no mirror is running on {pods[0].node} ({pods[0].status}): `{where}` shows why")
         if unready := {each.node or each.name for each in pods} - {each.node for each in pods if each.is_ready}:
             click.echo(f"warning: the mirror's pod is not ready on {join_names(list(unready))}", err=True)
         SystemRandom().shuffle(running)
@@ -184,12 +170,13 @@ class Tunnel:
     def _pods_in(self, flags: list[str]) -> list[Pod]:
         """Return the pods of the mirrors in one place. Names their installation if other pods look like mirrors."""
         listed = self._output("get", "pods", *flags, f"--selector={_SELECTOR}", f"--output=jsonpath={_TEMPLATE}")
-        pods = (Pod(*line.split(",")) for line in listed.splitlines())
+        pods = (Pod(*line.split(",", len(_FIELDS) - 1)) for line in listed.splitlines())
         labelled = [each for each in pods if each.chart.startswith("rykte-")]
         found = [each for each in labelled if each.host_mount and (not self.node or each.node == self.node)]
         used = {each.installation for each in found}
         if len(used) == 1 and (others := {each.installation for each in labelled} - used):
             click.echo(f"warning: using the installation {min(used)}, not {join_names(list(others))}", err=True)
+        self.pods = [each for each in labelled if each.host_mount and each.installation in used]
         return found
 
     def _forward(self, pod: Pod) -> str:

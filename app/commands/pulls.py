@@ -11,7 +11,7 @@ from typing import NoReturn
 import click
 from msgspec.structs import replace
 
-from app.admin.documents import PartInfo, PullInfo, PullList, RolloutInfo
+from app.admin.documents import ImageList, NodeList, PartInfo, PullInfo, PullList, RolloutInfo
 from app.admin.rollouts import end_of, start_of
 from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
@@ -130,26 +130,49 @@ def _images_of(what: str, api: ApiClient) -> list[str]:
 def _search(api: ApiClient, images: list[str], *, cluster: bool, may_be_empty: bool) -> PullList:
     known = api.collect("/api/v1/pulls", PullList, cluster=cluster, limit=str(_MAX_SEARCHED))
     running, finished = (
-        [pull for pull in listed if any(_is_of(pull, each) for each in images)]
+        [pull for pull in listed if any(_is_of(pull.image, pull.digest, each) for each in images)]
         for listed in (known.running, known.finished)
     )
     if not (running or finished or may_be_empty or known.unknown_nodes):
         where = "in the cluster" if cluster else f"on {printable(known.node)}"
-        raise ApiError(
-            f"no recent pull of {', '.join(images)} is known {where}."
-            " A node that has an image does not download it again: see `rykte images`"
-        )
+        why = "The mirrors keep only their latest pulls: `rykte images` shows which nodes have an image."
+        if not cluster:
+            why = printable(" ".join(_unseen_pulls(api, images)))
+        raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why}")
     return replace(known, running=running, running_total=len(running), finished=finished)
 
 
-def _is_of(pull: PullInfo, image: str) -> bool:
-    """Return whether a pull is of this image. The name may lack its tag, its registry and its first folders."""
+def _unseen_pulls(api: ApiClient, images: list[str]) -> Iterator[str]:
+    """Yield what containerd knows about images of which the node's mirror has no pull."""
+    held = api.collect("/api/v1/images", ImageList, cluster=False).images
+    own = api.collect("/api/v1/nodes", NodeList, cluster=False)
+    started_at = own.nodes[0].started_at or 0
+    has_early_pull = False
+    for image in dict.fromkeys(images):
+        found = [each for each in held if any(_is_of(name, each.digest, image) for name in each.names)]
+        stored_at = max((each.stored_at or 0 for each in found), default=0)
+        name = short_name(image)
+        if not found:
+            yield f"The node does not have {name}. A pull that began before its mirror started may still be running."
+        elif not stored_at:
+            yield f"The node has {name}."
+        elif stored_at < started_at:
+            has_early_pull = True
+            yield f"The node began to download {name} {span(started_at - stored_at)} before its mirror started."
+        else:
+            yield f"The node began to download {name} {span(own.now_at - stored_at)} ago."
+    if has_early_pull:
+        yield "To let the pods of a new node wait for its mirror, see docs/how-to/autoscaled-clusters.md"
+
+
+def _is_of(name: str, digest: str | None, image: str) -> bool:
+    """Return whether a full name and its digest mean `image`, which may lack its tag, registry and first folders."""
     key = parse_typed_name(image)
     if isinstance(key.reference, Digest):
-        return str(key.reference) in (pull.digest, pull.image.partition("@")[2])
+        return str(key.reference) in (digest, name.partition("@")[2])
     if ":" in image.rpartition("/")[2]:
-        return pull.image == key.image_name or pull.image.endswith(f"/{image}")
-    repository = re.sub("[:@][^/]*$", "", pull.image)
+        return name == key.image_name or name.endswith(f"/{image}")
+    repository = re.sub("[:@][^/]*$", "", name)
     return repository == f"{key.registry}/{key.repository}" or repository.endswith(f"/{image}")
 
 

@@ -9,17 +9,20 @@ from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, S
 from app.admin.units import size, span
 from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import at_fault, by_check, counted, headline, outage_lines, percent
+from app.commands.wording import at_fault, by_check, counted, early_pull_lines, headline, outage_lines, percent
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
 _STATES = {
+    NodeState.MISSING: ("bold red", Exit.FAULT),
     NodeState.FAILED: ("bold red", Exit.FAULT),
     NodeState.UNREACHABLE: ("bold red", Exit.FAULT),
     NodeState.UNHEALTHY: ("bold red", Exit.FAULT),
     NodeState.WARNING: ("bold yellow", Exit.FAULT),
     NodeState.OTHER_VERSION: ("cyan", Exit.NO_ANSWER),
     NodeState.PENDING: ("cyan", Exit.NO_ANSWER),
+    NodeState.STARTING: ("cyan", Exit.OK),
+    NodeState.STOPPING: ("cyan", Exit.OK),
     NodeState.HEALTHY: ("green", Exit.OK),
 }
 _SHARING = {"parents": "copies from", "children": "copied by", "waits_for": "waits for", "awaited_by": "awaited by"}
@@ -44,10 +47,10 @@ def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     """Show whether the node is healthy, and how many of containerd's bytes came from peers instead of a registry.
 
     With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
-    before a restart of the mirrors.
+    before a restart of the mirrors. With a kubeconfig, a node whose mirror does not run is listed too.
     """
     cluster = cluster or api.is_any_node
-    nodes = api.collect("/api/v1/nodes", NodeList, cluster=cluster)
+    nodes = api.all_nodes() if cluster else api.collect("/api/v1/nodes", NodeList, cluster=False)
     codes = {_STATES[each.state][1] for each in nodes.nodes}
     code = Exit.of(has_fault=Exit.FAULT in codes, is_incomplete=Exit.NO_ANSWER in codes)
     if cluster:
@@ -70,6 +73,8 @@ def _cluster(nodes: NodeList) -> Iterator[Block]:
         ]
     )
     yield from _problems(nodes, "`rykte doctor --cluster` names the remedies.")
+    if nodes.early_nodes:
+        yield from (BLANK, *early_pull_lines(nodes))
 
 
 def _row(node: NodeInfo, now_at: float) -> list[Cell]:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from app.admin.documents import FindingInfo, Outage
+from app.admin.documents import FindingInfo, NodeList, Outage
 from app.commands.terminal import Block, Paragraph
 from app.doctor.diagnosis import FAULTS, join_names
 
@@ -38,6 +38,12 @@ def short_name(image: str) -> str:
 
 def short_digest(digest: str) -> str:
     return digest.rpartition(":")[2][:12]
+
+
+def finding(check: str, what: str) -> FindingInfo:
+    """Return a finding that the command has made itself."""
+    fault = FAULTS[check]
+    return FindingInfo(check, what, fault.topic, fault.severity, fault.meaning, fault.remedy)
 
 
 def by_check(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
@@ -79,6 +85,12 @@ def outage_lines(outages: Sequence[Outage]) -> Iterator[Block]:
             yield Paragraph(f"outage: {each.registry} is down for {counted(each.nodes, 'node')}", "bold yellow")
     if names := [each.registry for each in outages if not each.has_worked]:
         yield Paragraph(f"unreachable: {join_names(names)} (down, or a wrong name in a pod's image)", "bold")
+
+
+def early_pull_lines(nodes: NodeList) -> Iterator[Block]:
+    """Yield a notice if new nodes keep pulling before their mirror runs."""
+    if nodes.early_nodes:
+        yield from with_advice([finding("pulls-before-mirror", join_names(nodes.early_nodes))])
 
 
 def missing_reports(count: int) -> Iterator[Block]:

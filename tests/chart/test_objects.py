@@ -24,11 +24,11 @@ def has_token(render: Render, values: dict[str, Any]) -> bool:
 
 
 def test_the_account_has_no_rights(render):
-    """By default the mirrors have neither a token nor a role. Only the Jobs have roles."""
+    """By default the mirrors have neither a token nor a role. Only the Jobs and the test have roles."""
     objects = render()
     assert only(objects, "ServiceAccount")["automountServiceAccountToken"] is False
     roles = {each["metadata"]["name"] for each in objects if each["kind"].endswith("Role")}
-    assert roles == {"rykte-key", "rykte-uninstall"}
+    assert roles == {"rykte-key", "rykte-test", "rykte-uninstall"}
 
 
 def test_rights_for_the_lease(render):
@@ -74,7 +74,7 @@ def test_no_pod_with_the_key_runs_on_a_locked_out_node(render):
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     specs = [each.get("spec", {}) for each in render({"affinity": affinity, "gossip.existingSecret": "new-keys"})]
     pods = [spec.get("template", {}).get("spec", spec) for spec in specs]
-    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [affinity, affinity]
+    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [affinity] * 3
 
 
 def test_services(render):
@@ -113,16 +113,22 @@ def test_network_policy(render):
 
 def test_test_pod(render):
     """`helm test` runs the doctor on all nodes, and pulls an image that they have. The NetworkPolicy allows its pod."""
-    pod = only(render({"image.repository": "team/rykte", "image.tag": "v1"}), "Pod", "-test")
-    assert {**LABELS, "app.kubernetes.io/component": "test"}.items() <= pod["metadata"]["labels"].items()
+    objects = render({"image.repository": "team/rykte", "image.tag": "v1"})
+    pods = [only(objects, "Pod", suffix) for suffix in ("-test", "-test-pull")]
     key = "--key-file=/etc/rykte/cluster-key/keys"
-    assert [each["args"] for each in pod["spec"]["containers"]] == [
-        ["--nodes=rykte-peers:7950", "--timeout=60", key],
-        ["team/rykte:v1", "--mirror=http://rykte-peers:7950", key, "--no-layers"],
+    assert [[each["args"] for each in pod["spec"]["containers"]] for pod in pods] == [
+        [["--nodes=rykte-peers:7950", "--daemonset=rykte", "--timeout=60", key]],
+        [["team/rykte:v1", "--mirror=http://rykte-peers:7950", key, "--no-layers"]],
     ]
-    assert pod["spec"]["automountServiceAccountToken"] is False
-    assert pod["spec"]["securityContext"]["supplementalGroups"] == [0]
-    assert [each["secret"]["secretName"] for each in pod["spec"]["volumes"]] == ["rykte-gossip"]
+    for pod in pods:
+        assert {**LABELS, "app.kubernetes.io/component": "test"}.items() <= pod["metadata"]["labels"].items()
+        assert pod["spec"]["securityContext"]["supplementalGroups"] == [0]
+        assert [each["secret"]["secretName"] for each in pod["spec"]["volumes"]] == ["rykte-gossip"]
+    assert [pod["spec"]["automountServiceAccountToken"] for pod in pods] == [True, False]
+    assert pods[0]["spec"]["serviceAccountName"] == only(objects, "RoleBinding", "-test")["subjects"][0]["name"]
+    assert only(objects, "Role", "-test")["rules"] == [
+        {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": ["rykte"], "verbs": ["get"]}
+    ]
 
 
 @pytest.mark.parametrize(
@@ -140,8 +146,8 @@ def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
 
     Docker Hub's other names are recognized, too.
     """
-    pod = only(render({"image.repository": image, value: private}), "Pod", "-test")
-    assert len(pod["spec"]["containers"]) == 1 + pulls
+    objects = render({"image.repository": image, value: private})
+    assert sum(each["kind"] == "Pod" for each in objects) == 1 + pulls
 
 
 @pytest.mark.parametrize(
@@ -159,8 +165,8 @@ def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
 )
 def test_the_test_pulls_no_excluded_image(render, values, pulls):
     """`helm test` does not pull its image if the values keep the mirrors from serving it."""
-    pod = only(render({"image.repository": "reg.test:5000/team/rykte", "image.tag": "v1", **values}), "Pod", "-test")
-    assert len(pod["spec"]["containers"]) == 1 + pulls
+    objects = render({"image.repository": "reg.test:5000/team/rykte", "image.tag": "v1", **values})
+    assert sum(each["kind"] == "Pod" for each in objects) == 1 + pulls
 
 
 def test_service_monitor(render):

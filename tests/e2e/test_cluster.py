@@ -551,6 +551,7 @@ def test_uninstall(cluster: Cluster, mirrors: Release, certs_before: dict[str, d
     assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
     left = [each["metadata"]["name"] for each in cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/secrets")]
     assert left == []
+    mirrors.kubectl("delete", "pods", "--selector=app.kubernetes.io/component=test")  # Helm leaves these
     eventually(lambda: not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods"), 60, "all pods are gone")
 
 

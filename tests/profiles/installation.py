@@ -125,9 +125,16 @@ class Installation(Lab):
         self.start_mirrors()
 
     def helm_test(self) -> dict[str, subprocess.CompletedProcess[str]]:
-        """Run the containers of `helm test` with `--json`, and return their results by name."""
-        pod = only(self._objects, "Pod", "-test")["spec"]
-        return {each["name"]: self._run(self.nodes["n1"], pod, each, "--json") for each in pod["containers"]}
+        """Run the containers of `helm test` with `--json`, and return their results by name.
+
+        There is no API server, so the doctor does not ask for the number of nodes.
+        """
+        results = {}
+        for pod in (each["spec"] for each in self._objects if each["kind"] == "Pod"):
+            (container,) = pod["containers"]
+            words = [word for word in container["args"] if not word.startswith("--daemonset=")]
+            results[container["name"]] = self._run(self.nodes["n1"], pod, container | {"args": words}, "--json")
+        return results
 
     def uninstall(self) -> None:
         """Stop the pods, and run the hook. There is no API server, so it does not ask whether the mirrors are gone."""

@@ -117,6 +117,31 @@ def test_every_node_examines_itself(cluster: list[NodeApi]) -> None:
     assert [node.asked for node in cluster] == [[(EXAMINATION, "")]] * 3
 
 
+@pytest.mark.parametrize(("names", "wanted", "code"), [("abc", 3, 0), ("abc", 4, 1), ("abb", 3, 1)])
+def test_all_nodes_of_the_daemonset(
+    cluster: list[NodeApi],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    names: str,
+    wanted: int,
+    code: int,
+) -> None:
+    """The command waits for a node that DNS names late, and fails without it. Two mirrors on one node count once."""
+    for number, (node, name) in enumerate(zip(cluster, names, strict=True)):
+        node.answers(_seen(name) | {"member": f"m{number}"})
+    resolve, counts = socket.getaddrinfo, iter([2])
+
+    def cached(host: str, *args: Any, **more: Any) -> list[Any]:
+        return resolve(host, *args, **more)[: next(counts, 3) if host == "mirrors.test" else None]
+
+    monkeypatch.setattr(socket, "getaddrinfo", cached)
+    with pytest.raises(SystemExit) as ended:
+        doctor.check_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
+    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes examined"
+    assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
+    assert [len(node.asked) for node in cluster] == [1] * 3
+
+
 def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     """The real registry comes first, and the invented ones share a line. No node is blamed, so `helm test` passes."""
     invented = [f"a{number}.test" for number in range(250)]

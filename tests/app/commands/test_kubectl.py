@@ -4,16 +4,20 @@ import json
 import os
 import subprocess
 import sys
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from msgspec.structs import replace
 
 from app import __version__
+from app.admin.new_nodes import Arrival
 from app.cli import PLUGIN, cli
 from app.commands.kubectl import Tunnel
-from tests.app.admin.fakes import FakeFleet
+from app.commands.pods import Pod
+from tests.app.admin.fakes import FakeFleet, held_image
 from tests.app.commands.node_api import run, words
 from tests.project.test_requirements import metadata, names
 
@@ -51,8 +55,21 @@ class FakeKubectl:
         return int((self.folder / "pid").read_text())
 
 
-def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", state: str = "noon,True,") -> str:
-    return f"{namespace},pod-{number},node-{number},{chart},rykte,Directory,7951,{state}"
+def _ago(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - seconds))
+
+
+def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", **changed: str) -> str:
+    """Return kubectl's line for a pod that has been ready for an hour, but for the `changed` fields of `Pod`."""
+    node, born = f"node-{number}", _ago(3600)
+    usual = namespace, f"pod-{number}", node, chart, "rykte", "Directory", "7951", born, "True", "", born, node
+    return ",".join(Pod(*usual, "Running", "", "", "Completed", "")._replace(**changed))
+
+
+def _waiting(number: int, age_s: float, **changed: str) -> str:
+    """Return the line for a pod whose init container has not run yet."""
+    fields = {"running_since": "", "ready": "False", "phase": "Pending", "created_at": _ago(age_s)}
+    return _pod(number, **fields | {"init_reasons": "PodInitializing", "mirror_reason": "PodInitializing"} | changed)
 
 
 def _plugin(*arguments: str) -> Result:
@@ -126,7 +143,7 @@ def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:
 
 def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> None:
     """Pods that are not ready are named, and come last. They are used if no other can be reached."""
-    kubectl.write("pods", _pod(0, state="noon,False,"), _pod(1), _pod(2, state=",False,"))
+    kubectl.write("pods", _pod(0, ready="False"), _pod(1), _waiting(2, 5))
     kubectl.write("pod-1.error", "error: no route to host")
     result = _plugin("status")
     assert result.exit_code == 0
@@ -139,7 +156,11 @@ def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> Non
     ("file", "lines", "wanted"),
     [
         ("pods", [], "the cluster has no mirror"),
-        ("pods", [_pod(0, state=",False,")], "`kubectl -n mirrors describe pod pod-0` shows why"),
+        (
+            "pods",
+            [_waiting(0, 5, init_reasons="Error")],
+            "(Init:Error): `kubectl -n mirrors describe pod pod-0` shows why",
+        ),
         ("pods", [_pod(0), _pod(0, "b")], "more than once (b/rykte, mirrors/rykte): give -n"),
         ("may-list", ["nowhere"], "you need `list` on `pods`"),
         ("pod-0.error", ['error: pods "pod-0" is forbidden'], "you need `create` on `pods/portforward`"),
@@ -196,6 +217,85 @@ def test_the_doctor_of_a_cluster_names_a_silent_node(kubectl: FakeKubectl, fleet
         1,
         ["error: node-unreachable: node-2", "node-2: Connection refused"],
     )
+
+
+_NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_reasons": "", "mirror_reason": ""}
+
+
+@pytest.mark.parametrize(
+    ("age_s", "fields", "state", "status"),
+    [
+        (5, {}, "starting", "PodInitializing"),
+        (5, _NOT_SCHEDULED, "starting", "Unschedulable"),
+        (5, {"running_since": "now"}, "starting", "Running, not ready"),
+        (5, {"init_reasons": "Completed ImagePullBackOff"}, "missing", "Init:ImagePullBackOff"),
+        (5, {"init_reasons": "Completed", "mirror_reason": "CrashLoopBackOff"}, "missing", "CrashLoopBackOff"),
+        (5, {"phase": "Failed", "reason": "Evicted"}, "missing", "Evicted"),
+        (900, {}, "missing", "PodInitializing"),
+        (900, _NOT_SCHEDULED, "missing", "Unschedulable"),
+        (900, {"running_since": "noon"}, "missing", "Running, not ready"),
+        (900, {"running_since": "noon", "ready": "True"}, "missing", "Running"),
+    ],
+)
+def test_a_node_without_a_mirror(
+    kubectl: FakeKubectl, age_s: int, fields: dict[str, str], state: str, status: str
+) -> None:
+    """A node that the mirrors don't know is listed with its pod's status. It is a fault unless the pod is starting."""
+    kubectl.write("pods", _pod(0), _waiting(7, age_s, **fields))
+    listed, checked = _plugin("status"), _plugin("doctor")
+    assert [listed.exit_code, checked.exit_code] == [int(state == "missing")] * 2
+    assert f"nodes 3 healthy, 1 {state}" in words(listed)
+    assert f"{state}: node-7" in words(listed)
+    assert f"pod is {status}." in listed.stdout
+    assert f"node-7: The status of the mirror's pod is {status}." in checked.stdout
+    assert words(checked)[-1] == "3 nodes examined"
+
+
+@pytest.mark.parametrize(("overdue_s", "state", "code"), [(-30, "stopping", 0), (900, "missing", 1)])
+def test_a_terminating_pod(kubectl: FakeKubectl, overdue_s: int, state: str, code: int) -> None:
+    """A pod that is being deleted is no fault, unless it stays for long, as on a dead node."""
+    kubectl.write("pods", _pod(0), _pod(7, deleted_at=_ago(overdue_s)))
+    result = _plugin("status")
+    assert (result.exit_code, f"{state}: node-7" in words(result)) == (code, True)
+
+
+@pytest.mark.parametrize(("reason", "code"), [("PodInitializing", 0), ("ImagePullBackOff", 1)])
+def test_a_surge_update(kubectl: FakeKubectl, reason: str, code: int) -> None:
+    """The new pod decides, although the old mirror still responds. The node is listed once."""
+    kubectl.write("pods", _pod(0), _waiting(1, 5, name="new", init_reasons=reason), _pod(1))
+    result = _plugin("status", "--json")
+    assert (result.exit_code, len(json.loads(result.stdout)["nodes"])) == (code, 3)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+@pytest.mark.parametrize(("age_s", "code"), [(5, 0), (900, 1)])
+def test_a_mirror_that_is_silent(kubectl: FakeKubectl, fleet: FakeFleet, command: str, age_s: int, code: int) -> None:
+    """A member of the gossip that does not respond is no fault while its pod is starting."""
+    fleet.mirrors[2].fault = "refuses"
+    kubectl.write("pods", _pod(0), _waiting(2, age_s, running_since="now"))
+    assert _plugin(command).exit_code == code
+
+
+@pytest.mark.parametrize(("age_s", "wanted"), [(3608, "redis:latest 8s before its mirror started"), (120, "m ago")])
+def test_a_pull_that_the_mirror_has_not_seen(kubectl: FakeKubectl, fleet: FakeFleet, age_s: int, wanted: str) -> None:
+    """The command says when the node has downloaded the image. Only a pull before the mirror leads to the guide."""
+    own = fleet.mirrors[0]
+    own.images = [replace(held_image("docker.io/library/redis:latest"), stored_at=own.state.started_at + 3600 - age_s)]
+    kubectl.write("pod", "node-0,redis nginx:1")
+    said = _plugin("pulls", "pod/web").stderr
+    assert wanted in said
+    assert "The node does not have nginx:1." in said
+    assert ("autoscaled-clusters.md" in said) == (age_s > 3600)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_new_nodes_that_pull_early(kubectl: FakeKubectl, fleet: FakeFleet, command: str) -> None:
+    """The commands name the nodes and the guide. It is no fault."""
+    for mirror in fleet.mirrors:
+        mirror.state = replace(mirror.state, arrival=Arrival(time.time(), has_pulled_early=True))
+    result = _plugin(command)
+    assert (result.exit_code, "notice: pulls-before-mirror: node-0, node-1, node-2" in words(result)) == (0, True)
+    assert "docs/how-to/autoscaled-clusters.md" in result.stdout
 
 
 def test_measuring_names_the_command_for_the_pod(kubectl: FakeKubectl) -> None:

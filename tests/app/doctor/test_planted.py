@@ -499,8 +499,9 @@ def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[st
 
 
 def test_every_fault_is_tested() -> None:
-    """`PLANTED` has every fault in `FAULTS` except `node-unreachable`, which the command reports, not `Examination`."""
-    assert {fault for _, fault, _, _ in PLANTED.values()} | {"node-unreachable"} == FAULTS.keys()
+    """`PLANTED` has every fault in `FAULTS` except those that the command reports, not `Examination`."""
+    by_command = {"node-unreachable", "mirror-missing", "mirror-in-transition", "pulls-before-mirror"}
+    assert {fault for _, fault, _, _ in PLANTED.values()} | by_command == FAULTS.keys()
 
 
 def test_healthy_node(scene: Scene) -> None:
