@@ -68,7 +68,7 @@ def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
     assert outcome.pulls[2].registry_bytes < NO_LAYER
 
 
-@pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.REBOOT, 2)])
+@pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
 def test_the_registry_breaks_a_body_after_the_hand_back(run: Run, mishap: Mishap, hosts: int) -> None:
     """The hosts continue at the registry. They neither stay with the slow holder, nor wait for each other."""
     fault, image = Fault(mishap, AT_S + 0.3, 90, host=0), Image("app", [60 * MB])

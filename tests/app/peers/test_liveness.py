@@ -1,0 +1,37 @@
+"""Which results of a new connection show that a machine is there. `tests/clusters/test_clouds.py` has whole pulls."""
+
+import time
+
+import gevent
+import pytest
+
+from app.peers.errors import NoConnection
+from app.peers.liveness import CONNECT_INTERVAL_S, Liveness
+from gossip.membership import Member, MemberState
+
+_PEER = Member("n2", "10.0.0.2", 7946, {}, MemberState.ALIVE)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_missed"),
+    [(None, False), (ConnectionRefusedError(), False), (TimeoutError(), True), (OSError(), True)],
+)
+def test_only_a_machine_can_accept_or_refuse(error: OSError | None, is_missed: bool) -> None:
+    """A timeout or a missing route is a miss. Requests that ask at the same time share one connection."""
+    tried = []
+
+    def connect(member: Member, _timeout_s: float) -> None:
+        tried.append(member)
+        if error is not None:
+            raise NoConnection("refused", member.name, "no connection") from error
+
+    liveness = Liveness(connect, time.monotonic)
+    try:
+        assert [liveness.misses(_PEER) for _ in range(3)] == [0, 0, 0]
+        gevent.idle()
+        assert tried == [_PEER]
+        gevent.sleep(CONNECT_INTERVAL_S)
+        gevent.idle()
+        assert bool(liveness.misses(_PEER)) == is_missed
+    finally:
+        liveness.stop()
