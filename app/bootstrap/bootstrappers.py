@@ -7,6 +7,8 @@ from contextlib import suppress
 
 import gevent
 from gevent import socket as gevent_socket
+from gevent.pool import Group
+from gevent.queue import Empty, Queue
 
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.config.config import Config
@@ -18,6 +20,10 @@ Lookup = Callable[[str, int], list[Address]]
 
 # Longer than one timeout of the system's resolver (5 s), so that it can ask a second name server.
 _DNS_TIMEOUT_S = 7.0
+# The resolver waits for seconds if a query is lost, so another look-up starts beside it after this time.
+_DNS_REPEAT_INTERVAL_S = 0.5
+# Each look-up blocks one of gevent's ten threads until the resolver gives up. The others stay free to read blobs.
+_MAX_BUSY_THREADS = 5
 # A headless Service without a ready pod has no DNS name. Other errors may be temporary.
 _NO_ADDRESS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
@@ -30,15 +36,33 @@ def lookup(host: str, port: int, *, deadline_s: float = _DNS_TIMEOUT_S) -> list[
     """
     with suppress(ValueError):  # a ValueError means that the host is a name
         return [(str(ipaddress.ip_address(host)), port)]
+    answers: Queue[list[Address] | BootstrapError] = Queue()
+    attempts = Group()
     try:
-        with gevent.Timeout(deadline_s, TimeoutError(f"no answer within {deadline_s:g} s")):
-            found = gevent_socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        with gevent.Timeout(deadline_s, BootstrapError(f"can't look up {host}: no answer within {deadline_s:g} s")):
+            while True:
+                if not attempts or len(gevent.get_hub().threadpool) < _MAX_BUSY_THREADS:
+                    attempts.spawn(lambda: answers.put(_resolve(host, port)))
+                with suppress(Empty):
+                    answer = answers.get(timeout=_DNS_REPEAT_INTERVAL_S)
+                    break
+    finally:
+        attempts.kill(block=False)
+    if isinstance(answer, BootstrapError):
+        raise answer
+    return answer
+
+
+def _resolve(host: str, port: int) -> list[Address] | BootstrapError:
+    """Ask the system's resolver once. An error is returned, since gevent would print one that ends a greenlet."""
+    try:
+        found = gevent_socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         if error.errno in _NO_ADDRESS:
             return []
-        raise BootstrapError(f"can't look up {host}: {error.strerror}") from error
+        return BootstrapError(f"can't look up {host}: {error.strerror}")
     except (OSError, UnicodeError) as error:
-        raise BootstrapError(f"can't look up {host}: {error}") from error
+        return BootstrapError(f"can't look up {host}: {error}")
     return [(str(address[0]), port) for *_, address in found]
 
 

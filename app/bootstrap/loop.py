@@ -10,7 +10,8 @@ from gevent.event import Event
 
 from app.background import BackgroundTask
 from app.bootstrap.contract import BootstrapError, Bootstrapper
-from app.bootstrap.schedule import MAX_LONE_INTERVAL_S, SearchSchedule
+from app.bootstrap.schedule import MAX_LONE_INTERVAL_S, PATIENCE_S, SearchSchedule
+from app.net.address import Address, host_port
 from gossip.errors import GossipError
 from gossip.membership import Member, Membership
 
@@ -25,6 +26,9 @@ class Bootstrap:
     """Searches for other members while `membership` runs.
 
     `awaits_company`: log once a minute that this node is still alone.
+
+    `finds_running`: the bootstrapper names the members that run now, as DNS and a Lease do. A node is then the first
+    one only if it finds just itself. A fixed list also names members that have not started, so silence is normal there.
     """
 
     membership: Membership
@@ -32,6 +36,7 @@ class Bootstrap:
     rng: random.Random
     clock: Callable[[], float]
     awaits_company: bool = True
+    finds_running: bool = False
 
     def __post_init__(self) -> None:
         self._schedule = SearchSchedule(self.rng)
@@ -57,11 +62,17 @@ class Bootstrap:
             self._task.wake()
 
     def not_connected(self) -> str | None:
-        """Return why the node is not ready yet. None once it has found other members, or given up waiting for them."""
-        if self._schedule.settled or not self._is_alone():
+        """Return why the node is not ready yet. None once it has found other members, or knows that it is the first."""
+        age_s = self.clock() - self._began
+        if self._schedule.settled or age_s >= PATIENCE_S or not self._is_alone():
             return None
-        since = f"looking for members for {self.clock() - self._began:.0f} s"
+        since = f"looking for members for {age_s:.0f} s"
         return f"{since}: {self._problem}" if self._problem else since
+
+    def problem(self) -> str:
+        """Return why a node that counts as ready has never found its cluster. Empty for all other nodes."""
+        is_lost = not self._schedule.settled and self._is_alone() and self.not_connected() is None
+        return self._problem if is_lost else ""
 
     def wait_connected(self, timeout_s: float, told: Event) -> bool:
         """Wait until `not_connected` is None at the end of a round, or `told` is set. Returns False after the timeout.
@@ -79,7 +90,7 @@ class Bootstrap:
         except (BootstrapError, GossipError) as error:
             self._problem = str(error)
             self._log("warning", "bootstrap failed", reason=self._problem)
-            return self._schedule.ended(alone=self._is_alone(), failed=True)
+            return self._schedule.ended(self.clock() - self._began, alone=self._is_alone())
         self._problem = ""
         others = sum(1 for _ in self._others())
         if not others:
@@ -88,19 +99,28 @@ class Bootstrap:
             self._log("info", "cluster joined", members=others + 1)
         else:
             self._logged = ""
-        return self._schedule.ended(alone=not others)
+        return self._schedule.ended(self.clock() - self._began, alone=not others, is_first=not others)
 
     def _join_strangers(self) -> int:
-        """Join addresses that belong to no member, and stop when one responds. Returns how many were tried."""
+        """Join addresses that belong to no member, and stop when one responds. Returns how many were tried.
+
+        Raises `BootstrapError` if the node stays alone although it may not be the first one.
+        """
         found = self.bootstrapper.addresses()
         local = self.membership.local()
         members = {(each.host, each.port) for each in self._others()}
-        tried = 0
+        tried: list[Address] = []
         for group in self._schedule.groups(found, members, own=(local.host, local.port)):
-            tried += len(group)
+            tried += group
             if self.membership.join(group):
-                break
-        return tried
+                return len(tried)
+        if self.finds_running and self._is_alone():
+            if tried:
+                shown = ", ".join(host_port(*each) for each in sorted(tried)[:3])
+                raise BootstrapError(f"can't join the gossip by TCP at {shown}")
+            if not found:
+                raise BootstrapError("found no address, not even that of this node")
+        return len(tried)
 
     def _search(self) -> float:
         pause_s = self.round()

@@ -89,11 +89,13 @@ class _Resolver:
 
     def __init__(self) -> None:
         self.outcome: list[str] | Exception | None = []
+        self.lost = 0  # the number of next queries that get no response
 
     def getaddrinfo(
         self, host: str, port: int, family: int = 0, socktype: int = 0, proto: int = 0, flags: int = 0
     ) -> list[tuple[int, int, int, str, tuple[str, int]]]:
-        if self.outcome is None:
+        self.lost -= 1
+        if self.outcome is None or self.lost >= 0:
             Event().wait()
             raise AssertionError("nobody sets it")
         if isinstance(self.outcome, Exception):
@@ -151,3 +153,10 @@ def test_lookup_timeout(resolver: _Resolver) -> None:
     resolver.outcome = None
     with pytest.raises(BootstrapError, match=r"can't look up a\.test: no answer within 0\.01 s"):
         lookup("a.test", 7946, deadline_s=0.01)
+
+
+def test_lost_query(resolver: _Resolver) -> None:
+    """A look-up does not wait for a query that is lost, but sends another one."""
+    resolver.outcome = ["10.0.0.1"]
+    resolver.lost = 1
+    assert lookup("a.test", 7946) == [("10.0.0.1", 7946)]

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.loop import Bootstrap
-from app.bootstrap.schedule import FAILURES_UNTIL_SETTLED
+from app.bootstrap.schedule import PATIENCE_S
 from app.net.address import Address
 from gossip.membership import Member, MembershipListener
 from tests.fake_membership import FakeCluster, FakeMembership
@@ -57,8 +57,8 @@ class _World:
         node.start(_Listener())
         return node
 
-    def bootstrap(self, node: FakeMembership, place: Bootstrapper) -> Bootstrap:
-        return Bootstrap(node, place, rng=random.Random(1), clock=lambda: self.now)
+    def bootstrap(self, node: FakeMembership, place: Bootstrapper, *, finds_running: bool = False) -> Bootstrap:
+        return Bootstrap(node, place, rng=random.Random(1), clock=lambda: self.now, finds_running=finds_running)
 
 
 def _turns() -> None:
@@ -121,20 +121,38 @@ def test_address_of_a_failed_member(world: _World) -> None:
 def test_a_first_node_is_connected_after_one_round(world: _World) -> None:
     """The first node of a cluster is ready after one round."""
     node = world.node("first")
-    bootstrap = world.bootstrap(node, _Place([node.address]))
+    bootstrap = world.bootstrap(node, _Place([node.address]), finds_running=True)
     world.now += 7
     assert bootstrap.not_connected() == "looking for members for 7 s"
     assert bootstrap.round() < 1.0
     assert bootstrap.not_connected() is None
 
 
-def test_a_bootstrapper_that_fails(world: _World) -> None:
-    """While the bootstrapper fails, the node says why it is not ready. After some failures it gets ready anyway."""
-    bootstrap = world.bootstrap(world.node("first"), _Place(BootstrapError("can't look up a.test: no server")))
-    bootstrap.round()
-    assert bootstrap.not_connected() == "looking for members for 0 s: can't look up a.test: no server"
-    for _ in range(FAILURES_UNTIL_SETTLED - 1):
+@pytest.mark.parametrize(
+    ("answer", "problem"),
+    [
+        (BootstrapError("can't look up a.test: no server"), "can't look up a.test: no server"),
+        ([], "found no address, not even that of this node"),
+        ([("10.9.9.9", 7946)], "can't join the gossip by TCP at 10.9.9.9:7946"),
+    ],
+)
+def test_a_search_that_fails(world: _World, answer: list[Address] | BootstrapError, problem: str) -> None:
+    """Failed searches don't make a node ready. After two minutes it is ready anyway, and the doctor gets the reason."""
+    node = world.node("first")
+    bootstrap = world.bootstrap(node, _Place(answer), finds_running=True)
+    for _ in range(20):
         bootstrap.round()
+    assert (bootstrap.not_connected(), bootstrap.problem()) == (f"looking for members for 0 s: {problem}", "")
+    world.now += PATIENCE_S
+    assert (bootstrap.not_connected(), bootstrap.problem()) == (None, problem)
+    world.node("second").join([node.address])
+    assert bootstrap.problem() == ""
+
+
+def test_the_first_node_of_a_fixed_list(world: _World) -> None:
+    """A node is ready at once if the other members of a fixed list have not started."""
+    bootstrap = world.bootstrap(world.node("first"), _Place([("10.9.9.9", 7946)]))
+    bootstrap.round()
     assert bootstrap.not_connected() is None
 
 

@@ -73,68 +73,46 @@ def test_order_of_dns_records_does_not_matter() -> None:
 
 
 def test_waits_grow_without_members() -> None:
-    """The pauses of a lone node grow from half a second to fifteen seconds."""
+    """The pauses of the first node of a cluster grow to fifteen seconds."""
     schedule_ = _schedule()
-    assert [schedule_.ended(alone=True) for _ in range(8)] == [0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 15.0, 15.0]
+    waits = [schedule_.ended(0.0, alone=True, is_first=True) for _ in range(8)]
+    assert waits == [0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 15.0, 15.0]
 
 
 def test_searches_once_a_minute_with_members() -> None:
     """A node that knows others searches once a minute. When it is alone again, it begins with short pauses."""
     schedule_ = _schedule()
-    waits = [schedule_.ended(alone=alone) for alone in (True, True, False, False, True)]
-    assert waits == [0.5, 1.0, 60.0, 60.0, 0.5]
+    waits = [schedule_.ended(0.0, alone=alone) for alone in (False, False, True, True)]
+    assert waits == [60.0, 60.0, 0.4, 0.8]
 
 
-def test_waits_grow_after_failures() -> None:
-    """The pauses also grow after failures, so that a name server is not flooded."""
-    schedule_ = _schedule()
-    assert [
-        schedule_.ended(alone=True, failed=True),
-        schedule_.ended(alone=True),
-        schedule_.ended(alone=False, failed=True),
-    ] == [
-        0.5,
-        1.0,
-        60.0,
-    ]
+def test_a_search_that_always_fails() -> None:
+    """A young node searches more than once a second. Later it backs off, so that a name server is not flooded."""
+    schedule_, starts = _schedule(), [0.0]
+    while starts[-1] < 3600:
+        starts.append(starts[-1] + schedule_.ended(starts[-1], alone=True))
+    assert sum(each < schedule.YOUTH_S for each in starts) >= 2 * schedule.YOUTH_S
+    assert sum(each > schedule.PATIENCE_S for each in starts) <= 4 * 60
+    assert not schedule_.settled
 
 
 def test_back_off_never_overflows() -> None:
     """The pause stays correct after thousands of rounds."""
     schedule_ = _schedule()
-    assert {schedule_.ended(alone=True) for _ in range(3000)} == {0.5, 1.0, 2.0, 4.0, 8.0, 15.0}
+    assert [schedule_.ended(100.0, alone=True) for _ in range(3000)][-1] == 15.0
 
 
 @given(st.integers())
 def test_waits_vary(seed: int) -> None:
     """Pauses vary by a quarter in both directions."""
-    wait_s = SearchSchedule(random.Random(seed)).ended(alone=False)
+    wait_s = SearchSchedule(random.Random(seed)).ended(0.0, alone=False)
     assert 45.0 <= wait_s <= 75.0
 
 
 @pytest.mark.parametrize("alone", [True, False])
-def test_a_whole_round_settles_a_node(alone: bool) -> None:
-    """A complete round makes a node ready, whether it found other nodes or not."""
+def test_ready_node_stays_ready(alone: bool) -> None:
+    """A node is settled when it has found others, or is the first. Later failures don't change that."""
     schedule_ = _schedule()
-    assert not schedule_.settled
-    schedule_.ended(alone=alone)
-    assert schedule_.settled
-
-
-def test_a_few_failures_settle_a_node_too() -> None:
-    """A node also gets ready after some failures, so that a rollout works while DNS is down."""
-    schedule_ = _schedule()
-    states = []
-    for _ in range(schedule.FAILURES_UNTIL_SETTLED):
-        states.append(schedule_.settled)
-        schedule_.ended(alone=True, failed=True)
-    assert not any(states)
-    assert schedule_.settled
-
-
-def test_ready_node_stays_ready() -> None:
-    """Later failures don't make a node unready again."""
-    schedule_ = _schedule()
-    schedule_.ended(alone=True)
-    schedule_.ended(alone=True, failed=True)
+    schedule_.ended(0.0, alone=alone, is_first=alone)
+    schedule_.ended(1.0, alone=True)
     assert schedule_.settled
