@@ -32,7 +32,7 @@ _FOR_NODES = {
     "agent-config": "Write the gossip key into a configuration file for a Serf agent.",
 }
 #: Only the chart runs these, so `--help` does not list them.
-_FOR_THE_CHART = ("init-secret", "pre-pull", "uninstall")
+_FOR_THE_CHART = ("init-secret", "pre-pull", "uninstall", "untaint")
 #: These need packages that setup.cfg installs only on Linux.
 _FOR_LINUX = ("serve", "mirror", *_FOR_THE_CHART)
 

@@ -327,6 +327,6 @@ def _bound(address: Address, kind: int) -> socket.socket:
         protocol = "TCP" if kind == socket.SOCK_STREAM else "UDP"
         raise Unreachable(
             f"gossip can't listen on {address[0]} port {address[1]} ({protocol}): {error.strerror or error}; "
-            "free the port, or choose another gossip address"
+            f"end what uses it (`ss -lntup 'sport = :{address[1]}'` shows it), or choose another gossip port"
         ) from error
     return bound

@@ -13,7 +13,7 @@ from typing import Any
 from app.kubernetes.api import Resource
 
 _MICRO_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d\d:\d\d)", re.ASCII)
-_VERBS = {"GET": "get", "POST": "create", "PUT": "update", "PATCH": "patch"}
+_VERBS = {"GET": "get", "POST": "create", "PUT": "update"}
 _MAX_BODY_BYTES = 1024 * 1024
 
 
@@ -29,7 +29,7 @@ class FakeKubernetes:
 
     def __init__(self) -> None:
         self.objects: dict[str, dict[str, Any]] = {}
-        self.verbs = {"get", "create", "update", "patch"}
+        self.verbs = {"get", "create", "update"}
         self.token = "good"
         self.asked: dict[str, int] = {}
         self._version = 0
@@ -50,8 +50,6 @@ class FakeKubernetes:
             return _status(404, "not found")
         if method == "GET":
             return 200, found
-        if method == "PATCH":
-            return self._patch(path, found, body)
         version = body["metadata"].get("resourceVersion")
         if version is None:
             return _status(422, "metadata.resourceVersion: must be specified for an update")
@@ -82,21 +80,6 @@ class FakeKubernetes:
             metadata["resourceVersion"] = str(self._version)
         self.objects[path] = json.loads(json.dumps(written))
         return status, self.objects[path]
-
-    def _patch(self, path: str, found: dict[str, Any], operations: Any) -> tuple[int, dict[str, Any]]:
-        """Apply a JSON patch (RFC 6902). Supports `test` and `remove` in a list, which is all that the product uses."""
-        changed = json.loads(json.dumps(found))
-        for each in operations:
-            *parents, last = each["path"].strip("/").split("/")
-            place = changed
-            for name in parents:
-                place = place[int(name)] if isinstance(place, list) else place[name]
-            key = int(last) if isinstance(place, list) else last
-            if each["op"] == "remove":
-                del place[key]
-            elif place[key] != each["value"]:
-                return _status(422, "the server rejected our request due to an error in our request")
-        return self._write(path, changed, 200)
 
 
 def _status(code: int, message: str) -> tuple[int, dict[str, Any]]:

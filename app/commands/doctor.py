@@ -49,6 +49,7 @@ _SHOWN = 5
 _FULL_BYTES = 65_000
 #: How often `--daemonset` looks for the nodes that are still missing.
 _RETRY_INTERVAL_S = 2.0
+_CONNECT_TIMEOUT_S = 1.0
 #: The finding for each state that follows from a node's pod.
 _POD_CHECKS = {
     NodeState.MISSING: "mirror-missing",
@@ -78,6 +79,12 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     metavar="NAME",
     help="With --nodes, in a pod: wait up to --timeout for all nodes of this DaemonSet, and fail if one is missing.",
 )
+@click.option(
+    "--gossip-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="With --nodes: if a mirror does not respond, check whether another program has this port.",
+)
 @_place("--key-file")
 @serve_option("--containerd-namespace", default=OPTIONS["--containerd-namespace"].default)
 @_place("--containerd-socket")
@@ -90,6 +97,7 @@ def doctor(
     cluster: bool,
     nodes: str | None,
     daemonset: str | None,
+    gossip_port: int | None,
     key_file: Path | None,
     **places: Any,
 ) -> None:
@@ -106,7 +114,7 @@ def doctor(
         finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is not None:
         count_nodes = partial(_node_count, daemonset) if daemonset else None
-        check_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json)
+        check_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json, gossip_port=gossip_port)
     listed = api.all_nodes()
     all_seen = _with_pods(api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes, listed)
     code = _exit_code(all_seen)
@@ -125,7 +133,13 @@ def _with_pods(all_seen: Sequence[ExaminationInfo], listed: NodeList) -> list[Ex
 
 
 def check_by_name(
-    name: str, count_nodes: Callable[[], int] | None, timeout_s: float, key_file: Path | None, *, as_json: bool
+    name: str,
+    count_nodes: Callable[[], int] | None,
+    timeout_s: float,
+    key_file: Path | None,
+    *,
+    as_json: bool,
+    gossip_port: int | None = None,
 ) -> NoReturn:
     """Let the nodes behind HOST:PORT examine themselves, and end the command.
 
@@ -137,7 +151,7 @@ def check_by_name(
     while True:
         is_last = count_nodes is None or time.monotonic() > deadline
         try:
-            responses = _examine_all(name, timeout_s, key_file, responses)
+            responses = _examine_all(name, timeout_s, key_file, responses, gossip_port)
             wanted = count_nodes() if count_nodes else 0
         except ApiError:
             if is_last:
@@ -200,7 +214,11 @@ def _unreachable(error: ApiError, found: Diagnosis) -> ExaminationInfo:
 
 
 def _examine_all(
-    name: str, timeout_s: float, key_file: Path | None, earlier: Mapping[Address, ExaminationInfo]
+    name: str,
+    timeout_s: float,
+    key_file: Path | None,
+    earlier: Mapping[Address, ExaminationInfo],
+    gossip_port: int | None,
 ) -> dict[Address, ExaminationInfo]:
     """Ask the nodes behind HOST:PORT, unless `earlier` has their result. A silent node is named by its address."""
     try:
@@ -227,10 +245,21 @@ def _examine_all(
         try:
             return ApiClient(host, timeout_s).get(EXAMINATION, ExaminationInfo, signed)
         except ApiError as error:
-            return replace(_unreachable(error, Diagnosis()), node=address[0])
+            return replace(_unreachable(error, _taken_port(address[0], gossip_port)), node=address[0])
 
     with ThreadPoolExecutor(_MAX_PARALLEL_EXAMINATIONS) as pool:
         return dict(zip(addresses, pool.map(ask, addresses), strict=True))
+
+
+def _taken_port(host: str, port: int | None) -> Diagnosis:
+    """Return a finding if a program listens on the gossip port of a node whose mirror does not respond."""
+    if port is None:
+        return Diagnosis()
+    try:
+        socket.create_connection((host, port), _CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return Diagnosis()
+    return Diagnosis((Finding("port-taken", f"a program listens on {host_port(host, port)}"),))
 
 
 def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[ExaminationInfo]:

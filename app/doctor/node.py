@@ -64,7 +64,7 @@ class ExaminedNode:
     number of recent gossip packets and streams with another key. `mirrored` has the registries that the node
     serves (empty for all). `private`: see `Admission`. `throttled_s` is the time for which a CPU limit has stopped the
     mirror in the last hour. `failed`: see `failed_nodes`. `needs_check`: in an outage, the node resolves tags only if
-    containerd can check the registry.
+    containerd can check the registry. `search_problem`: see `Bootstrap.problem`.
     """
 
     status: Mapping[str, Any]
@@ -78,6 +78,7 @@ class ExaminedNode:
     needs_check: bool = True
     zone: str = ""
     policy: Collection[str] = ()  # the same as `private`, for `--policy-registry`
+    search_problem: str = ""
 
     @property
     def name(self) -> str:
@@ -93,6 +94,8 @@ class ExaminedNode:
         if not status["ready"]:
             reason = str(status["reason"])
             yield Unchecked(Topic.NODE, reason) if self.is_new else Finding("not-ready", reason)
+        if self.search_problem:
+            yield Finding("cluster-not-found", self.search_problem)
         if status["open"]:
             yield Finding("mirror-open", f"{self.name} serves every client")
         if self.foreign:

@@ -177,6 +177,7 @@ def node_doctor(
     metrics: Metrics,
     rng: Random,
     try_check: Callable[[float], bool],
+    search_problem: Callable[[], str],
 ) -> NodeDoctor:
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
     places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
@@ -198,6 +199,7 @@ def node_doctor(
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
             policy=config.policy_registries,
+            search_problem=search_problem(),
         )
         return examine(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 

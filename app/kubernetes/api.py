@@ -21,7 +21,7 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _MAX_OBJECT_BYTES = 4 * 1024 * 1024
 _MAX_LISTED = 200
 #: The HTTP method for each verb of RBAC. Source: Kubernetes, "Authorization", request verbs.
-_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT", "patch": "PATCH"}
+_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT"}
 
 
 class KubernetesError(Exception):
@@ -96,10 +96,6 @@ class KubernetesApi:
         """Write an object that was read and changed, and return it as it was stored. Raises `Conflict`."""
         return self._request("update", resource, document)
 
-    def patch(self, resource: Resource, operations: list[dict[str, Any]]) -> dict[str, Any]:
-        """Change the object by a JSON patch (RFC 6902), and return it as it was stored. Raises `Conflict`."""
-        return self._request("patch", resource, operations)
-
     def close(self) -> None:
         self._session.close()
 
@@ -110,7 +106,7 @@ class KubernetesApi:
         headers = {
             "Authorization": f"Bearer {account_file('token', self._account)}",
             "Accept": "application/json",
-            "Content-Type": "application/json-patch+json" if verb == "patch" else "application/json",
+            "Content-Type": "application/json",
         }
         try:
             status, received = fetch(

@@ -79,7 +79,7 @@ from gossip.errors import GossipError
 from gossip.membership import Member
 
 if TYPE_CHECKING:
-    from app.kubernetes.node import NodeSetup
+    from app.kubernetes.node import ZoneFollower
 
 log = structlog.get_logger()
 
@@ -101,6 +101,7 @@ class Node:
         self._config = config
         self._rng = random.Random(secrets.randbits(64))  # noqa: S311 - order of peers and delays, no secrets
         self._ready = False
+        self._knows_peers = False  # stays true, so that the first node does not get unready when the second joins
         # False if the advertised address belongs to no interface, because it is translated (NAT).
         self._had_address = is_own_address(config.advertise_addr)
         self.registry_addr, self.metrics_addr = config.registry_addr, config.metrics_addr
@@ -126,6 +127,7 @@ class Node:
             self.metrics,
             self._rng,
             self._check.works,
+            self._bootstrap.problem,
         )
         self._pull_histories = pull_history.PullHistories(self.membership, self.peers.post, time.time)
         self._reports = Reports(self._status, self.pulls, self._pull_histories, time.monotonic, time.time)
@@ -143,20 +145,24 @@ class Node:
             self.membership.start(self.directory)
             self.directory.start()
             self.store.start(self._tracker)
-        except (GossipError, KeyFileError, StoreUnavailable) as error:
+        except GossipError as error:
+            is_ours = self._config.engine == "swim"
+            raise StartError(f"{error} (--gossip-addr; chart: ports.gossip)" if is_ours else str(error)) from error
+        except (KeyFileError, StoreUnavailable) as error:
             raise StartError(str(error)) from error
         self._check_address()
         if self._config.open:
             log.warning("this mirror is open: every client that reaches its registry port can read all images")
         self._keys.start()
         self._bootstrap.start()
-        if self._node_setup is not None:
-            self._node_setup.start()
+        if self._zone_follower is not None:
+            self._zone_follower.start()
         if not self.store.listed.wait(_LISTING_TIMEOUT_S):
             log.warning(
                 "this node's content is not listed yet, serving only content of peers", problem=self.store.problem
             )
-        if not self._wait_for_peers():
+        self._knows_peers = self._wait_for_peers()
+        if not self._knows_peers:
             log.info(
                 "the content of peers is not known yet, serving only this node's content", timeout_s=_PEERS_TIMEOUT_S
             )
@@ -189,8 +195,8 @@ class Node:
         self._reports.stop()
         self._api.stop()
         self._bootstrap.stop()
-        if self._node_setup is not None:
-            self._node_setup.stop()
+        if self._zone_follower is not None:
+            self._zone_follower.stop()
         self._keys.stop()
         self._verifier.stop()
         if self._retention is not None:
@@ -211,7 +217,11 @@ class Node:
         """Return why the node is not ready, or None."""
         if not self._ready:
             return "starting or stopping"
-        return self.not_alive() or self._bootstrap.not_connected()
+        if reason := self.not_alive() or self._bootstrap.not_connected():
+            return reason
+        # Pods start on a new node as soon as it is ready. Without the peers' filters, they would use the registry.
+        self._knows_peers = self._knows_peers or self.directory.wait_synchronised(0.0)
+        return None if self._knows_peers else "waiting for the peers to report their content"
 
     def not_alive(self) -> str | None:
         """Return why the node has to be restarted, or None."""
@@ -286,17 +296,23 @@ class Node:
             bootstrapper = BOOTSTRAPPERS[config.bootstrap](config, self.membership)
         except BootstrapError as error:
             raise StartError(str(error)) from error
-        awaits_company = config.bootstrap != "none"
-        self._bootstrap = Bootstrap(self.membership, bootstrapper, self._rng, time.monotonic, awaits_company)
-        self._node_setup: NodeSetup | None = None
-        if config.node_labels_from_api or config.startup_taint is not None:
+        self._bootstrap = Bootstrap(
+            self.membership,
+            bootstrapper,
+            self._rng,
+            time.monotonic,
+            awaits_company=config.bootstrap != "none",
+            finds_running=config.bootstrap in ("dns", "lease"),
+        )
+        self._zone_follower: ZoneFollower | None = None
+        if config.node_labels_from_api:
             from app.kubernetes.api import KubernetesError  # imports requests, which takes 6 MB
-            from app.kubernetes.node import node_setup
+            from app.kubernetes.node import zone_follower
 
             try:
-                self._node_setup = node_setup(config, self.membership, lambda: self.not_ready() is None)
+                self._zone_follower = zone_follower(config, self.membership)
             except KubernetesError as error:
-                raise StartError(f"--node-labels-from-api and --startup-taint can't be used here: {error}") from error
+                raise StartError(f"--node-labels-from-api can't be used here: {error}") from error
 
     def _build_search(self) -> None:
         """Build the parts that find content in the cluster, and the rule that decides who resolves a tag."""

@@ -13,7 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, ip_address
 from socket import MSG_PEEK
 from typing import Any
 
@@ -51,6 +51,9 @@ class Listener:
     """Binds a port, accepts connections, and owns these connections and their greenlets.
 
     Clients are refused until `open` is called. Raises `OSError` if the port can't be used.
+
+    A port at one address of the machine is also bound at 127.0.0.1, where containerd, the commands and
+    `kubectl port-forward` connect. Both addresses share the limits.
     """
 
     address: tuple[Any, ...]
@@ -72,14 +75,15 @@ class Listener:
         self._turned_away: dict[Connection, str] = {}
         self._draining = False
         self._greenlets = Group()
-        self._socket = bind(self.address)
-        self.address = self._socket.getsockname()
-        self._acceptor = gevent.Greenlet(self._accept)
+        self._sockets = _bind_with_loopback(self.address)
+        self.address = self._sockets[0].getsockname()
+        self._acceptors = Group()
 
     def open(self) -> None:
         """Accept connections. Raises `OSError`."""
-        self._socket.listen(_BACKLOG)
-        self._acceptor.start()
+        for each in self._sockets:
+            each.listen(_BACKLOG)
+            self._acceptors.spawn(self._accept, each)
 
     @property
     def busy(self) -> int:
@@ -101,20 +105,21 @@ class Listener:
 
     def _close(self, *, busy_too: bool) -> None:
         self._draining = True
-        self._acceptor.kill()
-        self._socket.close()
+        self._acceptors.kill()
+        for each in self._sockets:
+            each.close()
         for connection in [*self._connections, *self._turned_away]:
             if busy_too or not connection.busy:
                 shut_down(connection.client)
 
-    def _accept(self) -> None:
+    def _accept(self, listening: socket) -> None:
         """Accept connections. gevent's own server would log a traceback for each failed attempt."""
         failing = False
         while True:
             # wait first: if no descriptor is free, `accept` fails even if no client is waiting
-            wait_read(self._socket.fileno())
+            wait_read(listening.fileno())
             try:
-                client, address = self._socket.accept()
+                client, address = listening.accept()
             except OSError as error:
                 if not failing:
                     log.warning("connections not accepted: %s; ending idle ones", error)
@@ -198,6 +203,19 @@ class Listener:
         del self._connections[closed]
         shut_down(closed.client)
         return True
+
+
+def _bind_with_loopback(address: tuple[Any, ...]) -> list[socket]:
+    """Bind the address, and the same port at 127.0.0.1 unless the address is local or means all interfaces."""
+    first = bind(address)
+    host, port = first.getsockname()[:2]
+    if ip_address(host).is_loopback or ip_address(host).is_unspecified:
+        return [first]
+    try:
+        return [first, bind(("127.0.0.1", port))]
+    except OSError:
+        first.close()
+        raise
 
 
 def _first_bytes(client: socket) -> bytes:

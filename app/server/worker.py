@@ -111,6 +111,7 @@ def _bind(flag: str, address: Address, app: WsgiApp, settings: GunicornConfig, *
             remedy = "choose an address that this machine has, see `ip address`"
         else:
             remedy = f"end what uses it (`ss -ltnp 'sport = :{address[1]}'` shows it) or choose another"
+            remedy += f" (chart: ports.{flag.removeprefix('--').removesuffix('-addr')})"
         reason = f"can't listen on TCP port {address[1]}: {error.strerror or error}"
         raise StartError(f"{flag} {host_port(*address)}: {reason}; {remedy}") from error
 

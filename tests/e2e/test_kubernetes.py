@@ -1,9 +1,13 @@
-"""Clients of the API server, tested with a real one: elections by a Lease with real engines, and missing rights."""
+"""Clients of the API server, tested with a real one: elections by a Lease, missing rights, and `rykte untaint`."""
 
+import json
+import os
 import random
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +19,7 @@ from app.bootstrap.election import Election
 from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource
-from app.kubernetes.node import NodeSetup
+from app.kubernetes.node import ZoneFollower
 from tests.contracts.membership import Recorder
 from tests.e2e.api_server import ApiServer
 from tests.fake_kubernetes import lease
@@ -233,33 +237,116 @@ def test_fake_is_as_strict_as_the_server(server: ApiServer) -> None:
     api.close()
 
 
-def test_node_labels_and_startup_taint(server: ApiServer) -> None:
-    """The node's labels are read and its start-up taint is removed. The error for a missing right has the RBAC rule."""
-    rule = {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}
-    account = server.account("setup", "rykte", rule, cluster=True)
-    key = "rykte.test/not-ready"
-    taints = [{"key": key, "effect": effect} for effect in ("NoSchedule", "NoExecute")]
-    labels = {"topology.kubernetes.io/zone": "a"}
-    other = {"key": "other", "effect": "NoSchedule"}
-    document = {"metadata": {"name": "n1", "labels": labels}, "spec": {"taints": [taints[0], other, taints[1]]}}
-    server.admin("POST", "/api/v1/nodes", document)
-    api, found = KubernetesApi(server.url, account), dict[str, str]()
-    setup = NodeSetup(api, Resource("nodes", "n1"), use_tags=found.update, taint=key, is_ready=lambda: True)
-    with pytest.raises(KubernetesError, match=r"a ClusterRole with .*resources: \[nodes\], .*verbs: \[patch\]"):
-        setup.step()
-    assert found == {"zone": "a"}
-    role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/rykte"
-    verbs = {**rule, "verbs": ["get", "patch"]}
-    server.admin("PUT", role, {**server.admin("GET", role), "rules": [verbs]})
-    wait(lambda: _done(setup))
-    keys = {each["key"] for each in server.admin("GET", "/api/v1/nodes/n1")["spec"]["taints"]}
-    assert "other" in keys
-    assert key not in keys
-    setup.stop()
+def test_node_labels(server: ApiServer) -> None:
+    """The right to get nodes is enough to read the zone."""
+    account = server.account(
+        "zone", "zone", {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}, cluster=True
+    )
+    server.admin("POST", "/api/v1/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}})
+    found = dict[str, str]()
+    follower = ZoneFollower(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
+    wait(lambda: follower.run() > 0 and found == {"zone": "a"})
+    follower.stop()
 
 
-def _done(setup: NodeSetup) -> bool:
-    try:
-        return setup.step()
-    except KubernetesError:  # the authorizer does not know the new right yet
-        return False
+_TAINT = {"key": "rykte.test/not-ready", "effect": "NoSchedule"}
+_OTHER_TAINT = {"key": "other", "effect": "NoSchedule"}
+_READY = {"conditions": [{"type": "Ready", "status": "True"}]}
+
+
+class _Pool:
+    """Nodes with the start-up taint, and their mirrors. Only the namespace `pool` has pods."""
+
+    def __init__(self, server: ApiServer) -> None:
+        self._server = server
+        rules = {"nodes": ["list", "watch", "patch"], "events": ["create"], "pods": ["list", "watch"]}
+        granted = ({"apiGroups": [""], "resources": [kind], "verbs": verbs} for kind, verbs in rules.items())
+        self._account = server.account("pool", "untaint", *granted, cluster=True)
+
+    @contextmanager
+    def remover(self, timeout_s: int) -> Iterator["subprocess.Popen[bytes]"]:
+        """Run `rykte untaint`."""
+        cluster = {"server": self._server.url, "certificate-authority": str(self._account / "ca.crt")}
+        config = {
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": {"token": (self._account / "token").read_text()}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "current-context": "test",
+        }
+        path = self._account / "kubeconfig"
+        if not path.exists():
+            path.write_text(json.dumps(config))
+        words = [f"--key={_TAINT['key']}", "--namespace=pool", "--label=role=mirror", f"--timeout={timeout_s}"]
+        command = [sys.executable, "-m", "app", "untaint", *words]
+        with subprocess.Popen(command, env={**os.environ, "KUBECONFIG": str(path)}) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def add_node(self, name: str) -> None:
+        taints = [_TAINT, _OTHER_TAINT, {**_TAINT, "effect": "NoExecute"}]
+        node = {"metadata": {"name": name}, "spec": {"taints": taints}, "status": _READY}
+        self._server.admin("POST", "/api/v1/nodes", node)
+
+    def add_pod(self, node: str, role: str = "mirror") -> None:
+        """Add a pod that is ready."""
+        spec = {"nodeName": node, "serviceAccountName": "untaint", "containers": [{"name": "a", "image": "a"}]}
+        pods = "/api/v1/namespaces/pool/pods"
+        pod = self._server.admin("POST", pods, {"metadata": {"name": node, "labels": {"role": role}}, "spec": spec})
+        self._server.admin("PUT", f"{pods}/{node}/status", {**pod, "status": _READY})
+
+    def taint_again(self, name: str) -> None:
+        node = self._server.admin("GET", f"/api/v1/nodes/{name}")
+        node["spec"]["taints"].append(_TAINT)
+        self._server.admin("PUT", f"/api/v1/nodes/{name}", node)
+
+    def is_free(self, name: str) -> bool:
+        """Return whether the start-up taint is gone. Fails if another taint is gone."""
+        taints = self._server.admin("GET", f"/api/v1/nodes/{name}")["spec"]["taints"]
+        assert _OTHER_TAINT in taints
+        return all(each["key"] != _TAINT["key"] for each in taints)
+
+    def reported(self) -> list[str]:
+        """Return the node of each Event about a timeout."""
+        events = self._server.admin("GET", "/api/v1/events?fieldSelector=reason=MirrorNotReady")["items"]
+        return [each["involvedObject"]["name"] for each in events]
+
+
+@pytest.fixture(scope="module")
+def pool(server: ApiServer) -> _Pool:
+    return _Pool(server)
+
+
+def test_taint_is_removed_when_the_mirror_is_ready(server: ApiServer, pool: _Pool) -> None:
+    """Only nodes with a ready mirror lose the taint: again when it returns, with one replica, and after an outage."""
+    for name in ("early", "late", "foreign"):
+        pool.add_node(name)
+    pool.add_pod("foreign", role="other")
+    pool.add_pod("early")
+    with pool.remover(3600) as first, pool.remover(3600) as second:
+        wait(lambda: pool.is_free("early"))
+        assert not pool.is_free("late")
+        pool.add_pod("late")
+        wait(lambda: pool.is_free("late"))
+        first.terminate()
+        pool.taint_again("early")
+        wait(lambda: pool.is_free("early"))
+        server.stop()
+        server.start()
+        pool.taint_again("late")
+        wait(lambda: pool.is_free("late"))
+        assert not pool.is_free("foreign")
+        second.terminate()
+        assert second.wait(30) == 0
+    assert not {"early", "late", "foreign"} & set(pool.reported())
+
+
+def test_taint_is_removed_at_the_timeout(pool: _Pool) -> None:
+    """Nodes without a mirror lose the taint too. Each gets one Event, although two replicas act at the same moment."""
+    names = [f"stuck-{number}" for number in range(10)]
+    with pool.remover(3), pool.remover(3):
+        for name in names:
+            pool.add_node(name)
+        wait(lambda: all(map(pool.is_free, names)) and set(names) <= set(pool.reported()))
+    assert sorted(each for each in pool.reported() if each in names) == names

@@ -50,7 +50,8 @@ class Machine:
         self.namespace: Namespace = net.plug_in(name)
         self.layout = net.directory / name
         write_layout(self.layout, images)
-        node = LoopbackNode(name, "", REGISTRY_PORT, METRICS_PORT, 7946, self.layout, self.layout, key_file=keys)
+        host = self.namespace.address if net.in_host_network else ""
+        node = LoopbackNode(name, host, REGISTRY_PORT, METRICS_PORT, 7946, self.layout, self.layout, key_file=keys)
         command = node.command(None)
         words = [*(program or command[:3]), *command[3:], "--advertise-addr", self.namespace.address]
         words += ["--bootstrap", "static", "--bootstrap-peers", "10.77.0.1,10.77.0.2"]
@@ -85,9 +86,10 @@ class Machine:
 
 
 class Net:
-    """A network switch with its hosts."""
+    """A network switch with its hosts. `in_host_network`: the mirrors listen as with the chart's `hostNetwork`."""
 
-    def __init__(self, directory: Path, switch: Switch) -> None:
+    def __init__(self, directory: Path, switch: Switch, *, in_host_network: bool = False) -> None:
+        self.in_host_network = in_host_network
         self.directory = directory
         self.hosts = directory / "hosts"
         self.hosts.write_text("127.0.0.1 localhost\n")
@@ -119,11 +121,11 @@ class Net:
             machine.process.stop()
 
 
-@pytest.fixture(scope="module")
-def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Net]:
+@pytest.fixture(scope="module", params=["pod", "host"])
+def net(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Net]:
     name = RunName.own()
     leftovers.remove(name)
-    net = Net(tmp_path_factory.mktemp("access"), Switch.create(name))
+    net = Net(tmp_path_factory.mktemp("access"), Switch.create(name), in_host_network=request.param == "host")
     try:
         yield net
     finally:

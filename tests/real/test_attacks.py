@@ -33,7 +33,11 @@ _PROMPT_S = 0.25
 
 
 class Scene:
-    """A mirror, and a pod on another address of its network."""
+    """A mirror, and a pod on another address of its network.
+
+    The closed mirror listens only on loopback and the node's address, as with the chart's `hostNetwork`. The open one
+    listens on all interfaces, as in a pod.
+    """
 
     def __init__(self, folder: Path, switch: Switch, *, is_open: bool) -> None:
         self.folder = folder
@@ -44,7 +48,15 @@ class Scene:
         keys.write_text(f"{new_key()}\n")
         write_layout(folder / "layout", {"registry.example/app:1": IMAGE})
         command = LoopbackNode(
-            *("node", "", REGISTRY_PORT, METRICS_PORT, 7946, folder / "layout", folder / "log"),
+            *(
+                "node",
+                "" if is_open else self.node.address,
+                REGISTRY_PORT,
+                METRICS_PORT,
+                7946,
+                folder / "layout",
+                folder / "log",
+            ),
             key_file=None if is_open else keys,
         )
         self._token = {"Authorization": command.token} if command.token else {}

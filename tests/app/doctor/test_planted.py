@@ -347,6 +347,7 @@ _UNNOTICED = "outages-unnoticed"
 _TOKEN = 'header = {Authorization = "Bearer a"}\n'
 PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "alone": (_status(ready=False, reason="looking for members"), "not-ready", "looking for members", ()),
+    "lost": (lambda scene: scene.more.update(search_problem="no DNS"), "cluster-not-found", "no DNS", ()),
     "no agent": (_status(addresses={"agent": "[::1]:7373"}), "agent-silent", "[::1]:7373: timed out", ()),
     "other keys": (_foreign, "gossip-foreign", "12 packets", ()),
     "CPU limit": (_throttled, "cpu-throttled", "for 7 s", ()),
@@ -500,7 +501,7 @@ def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[st
 
 def test_every_fault_is_tested() -> None:
     """`PLANTED` has every fault in `FAULTS` except those that the command reports, not `Examination`."""
-    by_command = {"node-unreachable", "mirror-missing", "mirror-in-transition", "pulls-before-mirror"}
+    by_command = {"node-unreachable", "mirror-missing", "mirror-in-transition", "pulls-before-mirror", "port-taken"}
     assert {fault for _, fault, _, _ in PLANTED.values()} | by_command == FAULTS.keys()
 
 

@@ -93,8 +93,8 @@ def test_missing_right_to_read_nodes() -> None:
     """The rule for an object without a namespace belongs in a ClusterRole."""
     one = Resource("nodes", "n1")
     assert (one.path, str(one)) == ("/api/v1/nodes/n1", "nodes n1")
-    assert one.rule("patch") == (
-        'a ClusterRole with {apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [patch]}'
+    assert one.rule("get") == (
+        'a ClusterRole with {apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}'
     )
 
 

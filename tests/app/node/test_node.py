@@ -451,5 +451,5 @@ def test_first_member_does_not_respond(tmp_path: Path) -> None:
 def test_options_that_need_a_pod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Outside of a pod, the error names the options that need one."""
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    with pytest.raises(StartError, match=r"--startup-taint .*is this a pod"):
-        make_node(tmp_path, 1, startup_taint="rykte.test/not-ready")
+    with pytest.raises(StartError, match=r"--node-labels-from-api .*is this a pod"):
+        make_node(tmp_path, 1, node_labels_from_api="true")

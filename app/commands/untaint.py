@@ -1,0 +1,212 @@
+"""`rykte untaint`: removes the start-up taint of nodes (the chart's value `startupTaint`).
+
+Several replicas run at once, and each does all the work. `app/kubernetes/taints.py` decides.
+"""
+
+import asyncio
+import logging
+import random
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+import structlog
+from httpx2 import HTTPError
+from lightkube import ApiError, AsyncClient, ConfigError, KubeConfig
+from lightkube.models.core_v1 import EventSource, ObjectReference
+from lightkube.models.meta_v1 import ObjectMeta
+from lightkube.resources.core_v1 import Event, Node, Pod
+from lightkube.types import PatchType
+
+from app.config import values
+from app.kubernetes.taints import NOT_READY_TIMEOUT_S, Document, StartupTaints, TaintedNode
+from app.telemetry.log import configure
+
+log = structlog.get_logger()
+
+#: Objects in one page of a list. A Node takes up to 50 kB, and only one page is in memory at a time.
+_PAGE_SIZE = 100
+#: A watch is renewed after this time, since a dead connection looks like a quiet cluster. For pods it is longer: a late
+#: report blocks no node, and a renewal often needs a new list, because the mirrors' pods seldom change.
+_NODE_WATCH_S = 60.0
+_POD_WATCH_S = 300.0
+_MIN_RELIST_S = 1.0
+_MAX_RELIST_S = 15.0
+#: How often the deadlines are checked. A change in the cluster is acted on at once.
+_TICK_S = 0.5
+_MAX_PARALLEL_PATCHES = 16
+#: The responses to a patch if another replica was faster, or the node is gone.
+_OUTDATED = (404, 409, 422)
+
+
+@click.command()
+@click.option("--key", required=True, type=values.taint_key, metavar="KEY", help="The key of the taint.")
+@click.option("--namespace", required=True, metavar="NAME", help="The namespace of the mirrors' pods.")
+@click.option("--label", "labels", required=True, multiple=True, metavar="NAME=VALUE", help="A label of these pods.")
+@click.option(
+    "--timeout",
+    type=click.IntRange(min=1),
+    default=60,
+    metavar="SECONDS",
+    help="How long a Ready node waits for its mirror.",
+)
+def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int) -> None:
+    """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
+    configure("info")
+    logging.getLogger("httpx2").setLevel(logging.WARNING)  # it would log each request
+    try:
+        # A proxy from the pod's environment is meant for other servers.
+        client = AsyncClient(KubeConfig.from_env(), trust_env=False)
+    except ConfigError as error:
+        raise click.ClickException(f"the API server is unknown ({error}): run this in a pod with a token") from error
+    selector = {name: value for name, _, value in (each.partition("=") for each in labels)}
+    with suppress(asyncio.CancelledError):
+        asyncio.run(_TaintRemover(client, StartupTaints(key, timeout)).run(namespace, selector))
+
+
+@dataclass
+class _Watch:
+    """Reports all objects of one kind, and then each change. `scope` has the namespace and the labels, if any."""
+
+    client: AsyncClient
+    kind: Any
+    scope: dict[str, Any]
+    renew_s: float
+    changed: Callable[[Document, float], None]
+    deleted: Callable[[str], None]
+    wake: asyncio.Event
+    #: Set when the first list has ended, or failed.
+    tried: asyncio.Event = field(default_factory=asyncio.Event)
+    _names: set[str] = field(default_factory=set)
+
+    async def run(self) -> None:
+        pause_s = _MIN_RELIST_S
+        while True:
+            try:
+                version = await self._list()
+                while True:
+                    version = await self._watch(version)
+                    pause_s = _MIN_RELIST_S
+            except (HTTPError, OSError) as error:
+                if _code(error) != 410:  # the version is too old, which is normal
+                    log.warning("can't watch the cluster", kind=self.kind.__name__, reason=_reason(error))
+            self.tried.set()
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _MAX_RELIST_S)
+
+    async def _list(self) -> str:
+        """Report all objects, and those that have vanished. Return the list's resource version."""
+        missing = set(self._names)
+        listing = self.client.list(self.kind, chunk_size=_PAGE_SIZE, **self.scope)
+        async for each in listing:
+            missing.discard(each.metadata.name)
+            self._report(each)
+        for name in missing:
+            self._forget(name)
+        self.tried.set()
+        log.info("watching the cluster", kind=self.kind.__name__, objects=len(self._names))
+        return listing.resourceVersion
+
+    async def _watch(self, version: str) -> str:
+        """Report the changes after this resource version for `renew_s`. Return the last version."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.renew_s):
+                async for change, each in self.client.watch(self.kind, resource_version=version, **self.scope):
+                    version = each.metadata.resourceVersion
+                    if change == "DELETED":
+                        self._forget(each.metadata.name)
+                    else:
+                        self._report(each)
+        return version
+
+    def _report(self, found: Any) -> None:
+        self._names.add(found.metadata.name)
+        self.changed(found.to_dict(), time.time())
+        self.wake.set()
+
+    def _forget(self, name: str) -> None:
+        self._names.discard(name)
+        self.deleted(name)
+
+
+@dataclass
+class _TaintRemover:
+    client: AsyncClient
+    taints: StartupTaints
+
+    async def run(self, namespace: str, labels: dict[str, str]) -> None:
+        """Run until SIGTERM. An unexpected error ends the process, so that Kubernetes starts it again."""
+        task = asyncio.current_task()
+        assert task is not None
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        taints, wake = self.taints, asyncio.Event()
+        scope = {"namespace": namespace, "labels": labels}
+        pods = _Watch(self.client, Pod, scope, _POD_WATCH_S, taints.pod_changed, taints.pod_deleted, wake)
+        nodes = _Watch(self.client, Node, {}, _NODE_WATCH_S, taints.node_changed, taints.node_deleted, wake)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(pods.run())
+            tasks.create_task(nodes.run())
+            await pods.tried.wait()  # otherwise a node with a ready mirror could get an Event
+            while True:
+                wake.clear()
+                if due := list(taints.due(time.time())):
+                    # In random order, the replicas share the work when a whole pool is tainted at once.
+                    chosen = random.sample(due, min(len(due), _MAX_PARALLEL_PATCHES))
+                    await asyncio.gather(*(self._remove(node, has_mirror=has_mirror) for node, has_mirror in chosen))
+                    continue
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_TICK_S):
+                        await wake.wait()
+
+    async def _remove(self, node: TaintedNode, *, has_mirror: bool) -> None:
+        patch = self.taints.attempt(node, time.time())
+        try:
+            await self.client.patch(Node, node.name, patch, patch_type=PatchType.JSON)
+        except (HTTPError, OSError) as error:
+            # An admission policy also responds with 422, but it does so again.
+            if _code(error) not in _OUTDATED or node.attempts > 1:
+                log.warning("can't remove the start-up taint", node=node.name, reason=_reason(error))
+            return
+        if has_mirror:
+            log.info("start-up taint removed", node=node.name)
+            return
+        log.warning("start-up taint removed without a ready mirror", node=node.name)
+        try:
+            await self.client.create(self._event(node))
+        except (HTTPError, OSError) as error:
+            log.warning("can't write the Event", node=node.name, reason=_reason(error))
+
+    def _event(self, node: TaintedNode) -> Event:
+        if node.is_ready:
+            why = f"the node has been Ready for at least {self.taints.timeout_s:g} s"
+        else:
+            why = f"the node did not get Ready within {NOT_READY_TIMEOUT_S:g} s"
+        now = datetime.now(UTC).replace(microsecond=0)
+        return Event(
+            # Kubernetes keeps the Events of Nodes in this namespace.
+            metadata=ObjectMeta(generateName="rykte-untaint-", namespace="default"),
+            involvedObject=ObjectReference(apiVersion="v1", kind="Node", name=node.name, uid=node.uid),
+            type="Warning",
+            reason="MirrorNotReady",
+            message=(
+                f"Removed the taint {self.taints.key} without a ready mirror, because {why}. Pods may pull their"
+                " images from the registry. Check Rykte's pod on this node."
+            ),
+            source=EventSource(component="rykte-untaint"),
+            firstTimestamp=now,
+            lastTimestamp=now,
+            count=1,
+        )
+
+
+def _code(error: Exception) -> int | None:
+    return error.status.code if isinstance(error, ApiError) else None
+
+
+def _reason(error: Exception) -> str:
+    return str(error) or type(error).__name__
