@@ -15,6 +15,14 @@
     {{- fail "with access.kind nodePort, containerd may use another node's mirror, but the NetworkPolicy would block that: set networkPolicy.nodeCIDRs to the addresses of the nodes, or set networkPolicy.enabled to false" -}}
   {{- end -}}
 {{- end -}}
+{{- if eq $v.access.kind "hostNetwork" -}}
+  {{- if eq $v.gossip.engine "serf" -}}
+    {{- fail "gossip.engine serf can't be used with access.kind hostNetwork, because every process on the node could use the agent's RPC port and read the gossip key: set gossip.engine to swim, or access.kind to hostPort" -}}
+  {{- end -}}
+  {{- if and $v.networkPolicy.enabled $v.networkPolicy.metricsFrom -}}
+    {{- fail "networkPolicy.metricsFrom has no effect with access.kind hostNetwork, because no NetworkPolicy applies there: remove it, and protect ports.metrics with the nodes' firewall" -}}
+  {{- end -}}
+{{- end -}}
 {{- $ports := list $v.ports.registry $v.ports.metrics $v.ports.gossip -}}
 {{- if ne (len (uniq $ports)) 3 -}}
   {{- fail (printf "ports.registry, ports.metrics and ports.gossip must differ, not %v" $ports) -}}
@@ -88,8 +96,8 @@
 {{- define "rykte.updateChecks" -}}
 {{- $v := .Values -}}
 {{- $surges := not (has (toString $v.updateStrategy.maxSurge) (list "0" "0%")) -}}
-{{- if and $surges (eq $v.access.kind "hostPort") -}}
-  {{- fail (printf "updateStrategy.maxSurge %v can't work with access.kind hostPort, because the new pod would wait for the old pod's port: set maxSurge to 0, or access.kind to nodePort" $v.updateStrategy.maxSurge) -}}
+{{- if and $surges (ne $v.access.kind "nodePort") -}}
+  {{- fail (printf "updateStrategy.maxSurge %v can't work with access.kind %s, because the new pod would wait for the old pod's port: set maxSurge to 0, or access.kind to nodePort" $v.updateStrategy.maxSurge $v.access.kind) -}}
 {{- end -}}
 {{- if and (not $surges) (has (toString $v.updateStrategy.maxUnavailable) (list "0" "0%")) -}}
   {{- fail "updateStrategy.maxUnavailable and maxSurge are both 0, so no pod could be replaced: increase one of them" -}}

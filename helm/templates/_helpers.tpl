@@ -115,7 +115,7 @@ same when a tag changes or another entry is removed.
 
 {{/* Returns `yes` if the mirrors send requests to the API server, otherwise nothing. */}}
 {{- define "rykte.asksAPI" -}}
-{{- if or (eq .Values.bootstrap.kind "lease") .Values.topology.fromAPI .Values.startupTaint }}yes{{ end -}}
+{{- if or (eq .Values.bootstrap.kind "lease") .Values.topology.fromAPI }}yes{{ end -}}
 {{- end }}
 
 {{- define "rykte.keySecret" -}}
@@ -172,6 +172,8 @@ the pod's own files. */}}
 {{ .Values.containerd.hosts.mirrorURL }}
 {{- else if eq .Values.access.kind "nodePort" -}}
 http://[$(HOST_IP)]:{{ .Values.access.nodePort }}
+{{- else if eq .Values.access.kind "hostNetwork" -}}
+http://127.0.0.1:{{ .Values.ports.registry }}
 {{- else -}}
 http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.hostPort }}
 {{- end -}}
@@ -196,13 +198,15 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- define "rykte.environment" -}}
 {{- $v := .Values -}}
 {{- include "rykte.fieldVariable" (list "RYKTE_NODE_NAME" "spec.nodeName") }}
-{{- include "rykte.fieldVariable" (list "RYKTE_ADVERTISE_ADDR" "status.podIP") }}
-{{- include "rykte.variable" (list "RYKTE_REGISTRY_ADDR" (printf ":%v" $v.ports.registry)) }}
-{{- include "rykte.variable" (list "RYKTE_METRICS_ADDR" (printf ":%v" $v.ports.metrics)) }}
-{{- include "rykte.variable" (list "RYKTE_GOSSIP_ADDR" (printf ":%v" $v.ports.gossip)) }}
+{{- $inHost := eq $v.access.kind "hostNetwork" }}
+{{- include "rykte.fieldVariable" (list "RYKTE_ADVERTISE_ADDR" (ternary "status.hostIP" "status.podIP" $inHost)) }}
+{{- /* A node can have a public address too, so the mirror must not listen on all of them. It adds 127.0.0.1 by itself. */}}
+{{- range $name := list "registry" "metrics" "gossip" -}}
+- name: RYKTE_{{ upper $name }}_ADDR
+  value: "{{ if $inHost }}[$(RYKTE_ADVERTISE_ADDR)]{{ end }}:{{ get $v.ports $name }}"
+{{ end }}
 {{- include "rykte.fieldVariable" (list "RYKTE_ZONE" "metadata.labels['topology.kubernetes.io/zone']") }}
 {{- include "rykte.variable" (list "RYKTE_NODE_LABELS_FROM_API" $v.topology.fromAPI) }}
-{{- include "rykte.variable" (list "RYKTE_STARTUP_TAINT" $v.startupTaint) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_SOCKET" $v.containerd.socket) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONTENT_PATH" $v.containerd.contentPath) }}
 {{- include "rykte.variable" (list "RYKTE_KEEP_LAYERS" $v.containerd.keepLayers) }}

@@ -1,6 +1,7 @@
 {{- include "rykte.checks" . }}
 {{- $v := .Values }}
 {{- $surges := not (has (toString $v.updateStrategy.maxSurge) (list "0" "0%")) }}
+{{- $inHost := eq $v.access.kind "hostNetwork" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -33,6 +34,13 @@ spec:
       serviceAccountName: {{ include "rykte.serviceAccount" . }}
       automountServiceAccountToken: {{ include "rykte.asksAPI" . | eq "yes" }}
       enableServiceLinks: false
+      {{- if $inHost }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      # On a new node, DNS queries are lost until the network works. The mirror repeats them sooner than the resolver.
+      dnsConfig:
+        options: [{name: timeout, value: "1"}, {name: attempts, value: "1"}]
       {{- with $v.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -44,7 +52,11 @@ spec:
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with $v.tolerations }}
+      {{- $tolerations := $v.tolerations | default list }}
+      {{- if $v.startupTaint.enabled }}
+      {{- $tolerations = append $tolerations (dict "key" $v.startupTaint.key "operator" "Exists") }}
+      {{- end }}
+      {{- with $tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -73,6 +85,8 @@ spec:
           image: {{ include "rykte.image" . | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [rykte, serve]
+          # If the mirror can't start, for example because a port is taken, the pod's status has the reason.
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             {{- include "rykte.environment" . | nindent 12 }}
             {{- with $v.extraEnv }}
@@ -89,7 +103,11 @@ spec:
               {{- end }}
             - name: metrics
               containerPort: {{ $v.ports.metrics }}
-            {{- if eq $v.gossip.engine "swim" }}
+            {{- /*
+            In the host's network, the scheduler reserves each port in this list. To make room for the mirror, it would evict
+            MetalLB's pod, which has the same gossip port. It is better that the mirror fails, and names the port.
+            */}}
+            {{- if and (eq $v.gossip.engine "swim") (not $inHost) }}
             - name: gossip
               containerPort: {{ $v.ports.gossip }}
             - name: gossip-udp
@@ -99,11 +117,17 @@ spec:
           # /livez instead of /readyz, because a restart does not help a mirror that waits for peers or for containerd.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 60
+            periodSeconds: 1
+            failureThreshold: 120
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
+            {{- if $v.startupTaint.enabled }}
+            # A new node's pods wait for this probe.
+            periodSeconds: 1
+            failureThreshold: 15
+            {{- else }}
             periodSeconds: 5
+            {{- end }}
             timeoutSeconds: 3
           {{- with include "rykte.preStopSeconds" . | int }}
           lifecycle:

@@ -1,5 +1,6 @@
 {{- $v := .Values }}
-{{- if $v.networkPolicy.enabled }}
+{{- /* Network plugins ignore a policy for pods in the host's network, and Kubernetes does not define its effect. */}}
+{{- if and $v.networkPolicy.enabled (ne $v.access.kind "hostNetwork") }}
 # No rule is needed for containerd and the kubelet: every network plugin allows traffic from the pod's own node.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -30,7 +30,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ include "ryk
 subjects:
   - {kind: ServiceAccount, name: {{ include "rykte.serviceAccount" . }}, namespace: {{ include "rykte.namespace" . }}}
 {{- end }}
-{{- if or .Values.topology.fromAPI .Values.startupTaint }}
+{{- if .Values.topology.fromAPI }}
 {{- $name := printf "%s-%s" (include "rykte.namespace" .) (include "rykte.name" .) }}
 ---
 # All pods share this account, so the right can't be limited to a pod's own node.
@@ -41,7 +41,7 @@ metadata:
   labels:
     {{- include "rykte.labels" (list . "mirror") | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [nodes], verbs: [get{{ if .Values.startupTaint }}, patch{{ end }}]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -61,6 +61,9 @@ spec:
         - --nodes={{ include "rykte.name" . }}-peers:{{ .Values.ports.registry }}
         - --daemonset={{ include "rykte.name" . }}
         - --timeout=60
+        {{- if eq .Values.access.kind "hostNetwork" }}
+        - --gossip-port={{ .Values.ports.gossip }}
+        {{- end }}
         - --key-file=/etc/rykte/cluster-key/keys
       {{- include "rykte.testContainer" . | nindent 6 }}
 {{- end }}

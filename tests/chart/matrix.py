@@ -6,6 +6,7 @@ from typing import Any
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
 
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
+AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}
 SERF = {"gossip.engine": "serf", "gossip.serf.image.repository": "registry.example/serf"}
 PRE_PULL = [
     {
@@ -57,7 +58,8 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
         },
     ),
     "lease": ("1.25", {"bootstrap.kind": "lease"}),
-    "nodes": ("1.25", {"topology.fromAPI": True, "startupTaint": "example.com/no-mirror"}),
+    "nodes": ("1.25", {"topology.fromAPI": True, "startupTaint.enabled": True, "affinity": {"nodeAffinity": {}}}),
+    "autoscaled": ("1.25", {**AUTOSCALED, "prePull": PRE_PULL}),
     "operator": (
         "1.25",
         {

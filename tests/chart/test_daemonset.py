@@ -148,7 +148,7 @@ def test_probes(render):
     """The kubelet asks the mirror itself whether it is alive and ready. A mirror that is not ready is not restarted."""
     _, _, mirror = pod(render)
     alive = {"path": "/livez", "port": "metrics"}
-    assert mirror["startupProbe"] == {"httpGet": alive, "periodSeconds": 2, "failureThreshold": 60}
+    assert mirror["startupProbe"] == {"httpGet": alive, "periodSeconds": 1, "failureThreshold": 120}
     assert mirror["readinessProbe"]["httpGet"]["path"] == "/readyz"
     assert mirror["livenessProbe"]["httpGet"]["path"] == "/livez"
 

@@ -42,17 +42,13 @@ def test_rights_for_the_lease(render):
     ]
 
 
-@pytest.mark.parametrize(
-    ("values", "verbs"),
-    [({"topology.fromAPI": True}, ["get"]), ({"startupTaint": "example.com/no-mirror"}, ["get", "patch"])],
-    ids=["labels", "taint"],
-)
-def test_rights_for_nodes(render, values, verbs):
-    """The mirrors may read nodes to get the zone, and change nodes to remove the start-up taint."""
+def test_rights_for_nodes(render):
+    """The mirrors may read nodes to get the zone."""
+    values = {"topology.fromAPI": True}
     assert has_token(render, values)
     (role,) = (each for each in render(values) if each["kind"] == "ClusterRole")
     assert role["metadata"]["name"] == "mirrors-rykte"
-    assert role["rules"] == [{"apiGroups": [""], "resources": ["nodes"], "verbs": verbs}]
+    assert role["rules"] == [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
 
 
 def secret(render: Render, values: dict[str, Any]) -> str:

@@ -18,7 +18,6 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--metrics-addr": ("ports.metrics", 9091, ":9091"),
     "--gossip-addr": ("ports.gossip", 7947, ":7947"),
     "--node-labels-from-api": ("topology.fromAPI", True, "true"),
-    "--startup-taint": ("startupTaint", "example.com/no-mirror", "example.com/no-mirror"),
     "--containerd-socket": ("containerd.socket", "/run/k3s/containerd.sock", "/run/k3s/containerd.sock"),
     "--containerd-content-path": ("containerd.contentPath", "/data/content", "/data/content"),
     "--containerd-config": ("containerd.configFile", "/srv/containerd/config.toml", "/srv/containerd/config.toml"),

@@ -26,6 +26,18 @@ REFUSED = {
         {"containerd.hosts.certsDir": "/etc/containerd/certs.d:/etc/docker/certs.d"},
         "certsDir /etc/containerd/certs.d:/etc/docker/certs.d must be one directory",
     ),
+    "surge in the host's network": (
+        {"access.kind": "hostNetwork", "updateStrategy.maxSurge": 1},
+        "maxSurge 1 can't work with access.kind hostNetwork",
+    ),
+    "Serf in the host's network": (
+        {"access.kind": "hostNetwork", "gossip.engine": "serf", "gossip.serf.image.repository": "a.test/serf"},
+        "serf can't be used with access.kind hostNetwork, .*set gossip.engine to swim",
+    ),
+    "a policy in the host's network": (
+        {"access.kind": "hostNetwork", "networkPolicy.metricsFrom": [{"podSelector": {}}]},
+        "metricsFrom has no effect with access.kind hostNetwork",
+    ),
     "surge with a hostPort": (
         {"updateStrategy.maxSurge": 1},
         "maxSurge 1 can't work with access.kind hostPort, .*set maxSurge to 0, or access.kind to nodePort",
