@@ -206,7 +206,7 @@ CASES = {
     "holder-cut": Case("The holder's machine dies in the middle ({image})", _holder_cut),
     "outage": Case("The registry is down, and another node has the image ({image})", _outage, ("seconds",)),
     "outage-new-node": Case(
-        "The registry is down, and a new node pulls ({image})", partial(_outage, is_new=True), ("seconds",)
+        "The registry is down, and a node without images pulls ({image})", partial(_outage, is_new=True), ("seconds",)
     ),
     "moved-tag": Case("A tag has moved, and another node has the old image", _moved_tag, ()),
     "idle": Case("One idle mirror", _idle, ("memory_mb", "ready_s")),
