@@ -124,6 +124,8 @@ make_dependencies() {
     rm -rf "${tree:?}/$site/bin"
     # rich needs these 10 MB only for Markdown and source code, which no command prints
     rm -rf "${tree:?}/$site"/{pygments,markdown_it,mdurl}*
+    # PyYAML works without these 3 MB. lightkube needs it only for kubeconfig files, and a pod has none.
+    rm -f "$tree/$site"/yaml/_yaml.*.so
     find "$tree/$site" \( -name tests -o -name testing -o -name testdata \) -prune -exec rm -rf {} +
     find "$tree/$site" -type f -regex '.*\.\(c\|cpp\|h\|hpp\|pyi\|pyx\)' -delete
     without_traces_of_pip
