@@ -7,7 +7,6 @@ from app.commands.untaint import untaint
 from app.config.config import Config
 from tests.chart.conftest import CHART, only
 from tests.chart.matrix import AUTOSCALED
-from tests.chart.readme import at
 
 KEY = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
 
@@ -15,7 +14,7 @@ KEY = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
 def test_the_values_file_turns_all_on():
     """The values file has the values that these tests use."""
     values = yaml.safe_load((CHART / "values-autoscaled.yaml").read_text())
-    assert {path: at(values, path) for path in AUTOSCALED} == AUTOSCALED
+    assert {f"{part}.{name}": value for part in values for name, value in values[part].items()} == AUTOSCALED
 
 
 @pytest.mark.parametrize("address", ["10.0.0.7", "fd00::7"])
