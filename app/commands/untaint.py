@@ -156,7 +156,7 @@ class _TaintRemover:
                 wake.clear()
                 if due := list(taints.due(time.time())):
                     # In random order, the replicas share the work when a whole pool is tainted at once.
-                    chosen = random.sample(due, min(len(due), _MAX_PARALLEL_PATCHES))
+                    chosen = random.SystemRandom().sample(due, min(len(due), _MAX_PARALLEL_PATCHES))
                     await asyncio.gather(*(self._remove(node, has_mirror=has_mirror) for node, has_mirror in chosen))
                     continue
                 with suppress(TimeoutError):

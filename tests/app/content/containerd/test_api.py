@@ -97,9 +97,7 @@ def test_no_update_without_a_mask(api: ContainerdApi) -> None:
 def test_calls_that_write() -> None:
     """The client has only the writing calls that SECURITY.md lists. `Images/Update` can crash containerd."""
     calls = re.findall(r'v1\.(\w+/\w+)"', inspect.getsource(inspect.getmodule(ContainerdApi)))
-    reading = re.compile(
-        "/(Version|List|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status|ListStatuses|ListResources)$"
-    )
+    reading = re.compile(r"/(Version|List\w*|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status)$")
     writing = {each for each in calls if not reading.search(each)}
     assert writing == {
         "Content/Update",
