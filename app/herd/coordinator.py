@@ -494,8 +494,18 @@ class Coordinator:
         row.measure(now, report.received)
         if report.upstream and row.state not in (_NodeState.DOWNLOADING, _NodeState.COMPLETE):
             herd.move(report.node, _NodeState.DOWNLOADING, now)
+        self._place_below_holder(herd, report, now)
         herd.offer(report.node)
         return report.complete or (report.node in parents and not (had_capacity and row.children))
+
+    def _place_below_holder(self, herd: _HerdTable, report: Report, now: float) -> None:
+        """Record a node that has found a holder by itself. A zone gate below that holder could not give way to it.
+
+        Case: `test_a_gate_below_a_holder`.
+        """
+        row, holder = herd.rows[report.node], herd.rows.get(report.parent)
+        if row.state is _NodeState.COPYING and not row.parent and holder and holder.state is _NodeState.COMPLETE:
+            herd.move(report.node, _NodeState.COPYING, now, report.parent)
 
     def parent_to_leave(self, report: Report) -> str:
         """Return the node's parent if the node must ask for another one, else "". Call `report` first.

@@ -84,7 +84,7 @@ class Report(_AboutDownload, frozen=True):
     """How far `node` is with its download of `digest`. `total` is 0 if the size is not known.
 
     `upstream`: the content comes from the registry. `received`: the bytes of all downloads of the node so far.
-    `complete`: containerd has stored the content. `ended`: the download was given up.
+    `complete`: containerd has stored the content. `ended`: the download was given up. `parent` sends the bytes.
     """
 
     node: Name
@@ -94,6 +94,7 @@ class Report(_AboutDownload, frozen=True):
     received: Count
     complete: bool
     ended: bool
+    parent: Name = ""
 
     def __post_init__(self) -> None:
         _AboutDownload.__post_init__(self)

@@ -253,7 +253,9 @@ class Reporter:
         ended: bool = False,
     ) -> None:
         figures = offset, max(offset, total) if total else 0, download.is_upstream, self._pulls.received
-        report = Report(digest, self._sharers.own, *figures, complete, ended, registry=download.registry)
+        report = Report(
+            digest, self._sharers.own, *figures, complete, ended, download.parent, registry=download.registry
+        )
         reply = self._client.report(report) or ReportReply()
         download.awaited_by, download.leave = reply.waiting, reply.leave
         download.pause_s = min(reply.pause_ms / 1000, MAX_PAUSE_S)

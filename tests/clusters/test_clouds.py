@@ -62,11 +62,11 @@ def test_a_gap_in_the_network(run: Run, gap_s: float, max_bytes: int) -> None:
 
 
 def test_a_gate_below_a_holder(run: Run) -> None:
-    """A holder with a thin link sends each layer once, although two zones need it. One copy takes 15 s."""
+    """A holder with a thin link sends the layer once, although two zones need it. One copy takes 12 s."""
     holder, *others = in_zones("abab")
     hosts = [holder, *(replace(each, link=25 * MB) for each in others)]
-    outcome = run(rollout(hosts, is_held=True, image=Image("app", [70 * MB, 50 * MB, 30 * MB])))
-    assert max(each.seconds for each in outcome.pulls[1:]) < 21
+    outcome = run(rollout(hosts, is_held=True, image=Image("app", [120 * MB])))
+    assert max(each.seconds for each in outcome.pulls[1:]) < 15
     assert sum(each.registry_bytes for each in outcome.pulls[1:]) < _NO_LAYER
 
 

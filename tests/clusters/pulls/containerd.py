@@ -386,9 +386,9 @@ class Containerd:
                 with closing(Writer(self.root / "ingest" / file.name, blob)) as writer:
                     while writer.received < blob.size:
                         self._download(job, writer)
-                if self.host.waits_for_fsync:
-                    with self._fsyncs:
-                        gevent.sleep(min(blob.size, self.host.cached) / self.host.disk)
+                    if self.host.waits_for_fsync:
+                        with self._fsyncs:
+                            gevent.sleep(min(blob.size, self.host.cached) / self.host.disk)
                 writer.path.rename(file)
                 shutil.rmtree(writer.path.parent)
                 del self.ingests[blob.ref]
