@@ -1,6 +1,6 @@
 """The fleets, and the table of their results."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from tests.clusters.pulls.fleet import Fleet
@@ -24,16 +24,16 @@ CASES = {
         Fleet(0, [10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
     ),
 }
-BEGIN, END = "<!-- begin: make bench-fleet -->\n", "<!-- end: make bench-fleet -->\n"
 
 
-def with_table(page: str, results: Results) -> str:
-    """Return the page with a new table between its two marks."""
-    before, after = page.partition(BEGIN)[0], page.partition(END)[2]
-    return "".join([before, BEGIN, *(f"| {' | '.join(row)} |\n" for row in _rows(results)), END, after])
+def with_table(page: str, name: str, rows: Iterable[Sequence[str]]) -> str:
+    """Return the page with a new table between the two marks that have this name."""
+    begin, end = (f"<!-- {mark}: make bench-fleet, {name} -->\n" for mark in ("begin", "end"))
+    before, after = page.partition(begin)[0], page.partition(end)[2]
+    return "".join([before, begin, *(f"| {' | '.join(row)} |\n" for row in rows), end, after])
 
 
-def _rows(results: Results) -> Iterator[list[str]]:
+def fleet_rows(results: Results) -> Iterator[list[str]]:
     yield [
         "Fleet",
         "Nodes",

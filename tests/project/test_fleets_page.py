@@ -1,15 +1,17 @@
-"""The table of docs/explanation/fleets.md shows the results of `make bench-fleet`."""
+"""The tables of docs/explanation/fleets.md show the results of `make bench-fleet`."""
 
 import json
 from pathlib import Path
 
-from bench.fleet.cases import BEGIN, with_table
+from bench.fleet.cases import fleet_rows, with_table
+from bench.fleet.clouds import cloud_rows
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_table_shows_the_saved_results() -> None:
-    """Nobody has edited the table by hand; `make bench-fleet ARGS=--draw` writes it."""
+def test_the_tables_show_the_saved_results() -> None:
+    """Nobody has edited the tables by hand; `make bench-fleet ARGS=--draw` writes them."""
     page = (ROOT / "docs/explanation/fleets.md").read_text()
-    assert BEGIN in page
-    assert with_table(page, json.loads((ROOT / "bench/fleet/results.json").read_text())) == page
+    for name, rows_of, file in ("fleets", fleet_rows, "results.json"), ("clouds", cloud_rows, "clouds.json"):
+        results = json.loads((ROOT / "bench/fleet" / file).read_text())
+        assert with_table(page, name, rows_of(results)) == page != with_table(page, name, ())
