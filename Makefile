@@ -38,6 +38,8 @@ BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.i
 LONGEST := tests/e2e/test_cluster.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets seeing herd_rules) \
   $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
+# The Debian packages that the nodes of the Kubernetes cluster need, besides those of `make setup`.
+CLUSTER_PACKAGES := catatonit containernetworking-plugins openssl runc
 OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
 # The newest Python for which all dependencies have wheels.
 NEWEST_PYTHON := 3.15
@@ -124,7 +126,7 @@ reference: $(VENV)/.chart ## generate the reference pages and helm/README.md fro
 	$(BIN)/python -m tests.docs.reference
 
 e2e: setup ## test the chart on a Kubernetes cluster, and other versions of containerd, Serf and memberlist
-	@tests/setup/parts.sh catatonit containernetworking-plugins
+	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
 	$(SECTION) "programs" tests/setup/programs.sh \
 	  conformance containerd-1.7 containerd-2 coredns docker etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
 	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) $(PROFILES) serf-current)
@@ -185,7 +187,7 @@ release: setup ## build all files of a release in dist/release; REGISTRY=host/pa
 	  --registry="$(REGISTRY)" --url="$$SOURCE_URL" --tag="$$TAG"
 
 release-check: setup ## build a release, publish it to a local registry, and install its chart and its wheel
-	@tests/setup/parts.sh catatonit containernetworking-plugins
+	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
 	@tests/setup/programs.sh coredns etcd kubectl kubernetes-node kubernetes-server
 	$(call WITH,cosign crane helm syft) $(SECTION:@%=%) "release" $(PYTEST) tests/release $(ARGS)
 
@@ -197,7 +199,7 @@ ifdef TAG
 endif
 
 bench: setup ## repeat the measurements in docs/reference/figures.md
-	@tests/setup/parts.sh catatonit containernetworking-plugins
+	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
 	@tests/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 	@for script in $(BENCH); do $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$script" || exit 1; done
 	@$(MAKE) --no-print-directory bench-data

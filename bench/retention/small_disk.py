@@ -1,6 +1,6 @@
 """Checks on a real kubelet that kept layers cost no pod.
 
-Method: one node has containerd's settings of EKS, the kubelet's default limits, and one disk of 1,000 MiB. It starts
+Method: one node has containerd's settings of EKS, the kubelet's default limits, and a disk of about 1 GiB. It starts
 five pods whose images can't be compressed, two of them at once, and one whose image is mostly zeros. Then another
 program writes to the disk until 18 % is free. This runs first without the chart, and then with it.
 
@@ -15,16 +15,17 @@ from gevent import monkey
 monkey.patch_all()
 
 import argparse
-import json
 import shutil
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 from tests.kubernetes.api import CORE
 from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.disk import EKS
 from tests.kubernetes.images import pause_image
 from tests.kubernetes.release import Release
 from tests.real.built_image import build_image
@@ -38,6 +39,8 @@ _LIMITS = {
     "imageGCLowThresholdPercent": 80,
     "evictionHard": {"nodefs.available": "10%", "imagefs.available": "15%"},
 }
+#: 1,000 MiB, and the room for the images of kube-proxy and the network plugin.
+_DISK_MEBIBYTES = 1070
 #: The kubelet looks at the disk every 10 s.
 _NOTICED_S = 25.0
 _FAULTS = ("Failed", "Evicted", "EvictionThresholdMet", "NodeHasDiskPressure")
@@ -71,13 +74,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--min-free-disk", type=int, default=15, metavar="PERCENT")
     options = parser.parse_args()
-    cluster = Cluster(["n1"])
-    node, disk, settings = cluster.nodes["n1"], cluster.directory / "n1/var/lib", cluster.directory / "n1/etc"
-    run("mount", "-t", "tmpfs", "-o", "size=1000m", "disk", str(disk))
-    (settings / "kubelet.json").write_text(json.dumps(json.loads((settings / "kubelet.json").read_text()) | _LIMITS))
-    (node.certs / REGISTRY).mkdir()
-    (node.certs / REGISTRY / "hosts.toml").write_text(f'server = "http://{REGISTRY}"\n')
-    with cluster:
+    with Cluster(["control-plane"]) as cluster:
+        node = cluster.add("n1", replace(EKS, kubelet={**EKS.kubelet, **_LIMITS}, disk_mebibytes=_DISK_MEBIBYTES))
+        disk = node.root / "var/lib"
+        cluster.join("n1")
+        eventually(lambda: cluster.node_is_ready("n1"), 90, "n1 is ready")
         ballasts = [*(Random(number).randbytes(90 * MEBIBYTE) for number in range(5)), bytes(150 * MEBIBYTE)]
         images = [cluster.push(pause_image(each), f"test/{number}") for number, each in enumerate(ballasts)]
         is_healthy = run_pods(cluster, "without", images, disk)

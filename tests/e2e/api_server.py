@@ -8,10 +8,15 @@ from typing import Any, Self
 
 import gevent
 import requests
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.gossip.loopback import fresh_host
-from tests.kubernetes.programs import ADMIN, PORT, ControlPlane
+from tests.kubernetes.api import PORT
+from tests.real.programs import program
 
+#: The name and the token of a user with all rights.
+ADMIN = "admin"
 _START_S = 180.0
 _ANSWER_S = 60.0
 
@@ -22,14 +27,16 @@ class ApiServer:
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="kubernetes-")
         self._root = Path(self._folder.name)
-        host = fresh_host()
-        self._plane = ControlPlane(self._root, host)
-        self._plane.prepare()
+        self._host = fresh_host()
+        self._etcd_url = f"http://{self._host}:2379"
+        self._certificate = self._root / "certs/apiserver.crt"  # the API server creates it at its first start
+        (self._root / "tokens.csv").write_text(f"{ADMIN},{ADMIN},0,system:masters\n")
+        (self._root / "account.key").write_bytes(_signing_key())
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.url = f"https://{host}:{PORT}"
+        self.url = f"https://{self._host}:{PORT}"
 
     def __enter__(self) -> Self:
-        self._run("etcd", self._plane.etcd())
+        self._run("etcd", self._etcd_command())
         try:
             self.start()
         except BaseException:
@@ -44,7 +51,7 @@ class ApiServer:
 
     def start(self) -> None:
         """Start or restart the API server, and wait until it is ready."""
-        self._run("kube-apiserver", self._plane.api_server("--authorization-mode=RBAC"))
+        self._run("kube-apiserver", self._api_server_command())
         give_up_at = time.monotonic() + _START_S
         while not self._ready():
             assert self._processes["kube-apiserver"].poll() is None, self.log()
@@ -89,12 +96,43 @@ class ApiServer:
         folder.mkdir(parents=True)
         (folder / "token").write_text(token)
         (folder / "namespace").write_text(namespace)
-        (folder / "ca.crt").symlink_to(self._plane.certificate)
+        (folder / "ca.crt").symlink_to(self._certificate)
         return folder
 
     def log(self) -> str:
         """Return the last lines of the logs of etcd and the API server."""
         return "\n".join((self._root / f"{name}.log").read_text()[-4000:] for name in self._processes)
+
+    def _etcd_command(self) -> list[str]:
+        peers = f"http://{self._host}:2380"
+        return [
+            str(program("etcd")),
+            f"--data-dir={self._root}/etcd",
+            f"--listen-client-urls={self._etcd_url}",
+            f"--advertise-client-urls={self._etcd_url}",
+            f"--listen-peer-urls={peers}",
+            f"--initial-advertise-peer-urls={peers}",
+            f"--initial-cluster=default={peers}",
+            "--unsafe-no-fsync",
+            "--log-level=error",
+        ]
+
+    def _api_server_command(self) -> list[str]:
+        return [
+            str(program("kubernetes-server", "kube-apiserver")),
+            f"--etcd-servers={self._etcd_url}",
+            f"--bind-address={self._host}",
+            f"--secure-port={PORT}",
+            f"--cert-dir={self._certificate.parent}",
+            "--authorization-mode=RBAC",
+            "--service-account-issuer=https://kubernetes.default.svc",
+            f"--service-account-key-file={self._root}/account.key",
+            f"--service-account-signing-key-file={self._root}/account.key",
+            "--service-cluster-ip-range=10.215.0.0/24",
+            f"--token-auth-file={self._root}/tokens.csv",
+            # on by default since 1.35
+            "--feature-gates=ImageVolume=true,PodTopologyLabelsAdmission=true",
+        ]
 
     def _ready(self) -> bool:
         try:
@@ -115,7 +153,7 @@ class ApiServer:
                 json=document,
                 data=text or None,
                 headers={"Authorization": f"Bearer {ADMIN}", **({"Content-Type": "application/yaml"} if text else {})},
-                verify=str(self._plane.certificate),
+                verify=str(self._certificate),
                 timeout=_ANSWER_S,
             )
 
@@ -128,3 +166,10 @@ class ApiServer:
         if process is not None:
             process.kill()
             process.wait()
+
+
+def _signing_key() -> bytes:
+    """Return the key for service accounts. The API server can read the public key only from this format."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    form = serialization.PrivateFormat.TraditionalOpenSSL
+    return key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption())

@@ -1,4 +1,4 @@
-"""The chart on a real cluster with three nodes, from `helm install` to `helm uninstall`.
+"""The chart on a kubeadm cluster with three nodes, from `helm install` to `helm uninstall`.
 
 containerd has the settings of EKS, so it discards layers. The first tests set no values but the image. A test that
 needs certain values of the chart upgrades the release to them. All others use the installed release.
@@ -23,8 +23,10 @@ from tests.chart.helm import CHART, rendered
 from tests.images import TestBlob
 from tests.kubernetes.api import CORE
 from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.disk import PLAIN_HTTP
 from tests.kubernetes.images import data_image, pause_image, program_image, usurping_image
 from tests.kubernetes.node import Node
+from tests.kubernetes.registry import VENDOR
 from tests.kubernetes.release import NAMESPACE, Release
 from tests.real.built_image import build_image
 from tests.real.lab import leftovers
@@ -44,7 +46,6 @@ pytestmark = pytest.mark.timeout(900)  # for a busy machine
 
 NODES = ("n1", "n2", "n3")
 CLOSED_PORT = 9
-UPSTREAM = f'server = "http://{REGISTRY}"\n\n[host."http://{REGISTRY}"]\n  capabilities = ["pull", "resolve"]\n'
 NODE_PORT = {"access__kind": "nodePort", "networkPolicy__nodeCIDRs": ["10.77.0.0/24"], "updateStrategy__maxSurge": 1}
 
 
@@ -53,9 +54,7 @@ def cluster() -> Iterator[Cluster]:
     """A cluster whose nodes already have hosts.toml files, different ones on each node. They lead to the registry."""
     with Cluster(NODES) as cluster:
         for number, node in enumerate(cluster.nodes.values()):
-            folder = node.certs / REGISTRY
-            folder.mkdir()
-            (folder / "hosts.toml").write_text(f"# of {node.name}\n" * number + UPSTREAM)
+            (node.certs / REGISTRY / "hosts.toml").write_text(f"# of {node.name}\n" * number + PLAIN_HTTP)
         private = cluster.nodes["n3"].certs / "private.test"
         private.mkdir(mode=0o700)
         (private / "hosts.toml").write_text('server = "https://private.test"\n')
@@ -173,7 +172,7 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
     mirrors.install_plain()
     assert {pod.node for pod in mirrors.pods()} == set(NODES)
     for pod in mirrors.pods():
-        assert ask(cluster.control, REGISTRY_PORT, "GET", "/v2/", host=pod.address).status == 401
+        assert ask(cluster.operator, REGISTRY_PORT, "GET", "/v2/", host=pod.address).status == 401
     for node in cluster.nodes.values():
         written = (node.certs / REGISTRY / "hosts.toml").read_text()
         assert written.index("http://127.0.0.1:7950") < written.index(f'[host."http://{REGISTRY}"]')
@@ -295,8 +294,8 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "rykte pulls": "running in the cluster",
         "kubectl rykte pulls pod/impostor -n default": r"running on n2\b[\s\S]*/test/impostor:",
         "kubectl rykte pulls test/impostor": r" n2 +\S+/test/impostor:",
-        "rykte images --context test": r"rykte/rykte:test ",
-        f"kubectl rykte explain {REGISTRY}/rykte/rykte:test": r"digest +sha256:",
+        "rykte images --context kubernetes-admin@kubernetes": r"rykte/rykte:test ",
+        f"kubectl rykte explain {VENDOR}/rykte/rykte:test": r"digest +sha256:",
         "kubectl rykte doctor": "3 nodes examined",
         "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
     }.items():
@@ -307,13 +306,14 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     with cluster.start("kubectl", "rykte", "ui", "--no-browser") as ui:
         try:
             port = int(re.findall(r"http://127.0.0.1:(\d+)/", ui.stdout.readline())[0])
-            assert b"<title>" in ask(cluster.control, port, "GET", "/").body
+            assert b"<title>" in ask(cluster.operator, port, "GET", "/").body
         finally:
             ui.terminate()
 
     mirrors.kubectl("create", "role", "viewer", "--verb=get,list", "--resource=pods")
-    mirrors.kubectl("create", "rolebinding", "viewer", "--role=viewer", "--user=system:kube-proxy")
-    kubeconfig = cluster.directory / "control" / "system-kube-proxy.kubeconfig"
+    mirrors.kubectl("create", "rolebinding", "viewer", "--role=viewer", "--user=viewer")
+    kubeconfig = cluster.directory / "viewer.kubeconfig"
+    kubeconfig.write_text(cluster.nodes["n1"].run("kubeadm", "kubeconfig", "user", "--client-name=viewer"))
     with pytest.raises(CommandFailed, match=f"you need `create` on `pods/portforward` .* namespace {NAMESPACE}"):
         cluster.run("kubectl", "rykte", "status", f"--kubeconfig={kubeconfig}", "-n", NAMESPACE)
 

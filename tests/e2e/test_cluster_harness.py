@@ -10,21 +10,23 @@ import pytest
 from tests.real.lab import leftovers
 from tests.real.lab.runname import RunName
 
-# A process with a cluster. It prints the cluster's name when a pod runs, and then waits. It handles SIGINT itself,
-# because a shell ignores it for background processes.
+# A process with a cluster. It prints the cluster's name when a node runs a container, and then waits. A control plane
+# would only add more containers, and take a minute. The process handles SIGINT itself, because a shell ignores it for
+# background processes.
 _OWNER = """
 import signal, time
 from gevent import monkey
 monkey.patch_all()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.configuration import SANDBOX_IMAGE
+from tests.kubernetes.disk import KUBEADM
+from tests.kubernetes.registry import SANDBOX_IMAGE
 from tests.real.conftest import pytest_configure
-from tests.real.lab.waiting import eventually
 pytest_configure(None)
-with Cluster(["n1"]) as cluster:
-    cluster.run_pod("one", "n1", SANDBOX_IMAGE)
-    eventually(lambda: cluster.pod_runs("one"), 60, "the pod runs")
+with Cluster([]) as cluster:
+    node = cluster.add("n1", KUBEADM)
+    assert node.pull(SANDBOX_IMAGE).outcome().ok
+    node.run("ctr", "--namespace=k8s.io", "run", "--detach", "--null-io", SANDBOX_IMAGE, "one")
     print(cluster.name, flush=True)
     time.sleep(300)
 """

@@ -1,5 +1,6 @@
 """What `app/retention/room.py` assumes about the kubelet."""
 
+import json
 import shutil
 import socket
 from collections.abc import Iterator
@@ -13,12 +14,15 @@ from app.config.config import Config
 from app.content.values import Disk
 from app.retention.room import shortage
 from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.disk import Settings
+from tests.kubernetes.kubeadm import KUBELET
 from tests.real.lab.command import run
+from tests.real.lab.waiting import eventually
 
 
 @contextmanager
-def _delayed(target: Path, path: Path) -> Iterator[str]:
-    """Relay one connection to a socket, with a delay before each response. Yields the relay's URL."""
+def _delayed(target: Path, path: Path) -> Iterator[None]:
+    """Relay one connection to a socket, with a delay before each response."""
 
     def copy(source: socket.socket, sink: socket.socket, delay_s: float) -> None:
         with suppress(OSError):
@@ -36,24 +40,28 @@ def _delayed(target: Path, path: Path) -> Iterator[str]:
     with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
         group.spawn(relay)
         try:
-            yield f"unix://{path}"
+            yield
         finally:
             group.kill()
 
 
 def test_the_kubelet_acts_first() -> None:
     """With the defaults of both, the kubelet collects images before the mirror would drop a layer."""
-    cluster = Cluster(["n1"])
-    node, disk, log = cluster.nodes["n1"], cluster.directory / "n1/var/lib", cluster.directory / "n1/kubelet.log"
-    run("mount", "-t", "tmpfs", "-o", "size=200m", "disk", str(disk))
-    with cluster:
+    with Cluster([]) as cluster:
+        node = cluster.add("n1", Settings(disk_mebibytes=200))
+        disk, log = node.root / "var/lib", node.root / "var/log/kubelet.log"
         reserve = Config.from_options({"gossip_addr": "127.0.0.1:1", "open": "true"}).min_free_disk
         size, _, free = shutil.disk_usage(disk)
         left_over = -shortage(Disk(size, free), reserve)
         run("fallocate", "-l", str(left_over - size * 3 // 1000), str(disk / "filler"))  # 15.8 % stay free
+        # The kubelet collects images without a control plane too, but then nobody can authorize its clients.
+        alone = {"authentication": {"webhook": {"enabled": False}}, "authorization": {"mode": "AlwaysAllow"}}
         defaults = {"imageGCHighThresholdPercent": None, "imageGCLowThresholdPercent": None}
         # Without a delay, the kubelet's first collection fails, since it does not know the disk's size yet.
-        with _delayed(node.socket, cluster.directory / "images.sock") as url:
-            settings = defaults | {"imageServiceEndpoint": url}
-            node.collect_images(lambda: b"over the high threshold" in log.read_bytes(), settings)
+        with _delayed(node.socket, node.root / "images.sock"):
+            settings = KUBELET | alone | defaults | {"imageServiceEndpoint": "unix:///images.sock"}
+            (node.root / "etc/kubelet.json").write_text(json.dumps(settings))
+            output = "--property=StandardOutput=append:/var/log/kubelet.log"
+            node.run("systemd-run", output, "kubelet", "--config=/etc/kubelet.json")
+            eventually(lambda: b"over the high threshold" in log.read_bytes(), 30, "the kubelet collects images")
         assert shortage(Disk(size, shutil.disk_usage(disk).free), reserve) < 0

@@ -1,15 +1,18 @@
 """A client for the API server. It has all rights, and connects from a network namespace."""
 
+import base64
 import json
 import ssl
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from tests.kubernetes.programs import ADMIN, PORT
+import yaml
+
 from tests.real.lab.network import Namespace
 
 APPS, CORE = "/apis/apps/v1", "/api/v1"
+PORT = 6443
 _TIMEOUT_S = 60.0
 
 
@@ -20,9 +23,17 @@ class ApiError(Exception):
 class Api:
     """Sends requests to the API server, each on a new connection."""
 
-    def __init__(self, namespace: Namespace, certificate: Path) -> None:
+    def __init__(self, namespace: Namespace, address: str, kubeconfig: Path) -> None:
+        """`kubeconfig` is one that kubeadm has written. It contains the certificates and the key."""
         self._namespace = namespace
-        self._certificate = certificate
+        self._address = address
+        document = yaml.safe_load(kubeconfig.read_text())
+        authority = base64.b64decode(document["clusters"][0]["cluster"]["certificate-authority-data"])
+        self._context = ssl.create_default_context(cadata=authority.decode())
+        user = document["users"][0]["user"]
+        identity = kubeconfig.with_suffix(".pem")  # `ssl` reads a key only from a file
+        identity.write_bytes(b"".join(base64.b64decode(user[f"client-{each}-data"]) for each in ("certificate", "key")))
+        self._context.load_cert_chain(identity)
 
     def get(self, path: str) -> dict[str, Any]:
         return self._document("GET", path)
@@ -42,12 +53,6 @@ class Api:
         found: list[dict[str, Any]] = self.get(path)["items"]
         return found
 
-    def is_ready(self) -> bool:
-        try:
-            return self._ask("GET", "/readyz")[0] == 200
-        except OSError:  # the API server is not running, or has no certificate yet
-            return False
-
     def _document(
         self, method: str, path: str, document: dict[str, Any] | None = None, kind: str = "application/json"
     ) -> dict[str, Any]:
@@ -60,14 +65,11 @@ class Api:
     def _ask(
         self, method: str, path: str, body: bytes | None = None, kind: str = "application/json"
     ) -> tuple[int, bytes]:
-        address = self._namespace.address
-        context = ssl.create_default_context(cafile=str(self._certificate))
-        connection = HTTPConnection(address, PORT)
-        plain = self._namespace.connect(PORT, address, _TIMEOUT_S)
+        connection = HTTPConnection(self._address, PORT)
+        plain = self._namespace.connect(PORT, self._address, _TIMEOUT_S)
         try:
-            connection.sock = context.wrap_socket(plain, server_hostname=address)
-            headers = {"Authorization": f"Bearer {ADMIN}", "Content-Type": kind}
-            connection.request(method, path, body=body, headers=headers)
+            connection.sock = self._context.wrap_socket(plain, server_hostname=self._address)
+            connection.request(method, path, body=body, headers={"Content-Type": kind})
             response = connection.getresponse()
             return response.status, response.read()
         finally:

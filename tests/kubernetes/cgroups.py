@@ -4,6 +4,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+#: The file with a group's share of the CPUs in each version, and its default.
+_CPU_WEIGHTS = {"cpu.shares": 1024, "cpu.weight": 100}
+#: A node gets the CPU time of this many processes. With the default, the whole node would get as much as one process of
+#: another test, and its control plane would starve on a busy machine.
+_BUSY_PROCESSES = 4
+
 
 @dataclass(frozen=True, slots=True)
 class Hierarchy:
@@ -28,8 +34,8 @@ class Hierarchy:
             if kind == "cgroup2":  # use the root, since other groups with processes can't give controllers to subgroups
                 found.append(cls(left.split()[4], kind, "", "/"))
             elif kind == "cgroup":
-                controllers = ",".join(word for word in options.split(",") if word not in ("rw", "ro"))
-                found.append(cls(left.split()[4], kind, controllers, own.get(controllers, "/")))
+                controllers = next(each for each in own if set(each.split(",")) <= set(options.split(",")))
+                found.append(cls(left.split()[4], kind, controllers, own[controllers]))
         return found
 
     def join(self, name: str) -> None:
@@ -37,13 +43,15 @@ class Hierarchy:
         parent = Path(self.mount, self.own.lstrip("/"))
         group = parent / name
         group.mkdir(exist_ok=True)
-        if "cpuset" in self.options.split(
-            ","
-        ):  # a new cpuset is empty, and no process can join it before it has values
+        # A new cpuset is empty, and no process can join it before it has values.
+        if "cpuset" in self.options.split(","):
             for file in ("cpuset.cpus", "cpuset.mems"):
                 (group / file).write_text((parent / file).read_text())
         if self.kind == "cgroup2":
             delegate(parent)
+        for file, usual in _CPU_WEIGHTS.items():
+            if (group / file).exists():
+                (group / file).write_text(str(usual * _BUSY_PROCESSES))
         (group / "cgroup.procs").write_text("0")
 
 

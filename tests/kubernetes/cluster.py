@@ -1,7 +1,9 @@
-"""The whole cluster: control plane, registry and nodes on one network switch, which start and stop together."""
+"""The whole cluster: nodes, registries, DNS and an operator's computer on one switch, which start and stop together."""
 
 import atexit
+import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -10,13 +12,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from app.oci.key import PROBE_REGISTRY
-from tests.images import TestImage, write_archive, write_layout
-from tests.kubernetes.api import CORE, Api
-from tests.kubernetes.configuration import PODS, SANDBOX_IMAGE
+from gevent.pool import Group
+
+from tests.images import TestImage, write_layout
+from tests.kubernetes import disk, kubeadm
+from tests.kubernetes.api import APPS, CORE, Api
+from tests.kubernetes.disk import EKS, Settings
 from tests.kubernetes.images import pause_image
 from tests.kubernetes.node import Node
-from tests.kubernetes.programs import ADMIN, ControlPlane
+from tests.kubernetes.registry import SANDBOX_IMAGE, SYSTEM, VENDOR, SystemRegistry
 from tests.real.lab import leftovers
 from tests.real.lab.command import CommandFailed, run
 from tests.real.lab.network import Switch
@@ -28,11 +32,8 @@ from tests.real.lab.waiting import eventually
 from tests.real.programs import program
 
 _SUBNET = "10.77.0"
-_CONTROL = f"{_SUBNET}.240"
-_SERVICES = "10.215.0.0/24"
-_PROXY, _NAMES = "system:kube-proxy", "dns system:masters"
-#: How long a node can be silent before it counts as not ready: three times the interval of its status updates.
-_GRACE = "12s"
+_OPERATOR, _UPSTREAM, _SYSTEM = f"{_SUBNET}.240", f"{_SUBNET}.250", f"{_SUBNET}.251"
+_NAMES = {REGISTRY.partition(":")[0]: _UPSTREAM, SYSTEM: _SYSTEM, VENDOR: _SYSTEM}
 #: Ends an operator's command that hangs.
 _COMMAND_S = 300.0
 
@@ -44,33 +45,31 @@ class Cluster:
     A process can have only one lab or cluster at a time.
     """
 
-    def __init__(self, names: Sequence[str]) -> None:
+    #: Exists when the control plane runs.
+    api: Api
+
+    def __init__(self, names: Sequence[str], settings: Settings = EKS) -> None:
+        """`names` are the first nodes, which have these `settings`. Without any, there is no control plane."""
         self.name = RunName.own()
         leftovers.sweep()
         leftovers.remove(self.name)
         atexit.register(self.close)
         self.directory = leftovers.directory_of(self.name)
         self.directory.mkdir(mode=0o700)
-        hosts = self.directory / "hosts"
-        hosts.write_text(
-            f"127.0.0.1 localhost\n{_SUBNET}.250 {REGISTRY.partition(':')[0]}\n127.0.0.2 {PROBE_REGISTRY}\n"
-        )
-        self._hosts = hosts
+        self._hosts = self.directory / "hosts"
+        self._hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{it} {name}\n" for name, it in _NAMES.items()))
         self._switch = Switch.create(self.name)
-        self.upstream = Upstream(self.directory / "upstream", self._switch.plug_in("upstream", f"{_SUBNET}.250"), hosts)
-        self.control = self._switch.plug_in("control", _CONTROL)
-        self._control_plane = ControlPlane(self._folder("control"), _CONTROL)
-        self._control_plane.prepare(
-            *("system:kube-controller-manager", "system:kube-scheduler", _PROXY, _NAMES),
-            *(f"system:node:{name} system:nodes" for name in names),
-        )
-        self._admin = self._control_plane.kubeconfig(ADMIN)
-        self.api = Api(self.control, self._control_plane.certificate)
-        self._processes = self._control_processes()
-        sandbox = self.directory / "sandbox.tar"
-        sandbox.write_bytes(write_archive({SANDBOX_IMAGE: pause_image()}))
-        self.nodes = {name: self._node(number, name, sandbox) for number, name in enumerate(names, 1)}
-        self._connect_pods()
+        #: The operator's computer. It is also the DNS server of the nodes.
+        self.operator = self._switch.plug_in("operator", _OPERATOR)
+        #: The registry of the workloads.
+        self.upstream = Upstream(self.directory / "upstream", self._switch.plug_in("upstream", _UPSTREAM), self._hosts)
+        self.system = SystemRegistry(self.directory / "system", self._switch.plug_in("system", _SYSTEM), self._hosts)
+        self._dns = self._dns_server()
+        self._kubeconfig = self.directory / "kubeconfig"
+        self._first_names = names
+        self._first_settings = settings
+        self._numbers = iter(kubeadm.NODE_NUMBERS)
+        self.nodes: dict[str, Node] = {}
 
     def __enter__(self) -> Self:
         try:
@@ -89,6 +88,34 @@ class Cluster:
         """Remove everything. Can be called more than once."""
         atexit.unregister(self.close)
         leftovers.remove(self.name)
+
+    def add(self, name: str, settings: Settings) -> Node:
+        """Boot a new node that has no images. It does not join yet."""
+        number = next(self._numbers)
+        namespace = self._switch.plug_in(f"node{number}", f"{_SUBNET}.{number}")
+        root = self.directory / f"node{number}"
+        disk.install(root, name, settings, _OPERATOR, self.system.certificate)
+        node = self.nodes[name] = Node(name, f"zone-{'ab'[number % 2]}", root, namespace)
+        node.configure_kubelet("node", settings.kubelet)
+        # The network plugin does not masquerade, so the other hosts need a route to the pods.
+        for host in (self.operator, self.upstream.namespace, self.system.namespace):
+            run("ip", "-n", host.name, "route", "add", f"{kubeadm.PODS}.{number}.0/24", "via", namespace.address)
+        node.start()
+        return node
+
+    def join(self, *names: str, taints: Sequence[str] = ()) -> None:
+        """Run `kubeadm join` on these nodes at once, with these keys as taints. Returns before they are ready."""
+        control_plane = self.nodes[self._first_names[0]]
+        Group().map(lambda name: kubeadm.join(self.nodes[name], control_plane, taints), names)
+
+    def delete(self, name: str) -> None:
+        """Switch a node off, and delete it with its pods, as an autoscaler does."""
+        node = self.nodes.pop(name)
+        node.cut_power()
+        self.api.delete(f"{CORE}/nodes/{name}")
+        # Kubernetes would delete them only after a minute.
+        self.run("kubectl", "delete", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={name}", "--force")
+        shutil.rmtree(node.root, ignore_errors=True)
 
     def helm(self, *words: str) -> str:
         """Run Helm with all rights in the cluster, and return its output. Raises `CommandFailed`."""
@@ -111,25 +138,28 @@ class Cluster:
 
     def start(self, *words: str, **more: Any) -> "subprocess.Popen[str]":
         """Start a command like `run`. `more` are arguments of `Popen`."""
-        home = self.directory / "operator"
+        home = self.directory / "home"
         places = {f"HELM_{kind}_HOME": str(home / kind) for kind in ("CACHE", "CONFIG", "DATA")}
         folders = program("helm").parent, program("kubectl").parent, Path(sys.executable).parent
         path = ":".join([*map(str, folders), os.environ["PATH"]])
-        environment = {**os.environ, **places, "HOME": str(home), "PATH": path, "KUBECONFIG": str(self._admin)}
-        command = [*inside(self.control, self._hosts), *words]
+        environment = {**os.environ, **places, "HOME": str(home), "PATH": path, "KUBECONFIG": str(self._kubeconfig)}
+        command = [*inside(self.operator, self._hosts), *words]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, **more)
 
     def push(self, image: TestImage, repository: str) -> str:
-        """Push an image to the registry with the tag `1`, and return its name for the nodes."""
-        layout = self.directory / "layouts" / repository
-        write_layout(layout, {"1": image})
-        self.upstream.push_layout(layout, repository, "1")
-        return f"{REGISTRY}/{repository}:1"
+        """Push an image to the workloads' registry with the tag `1`, and return its name for the nodes."""
+        name = f"{REGISTRY}/{repository}:1"
+        self._push(self.upstream, name, image)
+        return name
 
     def run_pod(self, name: str, node: str, image: str, **more: Any) -> None:
-        """Create a pod on this node without waiting for it. `more` are additional fields of its spec."""
+        """Create a pod for this node without waiting for it. `more` are additional fields of its spec.
+
+        The scheduler places it, so it waits while the node is missing or tainted.
+        """
         container = {"name": "main", "image": image, **more.pop("container", {})}
-        spec = {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [container], **more}
+        selector = {"kubernetes.io/hostname": node}
+        spec = {"nodeSelector": selector, "terminationGracePeriodSeconds": 0, "containers": [container], **more}
         self.api.post(f"{CORE}/namespaces/default/pods", {"metadata": {"name": name}, "spec": spec})
 
     def pod_runs(self, name: str) -> bool:
@@ -149,69 +179,49 @@ class Cluster:
 
     def logs(self) -> dict[str, str]:
         """Return the last lines of all logs, by title."""
-        found = {f"control: {process.log.name}": process.tail(25) for process in self._processes}
-        found["upstream"] = self.upstream.process.tail(15)
+        found = {"upstream": self.upstream.process.tail(15), "system's registry": self.system.process.tail(15)}
         for node in self.nodes.values():
             found |= node.logs()
         return found
 
     def _start(self) -> None:
-        etcd, api_server, *others = self._processes
-        for process in (etcd, api_server, self.upstream.process):
-            process.start()
-        for node in self.nodes.values():
-            node.start()  # the kubelet retries until the API server responds
-        eventually(self.api.is_ready, 60, "the API server is ready")
-        for process in others:
-            process.start()
+        self._dns.start()
+        self.upstream.process.start()
+        self.system.start()
         eventually(self.upstream.answers, 20, "the upstream registry answers")
+        self._push(self.system, SANDBOX_IMAGE, pause_image())
+        if not self._first_names:
+            return
+        first, *others = (self.add(name, self._first_settings) for name in self._first_names)
+        self._start_control_plane(first)
+        self.join(*(node.name for node in others))
         for name in self.nodes:
-            eventually(partial(self._is_up, name), 90, f"{name} is ready")
-        eventually(self._has_accounts, 30, "pods have their service account")
+            eventually(partial(self.node_is_ready, name), 90, f"{name} is ready")
+        self.run("kubectl", "--namespace=kube-system", "rollout", "status", "deployment/coredns")
+        eventually(partial(self.api.get, f"{CORE}/namespaces/default/serviceaccounts/default"), 30, "pods can start")
 
-    def _is_up(self, name: str) -> bool:
-        known = {each["metadata"]["name"] for each in self.api.items(f"{CORE}/nodes")}
-        return name in known and self.node_is_ready(name)
+    def _start_control_plane(self, node: Node) -> None:
+        for name, image in kubeadm.images(node):
+            self._push(self.system, name, image)
+        shutil.copy(kubeadm.init(node), self._kubeconfig)
+        self.api = Api(self.operator, node.namespace.address, self._kubeconfig)
+        self.api.patch(f"{CORE}/namespaces/kube-system/configmaps/coredns", {"data": {"Corefile": kubeadm.COREFILE}})
+        patch = json.dumps({"spec": kubeadm.COREDNS_PATCH})
+        self.run("kubectl", "--namespace=kube-system", "patch", "deployment/coredns", f"--patch={patch}")
+        self.api.post(f"{APPS}/namespaces/kube-system/daemonsets", kubeadm.network_plugin())
 
-    def _has_accounts(self) -> bool:
-        accounts = self.api.items(f"{CORE}/namespaces/default/serviceaccounts")
-        return any(each["metadata"]["name"] == "default" for each in accounts)
+    def _push(self, registry: Upstream, name: str, image: TestImage) -> None:
+        repository, _, tag = name.partition("/")[2].partition(":")
+        layout = self.directory / "layouts" / repository
+        write_layout(layout, {tag: image})
+        registry.push_layout(layout, repository, tag)
+        shutil.rmtree(layout)
 
-    def _control_processes(self) -> list[Process]:
-        plane = self._control_plane
-        commands = {
-            "etcd": plane.etcd(),
-            "kube-apiserver": plane.api_server(
-                "--authorization-mode=Node,RBAC",
-                "--allow-privileged=true",
-                "--kubelet-preferred-address-types=InternalIP",  # the nodes' names are not in DNS
-            ),
-            "kube-controller-manager": plane.controllers(f"--node-monitor-grace-period={_GRACE}"),
-            "kube-scheduler": plane.scheduler(),
-            "coredns": plane.names(),
-        }
-        return [
-            Process(words, self.control, self._hosts, plane.home / f"{name}.log") for name, words in commands.items()
-        ]
-
-    def _node(self, number: int, name: str, sandbox: Path) -> Node:
-        namespace = self._switch.plug_in(name, f"{_SUBNET}.{10 + number}")
-        kubeconfigs = (
-            self._control_plane.kubeconfig(f"system:node:{name}"),
-            self._control_plane.kubeconfig(_PROXY),
-        )
-        return Node(self.name, name, number, self._folder(name), namespace, self._hosts, kubeconfigs, _CONTROL, sandbox)
-
-    def _connect_pods(self) -> None:
-        """Add routes from every host to the pods of all other nodes, like a network plugin."""
-        hosts = [self.control, self.upstream.namespace, *(node.namespace for node in self.nodes.values())]
-        for number, node in enumerate(self.nodes.values(), 1):
-            for host in hosts:
-                if host is not node.namespace:
-                    route = (f"{PODS}.{number}.0/24", "via", node.namespace.address)
-                    run("ip", "-n", host.name, "route", "add", *route)
-
-    def _folder(self, name: str) -> Path:
-        folder = self.directory / name
-        folder.mkdir()
-        return folder
+    def _dns_server(self) -> Process:
+        """Return a DNS server that knows the registries, and says that no other name exists."""
+        zone = self.directory / "zone"
+        records = [". SOA test. test. 1 30 30 30 30", *(f"{name}. A {address}" for name, address in _NAMES.items())]
+        zone.write_text("\n".join(["$TTL 30", *records, ""]))
+        corefile = self.directory / "Corefile"
+        corefile.write_text(f".:53 {{\n  file {zone}\n}}\n")
+        return Process([program("coredns"), "-conf", corefile], self.operator, self._hosts, self.directory / "dns.log")

@@ -2,10 +2,14 @@
 
 import gzip
 import io
+import re
+import subprocess
 import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.images import TestImage, build_image, tar_layer
+from tests.real.lab.command import run
 
 
 def pause_image(ballast: bytes = b"") -> TestImage:
@@ -31,12 +35,39 @@ def usurping_image(path: str) -> TestImage:
 
 
 def program_image(program: Path, *arguments: str, ballast: bytes = b"") -> TestImage:
-    """Return an image that runs this static program."""
+    """Return an image that runs this program of the machine."""
+    path = f"/usr/local/bin/{program.name}"
+    layer = _layer(_with_libraries({path: program}) | {"/ballast": ballast})
+    return build_image([layer], config={"Entrypoint": [path, *arguments]})
+
+
+def network_image(*programs: Path) -> TestImage:
+    """Return an image with the machine's shell, `ip` and `iptables`, and with these programs."""
+    firewall = [f"{name}{verb}" for name in ("iptables", "ip6tables") for verb in ("", "-save", "-restore")]
+    tools = {f"/bin/{name}": Path("/usr/sbin", name) for name in firewall}
+    tools |= {f"/bin/{name}": Path("/bin", name) for name in ("sh", "sleep", "ip")}
+    tools |= {str(file): file for file in Path("/usr/lib").glob("*/xtables/*")}  # iptables loads them when it runs
+    own = [_layer(_with_libraries({f"/usr/local/bin/{program.name}": program})) for program in programs]
+    return build_image([_layer(_with_libraries(tools)), *own])
+
+
+def _with_libraries(programs: Mapping[str, Path]) -> dict[str, bytes]:
+    """Return the content of the programs and of their shared libraries, by their paths in an image."""
+    # `ldd` fails for static programs. It does not list the loader for programs that need nothing else.
+    listing = subprocess.run(["ldd", *programs.values()], capture_output=True, text=True, check=False).stdout
+    if "statically linked" in listing:
+        listing += run("ldd", "/bin/true")
+    libraries = {path: Path(path) for path in re.findall(r"(/\S+) \(0x", listing)}
+    return {path: file.read_bytes() for path, file in {**libraries, **programs}.items()}
+
+
+def _layer(files: Mapping[str, bytes]) -> bytes:
+    """Return a layer with these executable files. It is not compressed, since that takes seconds for large programs."""
     plain = io.BytesIO()
     with tarfile.open(fileobj=plain, mode="w") as archive:
-        for name, content in ((f"usr/bin/{program.name}", program.read_bytes()), ("ballast", ballast)):
-            entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
+        for path, content in sorted(files.items()):
+            entry = tarfile.TarInfo(path.lstrip("/"))
+            entry.size = len(content)
+            entry.mode = 0o755
             archive.addfile(entry, io.BytesIO(content))
-    layer = gzip.compress(plain.getvalue(), 1, mtime=0)
-    return build_image([layer], config={"Entrypoint": [f"/usr/bin/{program.name}", *arguments]})
+    return gzip.compress(plain.getvalue(), 0, mtime=0)

@@ -1,27 +1,28 @@
-"""The first process of a node: starts its programs, and restarts them when they end.
+"""Boots a node: joins its cgroups, mounts its file systems, and becomes its systemd.
 
-  python machine.py enter MACHINE.json    join the cgroups, create the other namespaces, and `run` in them
-  python machine.py run MACHINE.json      mount the node's file systems and start its programs
+  python machine.py ROOT GROUP PROGRAM...
 
-Call `enter` in the node's network namespace, and in a mount namespace of its own. When the process is killed, all
-processes of the node end, because it is the first process of its namespace.
+ROOT is the node's root directory, and GROUP a new name for its cgroups. The programs appear in its /usr/local/bin.
+
+Run it as the first process of new namespaces for processes, mounts, IPC and the host name, in the node's network. When
+it is killed, all processes of the node end, and all mounts disappear.
 """
 
-import json
+import ctypes
 import os
+import socket
 import subprocess
 import sys
-import time
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Self
+from uuid import uuid4
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from tests.kubernetes.cgroups import Hierarchy, delegate
+from tests.kubernetes.cgroups import Hierarchy
 
-_AGAIN_S = 1.0
+_CLONE_NEWCGROUP = 0x02000000
 _CGROUPS = "/sys/fs/cgroup"
+_DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 #: Settings of the kernel that the kubelet wants to change. A node must not change them for the host, so it sees
 #: files with these values instead.
 _KERNEL = {
@@ -34,111 +35,94 @@ _KERNEL = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Machine:
-    """The description of a node. `folder` has its logs and its disk (`etc` and `var`), and outlives the node."""
-
-    name: str
-    folder: str
-    group: str
-    path: str
-    #: Programs by name. The first one owns the socket and starts first. When the socket exists, the commands of
-    #: `once_up` run, and then the other programs start.
-    services: dict[str, list[str]]
-    socket: str
-    once_up: list[list[str]]
-    hierarchies: list[Hierarchy]
-
-    def write(self, path: Path) -> None:
-        path.write_text(json.dumps(asdict(self)))
-
-    @classmethod
-    def read(cls, path: Path) -> Self:
-        document = json.loads(path.read_text())
-        return cls(**document | {"hierarchies": [Hierarchy(**each) for each in document["hierarchies"]]})
-
-
-def enter(machine: Machine, path: Path) -> None:
-    for hierarchy in machine.hierarchies:
-        hierarchy.join(machine.group)
-    words = ["unshare", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
-    os.execvp(words[0], [*words, sys.executable, __file__, "run", str(path)])
-
-
-def run(machine: Machine) -> None:
-    _mount_all(machine)
-    _command("hostname", machine.name)
-    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-    os.environ["PATH"] = machine.path
-    first, *others = machine.services
-    services = {_start(machine, first): first}
-    while not Path(machine.socket).exists():
-        time.sleep(0.05)
-    for words in machine.once_up:
-        _command(*words)
-    services |= {_start(machine, name): name for name in others}
-    while True:
-        pid, status = os.wait()  # also returns orphaned processes
-        if (name := services.pop(pid, None)) is not None:
-            print(f"{name} ended: {status}", flush=True)
-            time.sleep(_AGAIN_S)
-            services[_start(machine, name)] = name
-
-
-def _start(machine: Machine, name: str) -> int:
-    with Path(machine.folder, f"{name}.log").open("ab") as log:
-        # the object is not kept, because `os.wait` reports which process has ended
-        return subprocess.Popen(machine.services[name], stdin=subprocess.DEVNULL, stdout=log, stderr=log).pid
-
-
-def _mount_all(machine: Machine) -> None:
-    """Mount the node's file systems. This process has its own mount namespace, so the host does not see them."""
-    disk = Path(machine.folder)
-    _mount("-t", "proc", "proc", "/proc")
-    for place in ("vm", "kernel", "fs"):
-        _mount("--bind", f"/proc/sys/{place}", f"/proc/sys/{place}")
-        _mount("-o", "remount,bind,ro", f"/proc/sys/{place}")
-    for name, value in _KERNEL.items():
-        (disk / "sysctl").mkdir(exist_ok=True)
-        fake = disk / "sysctl" / name.replace("/", ".")
-        fake.write_text(f"{value}\n")
-        _mount("--bind", str(fake), f"/proc/sys/{name}")
-    for source, place in (("etc", "/etc"), ("var/lib", "/var/lib"), ("var/log", "/var/log")):
-        _mount("--bind", str(disk / source), place)
-    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
-    Path("/run/lock").mkdir()
-    _mount("-t", "sysfs", "sysfs", "/sys")  # shows the node's own network
-    _mount_cgroups(machine.hierarchies)
+def boot(root: Path, group: str, programs: list[Path]) -> None:
+    hierarchies = Hierarchy.all()
+    # Only this process joins, and not its parent. In version 2, systemd must move all processes out of the node's group
+    # before it can use controllers, and it can't move one that it does not see.
+    for hierarchy in hierarchies:
+        hierarchy.join(group)
+    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWCGROUP) != 0:
+        raise OSError(ctypes.get_errno(), "can't create a cgroup namespace")
+    _mount("--rbind", root, root)  # `pivot_root` needs a mount point
+    os.chdir(root)
+    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "run")
+    _mount_programs(programs)
+    _mount_devices()
+    _mount_kernel()
+    _mount_cgroups(hierarchies)
+    socket.sethostname(Path("etc/hostname").read_text().strip())
+    Path("run/machine").mkdir()
+    _command("pivot_root", ".", "run/machine")
+    os.chdir("/")
+    _command("umount", "--lazy", "/run/machine")
     _mount("--make-rshared", "/")  # some pods need mount propagation, as on any node
+    # The node can't reboot the machine, set its clock, or load modules.
+    words = ["/usr/bin/setpriv", "--bounding-set=-sys_boot,-sys_time,-sys_module", "/lib/systemd/systemd"]
+    os.execve(words[0], words, {"container": "other"})
+
+
+def _mount_programs(programs: list[Path]) -> None:
+    """Mount a copy-on-write view of the machine's /usr with these programs, and without the machine's services."""
+    for folder in ("run/usr/upper", "run/usr/work"):
+        Path(folder).mkdir(parents=True)
+    _mount("-t", "overlay", "-o", "lowerdir=/usr,upperdir=run/usr/upper,workdir=run/usr/work", "overlay", "usr")
+    for folder in ("usr/local", "usr/lib/systemd/system", "usr/lib/systemd/system-generators"):
+        _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", folder)
+    Path("usr/local/bin").mkdir()
+    for program in programs:
+        _mount_file(program, Path("usr/local/bin", program.name))
+
+
+def _mount_devices() -> None:
+    """Give the node only harmless devices. Its console is a log file."""
+    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "dev")
+    _command("cp", "--archive", *(f"/dev/{name}" for name in _DEVICES), "dev")
+    for folder in ("dev/pts", "dev/shm"):
+        Path(folder).mkdir()
+    _mount("-t", "devpts", "-o", "newinstance,ptmxmode=666", "devpts", "dev/pts")
+    Path("dev/ptmx").symlink_to("pts/ptmx")
+    Path("dev/kmsg").symlink_to("null")  # the kubelet opens it
+    console = Path("var/log/console.log")
+    console.write_text("")
+    _mount_file(console, Path("dev/console"))
+
+
+def _mount_kernel() -> None:
+    """Mount /proc and /sys so that the node can change only the settings of its own network."""
+    _mount("-t", "proc", "proc", "proc")
+    _mount("-t", "sysfs", "-o", "ro", "sysfs", "sys")
+    Path("proc/sys/net/ipv4/ip_forward").write_text("1")
+    for place in ("vm", "kernel", "fs"):
+        _mount("-o", "bind,ro", f"proc/sys/{place}", f"proc/sys/{place}")
+    Path("run/sysctl").mkdir()
+    # The kubelet detects a reboot by the new id.
+    for name, value in (_KERNEL | {"kernel/random/boot_id": str(uuid4())}).items():
+        fake = Path("run/sysctl", name.replace("/", "."))
+        fake.write_text(f"{value}\n")
+        _mount("--bind", fake, f"proc/sys/{name}")
 
 
 def _mount_cgroups(hierarchies: list[Hierarchy]) -> None:
-    """Mount the cgroups. In a cgroup namespace, the node's own groups look like the roots."""
-    if any(each.mount == _CGROUPS and each.kind == "cgroup2" for each in hierarchies):
-        _mount("-t", "cgroup2", "cgroup2", _CGROUPS)
-        inner = Path(_CGROUPS, "init.scope")  # in version 2, a group with child groups must not have processes
-        inner.mkdir(exist_ok=True)
-        (inner / "cgroup.procs").write_text("0")
-        delegate(Path(_CGROUPS))
-        return
-    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", _CGROUPS)
+    """Mount the cgroups as the machine does. In a cgroup namespace, the node's own groups look like the roots."""
+    if all(each.mount != _CGROUPS for each in hierarchies):  # version 1 has a directory for each hierarchy
+        _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", f".{_CGROUPS}")
     for each in hierarchies:
-        Path(each.mount).mkdir(parents=True, exist_ok=True)
-        options = ("-o", each.options) if each.options else ()
-        _mount("-t", each.kind, *options, each.kind, each.mount)
+        Path(f".{each.mount}").mkdir(parents=True, exist_ok=True)
+        _mount("-t", each.kind, "-o", each.options or "rw", each.kind, f".{each.mount}")
 
 
-def _mount(*words: str) -> None:
-    _command("mount", *words)
+def _mount_file(source: Path, target: Path) -> None:
+    target.touch()
+    _mount("--bind", source, target)
 
 
-def _command(*words: str) -> None:
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SystemExit(f"{' '.join(words)}: {done.stderr or done.stdout}")
+def _mount(*words: str | Path) -> None:
+    _command("mount", "--no-mtab", *words)
+
+
+def _command(*words: str | Path) -> None:
+    subprocess.run(words, check=True)
 
 
 if __name__ == "__main__":
-    _verb, _path = sys.argv[1], Path(sys.argv[2])
-    _machine = Machine.read(_path)
-    enter(_machine, _path) if _verb == "enter" else run(_machine)
+    boot(Path(sys.argv[1]), sys.argv[2], [Path(each) for each in sys.argv[3:]])

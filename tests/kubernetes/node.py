@@ -1,116 +1,108 @@
 """One node of the cluster."""
 
 import json
-import os
-import shutil
-import signal
 import sys
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
 from app.oci.key import Digest
-from tests.kubernetes import configuration
-from tests.kubernetes.cgroups import Hierarchy
-from tests.kubernetes.machine import Machine
+from tests.kubernetes.disk import CERTS, KUBELET_SETTINGS, SOCKET
 from tests.real.lab.command import CommandFailed, run
-from tests.real.lab.containerd import snapshotter_for
 from tests.real.lab.cri import Call
 from tests.real.lab.network import Namespace
 from tests.real.lab.process import Process
-from tests.real.lab.runname import RunName
 from tests.real.lab.waiting import eventually
-from tests.real.programs import directory
+from tests.real.programs import program
 
 _MACHINE = Path(__file__).with_name("machine.py")
+_PROGRAMS = {
+    "containerd-2": ("containerd", "containerd-shim-runc-v2", "ctr"),
+    "kubernetes-node": ("kubeadm", "kubelet"),
+}
 _ALL_UNUSED = {"imageMinimumGCAge": "1ns", "imageMaximumGCAge": "2ns"}
 
 
 class Node:
     """A node. Creating the object does not start it."""
 
-    def __init__(
-        self,
-        run_name: RunName,
-        name: str,
-        number: int,
-        folder: Path,
-        namespace: Namespace,
-        hosts: Path,
-        kubeconfigs: tuple[Path, Path],
-        dns: str,
-        sandbox_image: Path,
-    ) -> None:
-        """`kubeconfigs` are for the kubelet and kube-proxy. `sandbox_image` is an archive that containerd imports."""
+    def __init__(self, name: str, zone: str, root: Path, namespace: Namespace) -> None:
+        """`root` is the node's root directory, which `disk.install` has created."""
         self.name = name
+        self.zone = zone
+        self.root = root
         self.namespace = namespace
-        self.zone = f"zone-{'ab'[number % 2]}"
-        self._folder = folder
-        self._make_disk(number, hosts, dns, kubeconfigs[1])
-        programs = directory("containerd-2")  # the PATH needs containerd's shim
-        self._ctr = [str(programs / "ctr"), "--address", configuration.SOCKET, "--namespace", "k8s.io"]
-        machine = Machine(
-            name=name,
-            folder=str(folder),
-            group=f"{run_name}-{name}",
-            path=f"{programs}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-            services=configuration.services(name, namespace.address, self.zone, kubeconfigs[0]),
-            once_up=[[*self._ctr, "images", "import", str(sandbox_image)]],
-            socket=configuration.SOCKET,
-            hierarchies=Hierarchy.all(),
-        )
-        plan = folder / "machine.json"
-        machine.write(plan)
-        command: list[str | Path] = [sys.executable, _MACHINE, "enter", plan]
-        self._process = Process(command, namespace, hosts, folder / "machine.log")
+        self._process = Process([], namespace, root / "etc/hosts", root / "var/log/machine.log")
 
     @property
     def certs(self) -> Path:
         """The directory of hosts.toml files."""
-        return self._folder / configuration.CERTS
+        return self.root / CERTS
 
     @property
     def content(self) -> Path:
         """containerd's content directory."""
-        return self._folder / "var/lib/containerd/io.containerd.content.v1.content"
+        return self.root / "var/lib/containerd/io.containerd.content.v1.content"
 
     @property
     def pod_logs(self) -> Path:
         """The logs of the pods, in the kubelet's structure: NAMESPACE_POD_UID/CONTAINER/NUMBER.log."""
-        return self._folder / "var/log/pods"
+        return self.root / "var/log/pods"
 
     @property
     def socket(self) -> Path:
         """containerd's socket as seen from the machine. Raises `CommandFailed` if the node does not run."""
-        return Path(f"/proc/{self._first_pid()}/root{configuration.SOCKET}")
+        return Path(f"/proc/{self._first_pid()}/root{SOCKET}")
 
     def start(self) -> None:
-        """Start the node. As after a reboot, its disk is kept, but its firewall rules are deleted."""
+        """Boot the node, and wait until its containerd runs. Its disk is kept, but its firewall rules are deleted."""
         self.namespace.forget_rules()
-        self._process.start()
+        # Each boot has new cgroups, because those of the last one keep their settings.
+        group = f"{self.namespace.name}-{uuid4().hex[:8]}"
+        programs = [str(program(package, name)) for package, names in _PROGRAMS.items() for name in names]
+        self._process.command = [sys.executable, str(_MACHINE), str(self.root), group, *programs]
+        self._process.start("unshare", "--pid", "--uts", "--ipc", "--fork", "--kill-child")
+
+        def has_booted() -> bool:
+            assert self._process.is_running(), f"{self.name} can't boot: {self.logs()}"
+            return self.socket.exists() and bool(self._run_ctr("version"))
+
+        eventually(has_booted, 60, f"the containerd of {self.name} runs")
 
     def cut_power(self) -> None:
         """Stop everything at once, without a notice to anybody. Connections are not refused, but time out."""
+        first = Path(f"/proc/{self._first_pid()}/root")
         self.namespace.cut()
         self._process.kill()
+        eventually(lambda: not first.exists(), 30, f"{self.name} is off")
+
+    def run(self, *words: str, timeout_s: float = 120.0) -> str:
+        """Run a command on the node and return its output. Raises `CommandFailed`."""
+        entered = ["nsenter", "--all", "--target", str(self._first_pid()), "--"]
+        return run(*entered, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", *words, timeout_s=timeout_s)
 
     def crash_containerd(self) -> None:
-        """Kill containerd. The node restarts it after a moment."""
-        self._crash("containerd")
+        """Kill containerd. systemd restarts it after a moment."""
+        self.run("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "containerd")
 
-    def collect_images(self, until: Callable[[], bool], settings: Mapping[str, object] = _ALL_UNUSED) -> None:
-        """Let the kubelet's garbage collection run with these settings, and wait for this condition."""
-        file = self._folder / "etc/kubelet.json"
-        usual = file.read_text()
-        # The kubelet collects when it starts, and after that only every five minutes.
-        file.write_text(json.dumps(json.loads(usual) | dict(settings)))
+    def configure_kubelet(self, name: str, settings: Mapping[str, object]) -> Path:
+        """Write settings for the kubelet's next start into a file with this name, and return its path."""
+        file = self.root / KUBELET_SETTINGS / f"{name}.conf"
+        file.write_text(
+            json.dumps({"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", **settings})
+        )
+        return file
+
+    def collect_images(self, until: Callable[[], bool]) -> None:
+        """Let the kubelet's garbage collection delete all unused images, and wait for this condition."""
+        file = self.configure_kubelet("collect", _ALL_UNUSED)
         try:
-            self._crash("kubelet")
+            # The kubelet collects when it starts, and after that only every five minutes.
+            self.run("systemctl", "restart", "kubelet")
             eventually(until, 30, f"the kubelet of {self.name} has deleted unused images")
         finally:
-            file.write_text(usual)
-            self._crash("kubelet")
+            file.unlink()
+            self.run("systemctl", "restart", "kubelet")
 
     def has_blob(self, digest: Digest) -> bool:
         return (self.content / "blobs/sha256" / digest.hex).exists()
@@ -133,46 +125,22 @@ class Node:
 
     def logs(self) -> dict[str, str]:
         """Return the last lines of the logs of its programs and pods, by title."""
-        files = [*self._folder.glob("*.log"), *self.pod_logs.glob("*/*/*.log")]
+        files = [*self.root.glob("var/log/*.log"), *self.pod_logs.glob("*/*/*.log")]
         return {f"{self.name}: {'/'.join(file.parts[-3:])}": _tail(file) for file in sorted(files)}
 
-    def _make_disk(self, number: int, hosts: Path, dns: str, proxy_kubeconfig: Path) -> None:
-        for place in ("var/lib", "var/log"):
-            (self._folder / place).mkdir(parents=True)
-        etc = self._folder / "etc"
-        run("cp", "--archive", "/etc", str(etc))
-        for own in ("containerd", "cni"):
-            shutil.rmtree(etc / own, ignore_errors=True)
-        for file in ("hosts", "resolv.conf", "hostname"):
-            (etc / file).unlink(missing_ok=True)
-        shutil.copy(hosts, etc / "hosts")
-        configuration.write(etc, number, self.name, dns, proxy_kubeconfig, snapshotter_for(self._folder))
-
     def _run_ctr(self, *words: str) -> str:
-        entered = ["nsenter", "--all", "--target", str(self._first_pid()), "--wd=/", "--"]
-        return run(*entered, *self._ctr, *words, timeout_s=120)
-
-    def _crash(self, program: str) -> None:
-        os.kill(eventually(partial(self._pid, program), 10, f"{self.name} has a {program}"), signal.SIGKILL)
-
-    def _pid(self, program: str) -> int:
-        """Return a program's PID. Raises an error if it does not run, or if another program ends at this moment."""
-        children = _children(self._first_pid())
-        return next(pid for pid in children if Path(f"/proc/{pid}/comm").read_text() == f"{program}\n")
+        return self.run("ctr", "--namespace=k8s.io", *words)
 
     def _first_pid(self) -> int:
         """Return the PID of the node's first process (the child of `unshare`), as seen from outside the node.
 
         Raises `CommandFailed` if there is none. That is also so for a moment after `start`.
         """
-        children = _children(self._process.pid)
+        pid = self._process.pid
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         if not children:
             raise CommandFailed(f"{self.name} does not run: {self._process.tail()}")
-        return children[0]
-
-
-def _children(pid: int) -> list[int]:
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+        return int(children[0])
 
 
 def _tail(file: Path, lines: int = 40) -> str:

@@ -11,6 +11,7 @@ from app.oci.key import Digest
 from tests.chart.helm import CHART
 from tests.kubernetes.api import APPS, CORE
 from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.registry import VENDOR
 from tests.real.built_image import BuiltImage
 from tests.real.lab.command import CommandFailed, run
 from tests.real.lab.upstream import NAME as REGISTRY
@@ -25,7 +26,7 @@ _GET = (
 )
 _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
 _FOR_TESTS = {
-    "mirroredRegistries": [f"http://{REGISTRY}"],
+    "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
     "log__level": "debug",
     "fixedTags": ".",  # the cluster resolves all tags at once, because tests block the registry
 }
@@ -54,16 +55,16 @@ class Pod:
 
 
 class Release:
-    """The chart's Helm release in a cluster whose only registry uses HTTP."""
+    """The chart's Helm release in a cluster."""
 
     def __init__(self, cluster: Cluster, image: BuiltImage) -> None:
-        """`image` is the image that `make image` has built. It is pushed to the registry."""
+        """`image` is the image that `make image` has built. It is pushed to the system's registry."""
         self._cluster = cluster
         self.first_layer = Digest.parse(image.manifest["layers"][0]["digest"])
         layout = cluster.directory / "layouts" / REPOSITORY
         layout.mkdir(parents=True, exist_ok=True)
         run("tar", "-xf", str(image.archive), "-C", str(layout))  # Debian's Python 3.11.2 has no safe `extractall`
-        cluster.upstream.push_layout(layout, REPOSITORY, TAG)
+        cluster.system.push_layout(layout, REPOSITORY, TAG)
         labels = {"pod-security.kubernetes.io/enforce": "privileged"}
         cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
         self._values: dict[str, Any] = {}
@@ -202,6 +203,6 @@ class Release:
 def _arguments(values: dict[str, Any]) -> list[str]:
     """Return Helm's arguments for the release with its image and these values."""
     # The nodes share the machine's disk, however full it is. So the kubelets' limits are low too.
-    values = {"image__repository": f"{REGISTRY}/{REPOSITORY}", "image__tag": TAG, "containerd__minFreeDisk": 1} | values
+    values = {"image__repository": f"{VENDOR}/{REPOSITORY}", "image__tag": TAG, "containerd__minFreeDisk": 1} | values
     settings = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
     return [NAME, str(CHART), f"--namespace={NAMESPACE}", *settings]

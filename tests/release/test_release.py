@@ -49,9 +49,6 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def cluster(files: Path) -> Iterator[Cluster]:
     """A cluster whose registry has the release. The push needs a login."""
     with Cluster(("n1", "n2")) as cluster:
-        for node in cluster.nodes.values():
-            (node.certs / HOST).mkdir()
-            (node.certs / HOST / "hosts.toml").write_text(f'server = "http://{HOST}"\n')
         user, _, password = LOGIN.partition(":")
         publish = ("env", "PLAIN_HTTP=1", f"REGISTRY_USER={user}", f"REGISTRY_PASSWORD={password}", "COSIGN_PASSWORD=")
         key = cluster.directory / "cosign"
