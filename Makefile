@@ -35,7 +35,7 @@ PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets seeing herd_rules) \
+LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets seeing herd_rules) \
   $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
 # The Debian packages that the nodes of the Kubernetes cluster need, besides those of `make setup`.
@@ -49,7 +49,7 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help root parts setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-peers bench-slowdown fuzz format lock proto clean
+.PHONY: help root parts setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-new-nodes bench-peers bench-slowdown fuzz format lock proto clean
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
 .PHONY: profiles $(PROFILES) demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
@@ -208,6 +208,11 @@ bench-herd: setup ## measure many nodes that pull a new image at once; ARGS sele
 	@tests/setup/programs.sh containerd-2.4
 	@for releases in containerd-1.6 containerd-2.4 'containerd-1.6 --containerd containerd-2.4'; do \
 	  $(BIN)/python -m bench.herd --off --without --containerd $$releases $(ARGS) || exit 1; done
+
+bench-new-nodes: setup ## let nodes join a kubeadm cluster, and measure their first pod without and with Rykte
+	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
+	@tests/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
+	@$(BIN)/python -m bench.new_nodes
 
 bench-fleet: $(VENV)/.plots ## simulate rollouts on up to 1,000 nodes, and plot copies and times; ARGS=--help
 	@$(BIN)/python -m bench.fleet $(ARGS)

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from gevent.pool import Group
 
-from tests.images import TestImage, write_layout
+from tests.images import TestBlob, TestImage, write_layout
 from tests.kubernetes import disk, kubeadm
 from tests.kubernetes.api import APPS, CORE, Api
 from tests.kubernetes.disk import EKS, Settings
@@ -151,6 +151,10 @@ class Cluster:
         name = f"{REGISTRY}/{repository}:1"
         self._push(self.upstream, name, image)
         return name
+
+    def sent_bytes(self, blob: TestBlob) -> int:
+        """Return how many bytes of this blob the workloads' registry has sent."""
+        return sum(each.sent_bytes for each in self.upstream.requests() if str(blob.digest) in each.path)
 
     def run_pod(self, name: str, node: str, image: str, **more: Any) -> None:
         """Create a pod for this node without waiting for it. `more` are additional fields of its spec.

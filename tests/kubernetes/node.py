@@ -2,7 +2,8 @@
 
 import json
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
 
@@ -118,6 +119,15 @@ class Node:
         """Run a command in a container and return its output. Raises `CommandFailed`."""
         # An id can't be used again if `ctr` was killed, as after a timeout.
         return self._run_ctr("tasks", "exec", "--exec-id", f"tests-{uuid4().hex}", container, *words)
+
+    @contextmanager
+    def frozen(self, container: str) -> Iterator[None]:
+        """Stop all processes of a container for a while. Its connections stay open."""
+        self._run_ctr("tasks", "pause", container)
+        try:
+            yield
+        finally:
+            self._run_ctr("tasks", "resume", container)
 
     def has_containers(self, pod: str) -> bool:
         """Return whether containerd has containers, also ended ones, of a pod whose name contains this text."""

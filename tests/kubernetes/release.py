@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Self
 
 from app.oci.key import Digest
@@ -19,6 +20,10 @@ from tests.real.lab.waiting import eventually
 
 NAMESPACE, NAME = "mirrors", "rykte"
 REPOSITORY, TAG = "rykte/rykte", "test"
+IMAGE = f"{VENDOR}/{REPOSITORY}:{TAG}"
+#: The values for autoscaled clusters, and the key of the start-up taint that they remove.
+AUTOSCALED = CHART / "values-autoscaled.yaml"
+TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
 #: Prints a response of the JSON API, which serves only clients in the mirror's pod.
 _GET = (
     "import http.client, os, sys; api = http.client.HTTPConnection(os.environ['RYKTE_API'].removeprefix('http://'));"
@@ -68,22 +73,25 @@ class Release:
         labels = {"pod-security.kubernetes.io/enforce": "privileged"}
         cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
         self._values: dict[str, Any] = {}
+        self._files: tuple[Path, ...] = ()
 
     def install(self, **values: Any) -> None:
         """Like `install_plain`, with the values that most tests need."""
         self.install_plain(**_FOR_TESTS | values)
 
-    def install_plain(self, **values: Any) -> None:
-        """Install the chart or upgrade it, with only the image and these values. Wait until it is ready.
+    def install_plain(self, *files: Path, **values: Any) -> None:
+        """Install the chart or upgrade it, with only the image, these files of values, and these values.
 
-        `__` means a dot in a name.
+        Waits until it is ready. `__` means a dot in a name.
         """
+        self._files = files
         self._values = values
         self.upgrade()
 
     def upgrade(self) -> None:
         """Install or upgrade the chart with the values of the last `install`, and wait until it is ready."""
-        self._cluster.helm("upgrade", "--install", *_arguments(self._values))
+        files = [f"--values={file}" for file in self._files]
+        self._cluster.helm("upgrade", "--install", *_arguments(self._values), *files)
         eventually(self.stands, 120, "all mirrors are ready and know each other")
 
     def rendered(self, *options: str, **values: Any) -> str:
@@ -127,12 +135,12 @@ class Release:
         """Return the release's NOTES.txt."""
         return self._cluster.helm("get", "notes", NAME, f"--namespace={NAMESPACE}")
 
-    def test(self) -> str:
-        """Run `helm test` and return its output. If it fails, raises `CommandFailed` and keeps the pod with its log."""
-        return self._cluster.helm("test", NAME, f"--namespace={NAMESPACE}", "--timeout=120s")
+    def test(self, *options: str) -> str:
+        """Run `helm test` and return its output. Raises `CommandFailed`."""
+        return self._cluster.helm("test", NAME, f"--namespace={NAMESPACE}", "--timeout=200s", *options)
 
     def test_log(self) -> str:
-        """Return the doctor's log of the last `helm test`. It exists only if the test failed."""
+        """Return the doctor's log of the last `helm test`."""
         pattern = f"{NAMESPACE}_{NAME}-test_*/doctor/*.log"
         files = [file for node in self._cluster.nodes.values() for file in node.pod_logs.glob(pattern)]
         return max(files, key=lambda file: file.stat().st_mtime).read_text()

@@ -1,0 +1,76 @@
+"""Measures where the first pod of a new node gets its image, and when it runs.
+
+Method: a kubeadm cluster has one node, which holds an image of 61 MB. Both registries send 200 Mbit/s. A pod with that
+image waits for a blank node, and the time runs from the start of `kubeadm join` until the pod is ready. Five nodes join
+one after another without Rykte, and then five with helm/values-autoscaled.yaml. Every second one pulls in parallel.
+
+Run it as root: `make bench-new-nodes`. The exit code is 1 if the registry sends a byte of the layer despite Rykte.
+"""
+
+# ruff: noqa: E402 - the lab's gRPC client needs the patch before its imports
+from gevent import monkey
+
+monkey.patch_all()
+
+import argparse
+import os
+import sys
+import time
+from functools import partial
+from random import Random
+from statistics import median
+
+from tests.images import TestBlob
+from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.disk import KUBEADM, Settings
+from tests.kubernetes.images import pause_image
+from tests.kubernetes.release import AUTOSCALED, TAINT, Release
+from tests.real.built_image import build_image
+from tests.real.lab.waiting import eventually
+
+_JOINS = 5
+_MB = 1_000_000
+_REGISTRY_MEGABIT_PER_S = 200
+
+
+def join_nodes(cluster: Cluster, label: str, image: str, layer: TestBlob, taints: list[str]) -> int:
+    """Let nodes join one after another, and print the results. Return the layer's bytes that the registry has sent."""
+    times_s = []
+    at_start = cluster.sent_bytes(layer)
+    for number in range(_JOINS):
+        name = f"{label}-{number}"
+        is_serial = number % 2 == 0
+        cluster.add(name, Settings(kubelet={"serializeImagePulls": is_serial}))
+        cluster.run_pod(name, name, image)
+        before = cluster.sent_bytes(layer)
+        started = time.monotonic()
+        cluster.join(name, taints=taints)
+        eventually(partial(cluster.pod_runs, name), 120, f"the pod on {name} runs")
+        times_s.append(time.monotonic() - started)
+        print(
+            f"{label} Rykte, {'serial' if is_serial else 'parallel'} pulls: the pod runs after {times_s[-1]:.1f} s,"
+            f" {(cluster.sent_bytes(layer) - before) / _MB:.0f} MB from the registry, load {os.getloadavg()[0]:.1f}",
+            flush=True,
+        )
+        cluster.delete(name)
+    print(f"{label} Rykte: the median is {median(times_s):.1f} s")
+    return cluster.sent_bytes(layer) - at_start
+
+
+def main() -> int:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    with Cluster(["n1"], KUBEADM) as cluster:
+        content = pause_image(Random(0).randbytes(60 * _MB))
+        image = cluster.push(content, "shop/web")
+        mirrors = Release(cluster, build_image(cluster.directory))
+        assert cluster.nodes["n1"].pull(image).outcome().ok
+        for registry in (cluster.upstream, cluster.system):
+            registry.namespace.slow_down(_REGISTRY_MEGABIT_PER_S)
+        join_nodes(cluster, "without", image, content.layers[0], [])
+        mirrors.install_plain(AUTOSCALED)
+        mirrors.kubectl("rollout", "status", "deployment/rykte-untaint")
+        return 1 if join_nodes(cluster, "with", image, content.layers[0], [TAINT]) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

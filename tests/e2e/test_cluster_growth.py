@@ -1,0 +1,247 @@
+"""Nodes join a kubeadm cluster that has the chart with helm/values-autoscaled.yaml, while pods wait for them.
+
+containerd has its default settings, so the first nodes keep the layers of Kubernetes' own images. A join takes long, so
+each test checks everything that one kind of join can show.
+"""
+
+import json
+import random
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from textwrap import dedent
+
+import pytest
+
+from tests.chart.helm import CHART
+from tests.images import TestBlob
+from tests.kubernetes.api import CORE
+from tests.kubernetes.cluster import Cluster
+from tests.kubernetes.disk import KUBEADM, Settings
+from tests.kubernetes.images import pause_image
+from tests.kubernetes.registry import TLS_PORT, VENDOR
+from tests.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
+from tests.real.built_image import build_image
+from tests.real.lab.command import CommandFailed
+from tests.real.lab.image import MEBIBYTE
+from tests.real.lab.rykte import REGISTRY_PORT
+from tests.real.lab.upstream import NAME as REGISTRY
+from tests.real.lab.upstream import PORT as UPSTREAM_PORT
+from tests.real.lab.upstream import Upstream
+from tests.real.lab.waiting import eventually
+
+pytestmark = pytest.mark.timeout(900)  # for a busy machine
+
+NODES = ("n1", "n2")
+CLOSED_PORT, GOSSIP_PORT, METRICS_PORT = 9, 7946, 7951
+#: Prints the status and the size of the response for each URL.
+GET = """
+import http.client, sys
+for url in sys.argv[1:]:
+    host, _, path = url.partition("/")
+    connection = http.client.HTTPConnection(host)
+    connection.request("GET", "/" + path)
+    response = connection.getresponse()
+    print(response.status, len(response.read()))
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(NODES, KUBEADM) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def mirrors(cluster: Cluster) -> Release:
+    """The installed chart."""
+    release = Release(cluster, build_image(cluster.directory))
+    release.install_plain(AUTOSCALED)
+    return release
+
+
+@pytest.fixture(autouse=True)
+def _scale_down(cluster: Cluster) -> Iterator[None]:
+    """Delete the nodes that a test has added."""
+    yield
+    for name in cluster.nodes.keys() - NODES:
+        cluster.delete(name)
+
+
+def push(cluster: Cluster, name: str) -> tuple[str, TestBlob]:
+    """Push a new image. Return its name and its layer."""
+    image = pause_image(random.Random(name).randbytes(20 * MEBIBYTE))
+    return cluster.push(image, f"test/{name}"), image.layers[0]
+
+
+def push_and_hold(cluster: Cluster, mirrors: Release, name: str) -> tuple[str, TestBlob]:
+    """Like `push`, and let n2 pull the image."""
+    image, layer = push(cluster, name)
+    assert cluster.nodes["n2"].pull(image).outcome().ok
+    eventually(partial(mirrors.knows, "n1", image), 60, "n1 knows that n2 has the image")
+    return image, layer
+
+
+def wait_for_pods(cluster: Cluster, *names: str) -> None:
+    for name in names:
+        eventually(partial(cluster.pod_runs, name), 120, f"the pod {name} runs")
+
+
+def is_tainted(cluster: Cluster, node: str) -> bool:
+    return any(each["key"] == TAINT for each in cluster.api.get(f"{CORE}/nodes/{node}")["spec"].get("taints", ()))
+
+
+def timed_out_nodes(cluster: Cluster) -> set[str]:
+    """Return the nodes that have lost their taint although their mirror was not ready."""
+    return {
+        each["involvedObject"]["name"]
+        for each in cluster.api.items(f"{CORE}/events?fieldSelector=reason=MirrorNotReady")
+    }
+
+
+@contextmanager
+def outage(registry: Upstream, port: int) -> Iterator[None]:
+    """Let a registry refuse all connections."""
+    registry.namespace.redirect(port, CLOSED_PORT)
+    try:
+        yield
+    finally:
+        registry.namespace.mend()
+
+
+def test_helm_test_checks_all_nodes(mirrors: Release) -> None:
+    """Right after the install, `helm test` passes only if it has checked each node. `--logs` shows its report."""
+    # On a busy machine, the doctor can find a fault for a moment.
+    said = eventually(partial(mirrors.test, "--logs"), 60, "helm test passes")
+    assert f"{len(NODES)} nodes examined" in said
+
+
+def test_access_in_the_hosts_network(cluster: Cluster, mirrors: Release) -> None:
+    """A mirror listens only on loopback and its node's address. It refuses pods, also those of its own node."""
+    own = cluster.nodes["n2"].namespace.address
+    sockets = cluster.nodes["n2"].run("ss", "--listening", "--numeric", "--tcp", "--udp", "--no-header")
+    bound = [line.split()[4].rpartition(":") for line in sockets.splitlines()]
+    for port in (REGISTRY_PORT, GOSSIP_PORT, METRICS_PORT):
+        hosts = {host for host, _, number in bound if number == str(port)}
+        assert hosts - {"127.0.0.1"} == {own}, sockets
+
+    image, layer = push_and_hold(cluster, mirrors, "guarded")
+    cluster.run_pod(
+        "attacker", "n2", IMAGE, container={"command": ["python3.11", "-c", "import signal; signal.pause()"]}
+    )
+    wait_for_pods(cluster, "attacker")
+
+    def get(*urls: str) -> list[str]:
+        return cluster.run("kubectl", "exec", "attacker", "--", "python3.11", "-c", GET, *urls).splitlines()
+
+    for node in cluster.nodes.values():
+        registry = f"{node.namespace.address}:{REGISTRY_PORT}/v2/test/guarded"
+        content = f"{registry}/manifests/1?ns={REGISTRY}", f"{registry}/blobs/{layer.digest}?ns={REGISTRY}"
+        assert get(*content) == ["401 0", "401 0"]
+        metrics = f"{node.namespace.address}:{METRICS_PORT}"
+        assert [each.split()[0] for each in get(f"{metrics}/livez", f"{metrics}/api/v1/images")] == ["200", "403"]
+    assert image in json.dumps(mirrors.ask("n2", "images"))
+
+
+def test_first_pods_get_their_images_from_peers(cluster: Cluster, mirrors: Release) -> None:
+    """Two nodes join at once, one with parallel pulls. The registry sends no layer that a peer has, and others once."""
+    held, held_layer = push_and_hold(cluster, mirrors, "held")
+    new, new_layer = push(cluster, "new")
+    nodes = {"serial": KUBEADM, "parallel": Settings(kubelet={"serializeImagePulls": False})}
+    for name, settings in nodes.items():
+        cluster.add(name, settings)
+        cluster.run_pod(f"new-{name}", name, new)
+        cluster.run_pod(f"held-{name}", name, held)
+    before = cluster.sent_bytes(held_layer)
+    cluster.join(*nodes, taints=[TAINT])
+    wait_for_pods(cluster, *(f"{image}-{name}" for image in ("new", "held") for name in nodes))
+    assert not timed_out_nodes(cluster) & nodes.keys()
+    assert cluster.sent_bytes(held_layer) == before
+    assert cluster.sent_bytes(new_layer) == len(new_layer.content)
+
+
+def test_a_taint_that_returns(cluster: Cluster, mirrors: Release) -> None:
+    """If a running node gets the taint again, it loses it, whichever of the two removers is frozen."""
+    selector = "labelSelector=app.kubernetes.io/component=untaint"
+    mirrors.kubectl("rollout", "status", "deployment/rykte-untaint")
+    removers = cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods?{selector}")
+    assert len(removers) == 2
+    for remover in removers:
+        container = remover["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        with cluster.nodes[remover["spec"]["nodeName"]].frozen(container):
+            cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
+            eventually(lambda: not is_tainted(cluster, "n2"), 30, "n2 has no taint")
+    assert "n2" not in timed_out_nodes(cluster)
+
+
+def test_a_node_whose_mirror_does_not_start(cluster: Cluster, mirrors: Release) -> None:
+    """A new node can't pull Rykte's image. All checks fail, but it loses its taint, and its pod uses the registry.
+
+    When the mirror runs at last, `pulls` says that the pull came first.
+    """
+    image, _ = push_and_hold(cluster, mirrors, "early")
+    hosts = cluster.add("stuck", KUBEADM).root / "etc/hosts"
+    usual = hosts.read_text()
+    hosts.write_text(f"{usual}127.0.0.1 {VENDOR}\n")
+    cluster.run_pod("early", "stuck", image, tolerations=[{"key": "reserved", "operator": "Exists"}])
+    cluster.join("stuck", taints=[TAINT])
+
+    def failure(command: str) -> str:
+        try:
+            cluster.run("kubectl", "rykte", command)
+        except CommandFailed as error:
+            return str(error) if re.search("ErrImagePull|ImagePullBackOff", str(error)) else ""
+        return ""
+
+    for command in ("status", "doctor"):
+        said = eventually(partial(failure, command), 60, f"{command} names the pod's reason")
+        assert re.search(r"exit 1: .*stuck", said, re.DOTALL), said
+    # This keeps the test's own pod away. It has Rykte's image too, and would fail without a report.
+    cluster.run("kubectl", "taint", "node", "stuck", "reserved:NoExecute")
+    with pytest.raises(CommandFailed):
+        mirrors.test()
+    assert "the DaemonSet has 3 nodes, but only 2 responded" in mirrors.test_log()
+    cluster.run("kubectl", "taint", "node", "stuck", "reserved-")
+
+    wait_for_pods(cluster, "early")
+    eventually(lambda: "stuck" in timed_out_nodes(cluster), 30, "an Event tells about the timeout")
+
+    hosts.write_text(usual)
+    mirrors.kubectl("delete", "pods", "--field-selector=spec.nodeName=stuck")  # ends the kubelet's back-off
+    eventually(partial(mirrors.alive, "stuck"), 120, "the node's mirror runs")
+    with pytest.raises(CommandFailed, match=r"began to download \S*test/early:1 .* before its mirror started"):
+        cluster.run("kubectl", "rykte", "pulls", "pod/early", "--namespace=default")
+
+
+def test_a_new_node_in_an_outage(cluster: Cluster, mirrors: Release) -> None:
+    """The workloads' registry is down. A new node gets Rykte's image from another one, and its pod's from a peer."""
+    image, _ = push_and_hold(cluster, mirrors, "outage")
+    cluster.add("late", KUBEADM)
+    with outage(cluster.upstream, UPSTREAM_PORT):
+        cluster.run_pod("outage", "late", image)
+        cluster.join("late", taints=[TAINT])
+        wait_for_pods(cluster, "outage")
+
+
+def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirrors: Release) -> None:
+    """With the script of docs/how-to/autoscaled-clusters.md, peers send all images. Then its own mirror takes over."""
+    image, _ = push_and_hold(cluster, mirrors, "seeded")
+    page = (CHART.parent / "docs/how-to/autoscaled-clusters.md").read_text()
+    script = dedent(re.findall(r"```sh\n( *FILE=.*?)```", page, re.DOTALL)[0])
+    seeds = [cluster.nodes[name].namespace.address for name in NODES]
+    script = script.replace("10.0.0.11", seeds[0]).replace("10.0.0.12", seeds[1])
+    token = mirrors.kubectl("exec", "daemonset/rykte", "--", "rykte", "token").strip()
+    node = cluster.add("seeded", KUBEADM)
+    shutil.rmtree(node.certs / REGISTRY)  # a registry with a directory of its own does not use the script's file
+    node.run("env", f"TOKEN={token}", "sh", "-ec", script)
+    with outage(cluster.upstream, UPSTREAM_PORT), outage(cluster.system, TLS_PORT):
+        cluster.run_pod("seeded", "seeded", image)
+        cluster.join("seeded", taints=[TAINT])
+        wait_for_pods(cluster, "seeded")
+        eventually(partial(mirrors.alive, "seeded"), 120, "the node's mirror runs")
+        written = (node.certs / "_default/hosts.toml").read_text()
+        assert not any(seed in written for seed in seeds)
+        said = eventually(partial(cluster.run, "kubectl", "rykte", "doctor"), 60, "the doctor passes")
+    assert "3 nodes examined" in said
