@@ -37,7 +37,9 @@ def collection(document: str) -> str | None:
 @pytest.mark.parametrize("name", MATRIX)
 def test_every_object_is_accepted(server: ApiServer, name: str) -> None:
     """The API server accepts every object with strict validation, as a dry run."""
-    documents = [each for each in re.split(r"^---$", rendered(MATRIX[name][1]), flags=re.MULTILINE) if "kind:" in each]
+    # A pod is refused if its account does not exist, and a dry run creates none.
+    chart = re.sub(r"(?m)^  serviceAccountName: .*$", "  serviceAccountName: default", rendered(MATRIX[name][1]))
+    documents = [each for each in re.split(r"^---$", chart, flags=re.MULTILINE) if "kind:" in each]
     assert len(documents) > 4
     places = [(place, text) for text in documents if (place := collection(text)) is not None]
     assert [problem for place, text in places if (problem := server.check(place, text))] == []

@@ -581,7 +581,8 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
         mirrors.kubectl("rollout", "restart", "daemonset/rykte-uninstall")
         mirrors.kubectl("rollout", "status", "daemonset/rykte-uninstall")
 
-    backwards = "\n---\n".join(reversed(mirrors.rendered().split("\n---\n")))
+    # The API server refuses the pod of `helm test` before its account exists, so it comes only with the upgrade.
+    backwards = "\n---\n".join(reversed(mirrors.rendered("--skip-tests").split("\n---\n")))
     mirrors.kubectl("apply", "--filename=-", text=backwards)
     eventually(mirrors.stands, 120, "all mirrors are ready and know each other")
     first, written = key(), {name: files(node.certs) for name, node in cluster.nodes.items()}
