@@ -27,6 +27,7 @@ with Cluster([]) as cluster:
     node = cluster.add("n1", KUBEADM)
     assert node.pull(SANDBOX_IMAGE).outcome().ok
     node.run("ctr", "--namespace=k8s.io", "run", "--detach", "--null-io", SANDBOX_IMAGE, "one")
+    node.run("ctr", "--namespace=k8s.io", "tasks", "pause", "one")  # a frozen container is the hardest to remove
     print(cluster.name, flush=True)
     time.sleep(300)
 """

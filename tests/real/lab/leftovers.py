@@ -6,6 +6,7 @@ import shutil
 import signal
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from tests.real.lab.command import CommandFailed, run
@@ -74,7 +75,10 @@ def remove(name: RunName) -> None:
         _end(left, deadline)
     for namespace in namespaces_of(name):
         run("ip", "netns", "delete", namespace)
-    for group in cgroups_of(name):
+    groups = cgroups_of(name)
+    for group in groups:
+        _thaw(group)
+    for group in groups:
         _remove_group(group)
     for point in mounts_of(name):
         try:
@@ -97,6 +101,15 @@ def sweep() -> None:
 def _namespaces() -> list[str]:
     directory = Path("/run/netns")
     return sorted(entry.name for entry in directory.iterdir()) if directory.exists() else []
+
+
+def _thaw(group: Path) -> None:
+    """Let a cgroup's processes run. In version 1, a frozen process does not end, even after SIGKILL.
+
+    runc freezes each container for a moment while it starts, so a node that is killed can leave a frozen one.
+    """
+    with suppress(FileNotFoundError), (group / "freezer.state").open("r+") as state:
+        state.write("THAWED")
 
 
 def _remove_group(group: Path) -> None:
