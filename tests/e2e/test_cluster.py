@@ -479,7 +479,8 @@ def test_a_node_is_locked_out(cluster: Cluster, mirrors: Release) -> None:
     cluster.api.post(f"{CORE}/namespaces/{NAMESPACE}/secrets", keys)
     terms = [{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["n3"]}]}]
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
-    values = (f"--set-json=affinity={json.dumps(affinity)}", "--set=gossip.key=,gossip.existingSecret=keys-2")
+    settings = "gossip.key=,gossip.existingSecret=keys-2,updateStrategy.maxUnavailable=100%"
+    values = (f"--set-json=affinity={json.dumps(affinity)}", f"--set={settings}")
     before = {pod.name for pod in mirrors.pods()}
 
     def may_read(node: str) -> bool:
@@ -494,7 +495,7 @@ def test_a_node_is_locked_out(cluster: Cluster, mirrors: Release) -> None:
     cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reset-then-reuse-values", *values)
     eventually(is_done, 120, "the other nodes have restarted, and know each other")
     assert may_read("n1")
-    mirrors.install()
+    mirrors.install(updateStrategy__maxUnavailable="100%")
     mirrors.kubectl("delete", "secret/keys-2")
 
 
