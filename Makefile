@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 # Only one pip at a time may change the environment.
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 DURATION ?= 180
-SECTION := @tests/setup/section.sh
+SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
 VENDOR := $(CURDIR)/app/admin/page/vendor
 PYTEST := $(BIN)/python -m pytest -q
@@ -30,7 +30,7 @@ SIMULATION := $(wildcard tests/clusters/test_*.py)
 PULLS := tests/real/test_pull.py tests/real/test_check.py
 LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
 E2E := $(wildcard tests/e2e/test_*.py)
-PROFILES := $(patsubst tests/profiles/%.toml,profile-%,$(wildcard tests/profiles/*.toml))
+PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.toml))
 # The benchmarks that have no target of their own.
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
@@ -44,7 +44,7 @@ OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
 # The newest Python for which all dependencies have wheels.
 NEWEST_PYTHON := 3.15
 # Gets these programs, and runs the following command with them in its PATH.
-WITH = @tests/setup/programs.sh $(1) && PATH="$(subst : ,:,$(1:%=$(CACHE)/programs/%/bin:))$$PATH"
+WITH = @lab/setup/programs.sh $(1) && PATH="$(subst : ,:,$(1:%=$(CACHE)/programs/%/bin:))$$PATH"
 REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
@@ -76,14 +76,14 @@ endif
 setup: root $(VENV)/.test parts ## install everything that the tests need
 
 parts: root | $(BIN)/python
-	@tests/setup/parts.sh
+	@lab/setup/parts.sh
 
 test: root ## run lint, unit, chart, docs, workflows, and pulls with real containerds
 	@$(MAKE) --no-print-directory --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
 	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT:tests/app=$(APP)) lint docs workflows)
 
 lint: $(VENV)/.test ## check style, types and imports
-	$(SECTION) "lint" tests/setup/lint.sh
+	$(SECTION) "lint" lab/setup/lint.sh
 
 unit: $(VENV)/.test ## run the tests that only need Python
 	$(call SUITE,$(UNIT),-m "not helm")
@@ -95,10 +95,10 @@ simulation: $(VENV)/.test ## run the tests with simulated clusters
 	$(call SUITE,$(SIMULATION))
 
 seeds: $(VENV)/.test ## run 1,000 seeds of the simulation of pulls
-	$(BIN)/python -m tests.clusters.pulls --count 1000 $(ARGS)
+	$(BIN)/python -m lab.simulation.pulls --count 1000 $(ARGS)
 
 lab: setup ## run all other tests with real containerds, a registry and Serf agents
-	@tests/setup/programs.sh axe-core
+	@lab/setup/programs.sh axe-core
 	$(call SUITE,$(LAB) $(if $(ARGS),$(PULLS)))
 
 $(UNIT) $(SIMULATION): $(VENV)/.test
@@ -113,21 +113,21 @@ $(PULLS) $(LAB):
 	$(SECTION) "$@" $(PYTEST) $@
 
 chart: setup $(VENV)/.chart ## test the Helm chart
-	@tests/setup/programs.sh helm
+	@lab/setup/programs.sh helm
 	$(SECTION) "chart" $(PYTEST) -m helm tests/chart $(ARGS)
 
 docs: $(VENV)/.docs ## build the docs site in build/docs/site, and check all links
-	$(SECTION) "docs" $(BIN)/python -m tests.docs.site
+	$(SECTION) "docs" $(BIN)/python -m lab.docs.site
 	@$(PYTEST) tests/docs
 
 reference: $(VENV)/.chart ## generate the reference pages and helm/README.md from the code
-	$(BIN)/python -m tests.options > docs/reference/options.md
-	$(BIN)/python -m tests.chart.readme > helm/README.md
-	$(BIN)/python -m tests.docs.reference
+	$(BIN)/python -m lab.docs.options > docs/reference/options.md
+	$(BIN)/python -m lab.docs.chart_readme > helm/README.md
+	$(BIN)/python -m lab.docs.reference
 
 e2e: setup ## test the chart on a Kubernetes cluster, and other versions of containerd, Serf and memberlist
-	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
-	$(SECTION) "programs" tests/setup/programs.sh \
+	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
+	$(SECTION) "programs" lab/setup/programs.sh \
 	  conformance containerd-1.7 containerd-2 coredns docker etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
 	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) $(PROFILES) serf-current)
 
@@ -135,7 +135,7 @@ $(E2E):
 	$(SECTION) "$@" $(PYTEST) $@ $(ARGS)
 
 profiles: setup ## test the promises on nodes with the settings of EKS, AKS, GKE, k3s and others; part of e2e
-	@tests/setup/programs.sh containerd-1.7 helm
+	@lab/setup/programs.sh containerd-1.7 helm
 	$(SIDE_BY_SIDE) $(PROFILES)
 
 $(PROFILES): newest-containerd
@@ -144,7 +144,7 @@ $(PROFILES): newest-containerd
 # The first build of containerd 2.4 takes minutes of CPU time, so it runs beside tests that do not need it.
 containerd-2.4 containerd-2.4-chunks tests/e2e/test_chunks.py tests/e2e/test_long_download.py: newest-containerd
 newest-containerd:
-	$(SECTION) "$@" tests/setup/programs.sh containerd-2.4
+	$(SECTION) "$@" lab/setup/programs.sh containerd-2.4
 
 $(OTHER_CONTAINERDS):
 	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/real/test_pull.py tests/real/test_faults.py \
@@ -158,18 +158,18 @@ serf-current:
 	  $(PYTEST) tests/real/test_serf_*.py tests/real/test_mixed_engines.py
 
 soak-short:
-	$(SECTION) "soak" $(BIN)/python -m tests.real.soak --minutes 2
+	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes 2
 
 faults: setup ## run the fault matrix: break something during each pull; ARGS selects rows, --important the main ones
-	@$(BIN)/python -m tests.real.faults $(ARGS)
+	@$(BIN)/python -m lab.faults $(ARGS)
 ifndef ARGS
-	@tests/setup/programs.sh containerd-2.4
+	@lab/setup/programs.sh containerd-2.4
 	@$(BIN)/python -m bench.herd coordinator-killed root-slow child-slow
 	@$(BIN)/python -m bench.herd cancelled root-cut --containerd containerd-2.4-chunks
 endif
 
 soak: setup ## pull, kill and restart on five nodes for ten minutes; ARGS='--minutes 60 --seed 7'
-	@$(BIN)/python -m tests.real.soak $(ARGS)
+	@$(BIN)/python -m lab.soak $(ARGS)
 
 image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=name:tag, REFRESH=1
 	@image/build.sh $(ARCH)
@@ -187,8 +187,8 @@ release: setup ## build all files of a release in dist/release; REGISTRY=host/pa
 	  --registry="$(REGISTRY)" --url="$$SOURCE_URL" --tag="$$TAG"
 
 release-check: setup ## build a release, publish it to a local registry, and install its chart and its wheel
-	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
-	@tests/setup/programs.sh coredns etcd kubectl kubernetes-node kubernetes-server
+	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
+	@lab/setup/programs.sh coredns etcd kubectl kubernetes-node kubernetes-server
 	$(call WITH,cosign crane helm syft) $(SECTION:@%=%) "release" $(PYTEST) tests/release $(ARGS)
 
 publish: ## push and sign the files of `make release`; with TAG, also create the release on GitHub
@@ -199,35 +199,35 @@ ifdef TAG
 endif
 
 bench: setup ## repeat the measurements in docs/reference/figures.md
-	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
-	@tests/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
+	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
+	@lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 	@for script in $(BENCH); do $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$script" || exit 1; done
 	@$(MAKE) --no-print-directory bench-data
 
 bench-herd: setup ## measure many nodes that pull a new image at once; ARGS selects cases, all together take many hours
-	@tests/setup/programs.sh containerd-2.4
+	@lab/setup/programs.sh containerd-2.4
 	@for releases in containerd-1.6 containerd-2.4 'containerd-1.6 --containerd containerd-2.4'; do \
 	  $(BIN)/python -m bench.herd --off --without --containerd $$releases $(ARGS) || exit 1; done
 
 bench-new-nodes: setup ## let nodes join a kubeadm cluster, and measure their first pod without and with Rykte
-	@tests/setup/parts.sh $(CLUSTER_PACKAGES)
-	@tests/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
+	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
+	@lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 	@$(BIN)/python -m bench.new_nodes
 
 bench-fleet: $(VENV)/.plots ## simulate rollouts on up to 1,000 nodes, and plot copies and times; ARGS=--help
 	@$(BIN)/python -m bench.fleet $(ARGS)
 
 bench-slowdown: setup ## check that faults slow pulls down only as much as promised; ARGS selects cases, ARGS=--help lists them
-	@tests/setup/programs.sh containerd-2.4
+	@lab/setup/programs.sh containerd-2.4
 	@$(BIN)/python -m bench.slowdown $(ARGS)
 
 bench-peers: setup $(VENV)/.plots ## compare Rykte with no mirror, a cache, and Spegel if SPEGEL=path is its binary; ARGS=--help
-	@tests/setup/programs.sh containerd-2.4
+	@lab/setup/programs.sh containerd-2.4
 	@$(BIN)/python -m bench.peers $(if $(SPEGEL),--spegel $(SPEGEL)) $(ARGS)
 
 bench-data: setup ## compare the speed of downloads with Go and nginx; ARGS=--short for a quick run
-	@tests/setup/parts.sh nginx-light
-	@tests/setup/programs.sh gomirror
+	@lab/setup/parts.sh nginx-light
+	@lab/setup/programs.sh gomirror
 	@$(BIN)/python -m bench.dataplane $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## fuzz every decoder for DURATION=180 seconds; TARGETS="stream core" selects some
@@ -247,8 +247,8 @@ lock: $(VENV)/.test ## write the dependencies of setup.cfg to the lock files; UP
 	echo 'py-rattler~=0.30.0' | $(LOCK) $(UPGRADE) - -o requirements/conda.txt
 	echo 'atheris~=3.0.0' | $(LOCK) $(UPGRADE) - -o requirements/fuzz.txt
 
-vendor: ## copy the page's library and font from npm, in the versions that tests/setup/programs.sh names
-	@tests/setup/programs.sh lit-html inter
+vendor: ## copy the page's library and font from npm, in the versions that lab/setup/programs.sh names
+	@lab/setup/programs.sh lit-html inter
 	rm -rf $(VENDOR) && mkdir -p $(VENDOR)/lit-html $(VENDOR)/inter
 	cd $(CACHE)/programs/lit-html && cp --parents LICENSE lit-html.js directive.js directive-helpers.js directives/repeat.js $(VENDOR)/lit-html
 	cd $(CACHE)/programs/inter && cp LICENSE files/inter-latin-wght-normal.woff2 $(VENDOR)/inter
@@ -258,11 +258,11 @@ proto: $(VENV)/.test ## generate the protobuf code from proto/
 
 clean: ## delete the virtual environment and all caches in this directory
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .cache/fuzz *.egg-info
-	find app gossip tests bench demo -name __pycache__ -prune -exec rm -rf {} +
+	find app gossip lab tests bench demo -name __pycache__ -prune -exec rm -rf {} +
 
 # The script also installs python3-venv on Debian.
 $(BIN)/python:
-	@PYTHON=$(PYTHON) tests/setup/venv.sh $(VENV)
+	@PYTHON=$(PYTHON) lab/setup/venv.sh $(VENV)
 
 .cache/python-%/bin/python:
 	$(call WITH,micromamba) micromamba create --quiet --yes --root-prefix $(CACHE)/programs/conda \

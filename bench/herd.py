@@ -15,7 +15,7 @@ sizes and speeds by four, so the links need the same time, and the CPUs a quarte
 result, since nodes pass them on in pieces of 1 MiB. `--ideal` shows what the containerds alone need on this machine:
 there are no mirrors, and each node has an uplink of its own. If the nodes start together, compare the herd with that.
 
-The round trip to the registry takes 20 ms (tests/real/lab/latency.py), and up to 100 ms more while its link is full. A
+The round trip to the registry takes 20 ms (lab/nodes/latency.py), and up to 100 ms more while its link is full. A
 registry without a speed limit has no latency.
 
 Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale 1]; needs root and `make setup`.
@@ -33,14 +33,14 @@ from math import inf
 from pathlib import Path
 from threading import Event, Thread
 
-from tests.real.lab.containerd import Release, known_releases
-from tests.real.lab.cri import Call
-from tests.real.lab.herd import unpack_and_discard
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import Release, known_releases
+from lab.nodes.cri import Call
+from lab.nodes.herd import unpack_and_discard
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 _MB = 1_000_000
 _LIMIT_S = 900.0

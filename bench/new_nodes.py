@@ -20,13 +20,13 @@ from functools import partial
 from random import Random
 from statistics import median
 
-from tests.images import TestBlob
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import KUBEADM, Settings
-from tests.kubernetes.images import pause_image
-from tests.kubernetes.release import AUTOSCALED, TAINT, Release
-from tests.real.built_image import build_image
-from tests.real.lab.waiting import eventually
+from lab.built_image import build_image
+from lab.images import TestBlob
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM, Settings
+from lab.kubernetes.images import pause_image
+from lab.kubernetes.release import AUTOSCALED, TAINT, Release
+from lab.nodes.waiting import eventually
 
 _JOINS = 5
 _MB = 1_000_000

@@ -1,6 +1,6 @@
 """`make demo`: nodes with real containerds pull new images at once, and share one download. Needs root.
 
-The nodes and a real registry run in network namespaces (`tests/real/lab`), with slow links, so that there is time to
+The nodes and a real registry run in network namespaces (`lab/nodes`), with slow links, so that there is time to
 watch. The page of the first node is forwarded to 127.0.0.1, as `kubectl port-forward` would do.
 """
 
@@ -13,13 +13,13 @@ from contextlib import contextmanager, suppress
 from itertools import count
 
 from demo.loopback import PAUSE_S, say
-from tests.real.lab.containerd import releases
-from tests.real.lab.cri import Call
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node, PullFailed
-from tests.real.lab.port_forward import forwarded
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import releases
+from lab.nodes.cri import Call
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node, PullFailed
+from lab.nodes.port_forward import forwarded
+from lab.nodes.waiting import eventually
 
 #: The layers of each image, in MB.
 LAYERS = (28, 9, 41, 3, 17, 12)

@@ -21,9 +21,9 @@ from threading import Event
 import requests
 
 from app.commands.keygen import new_key
-from tests.images import TestImage, build_image, write_layout
-from tests.real.client import Pulled, PullFailed, pull
-from tests.real.loopback import LoopbackNode, NodeFailed, wait_for
+from lab.images import TestImage, build_image, write_layout
+from lab.loopback.client import Pulled, PullFailed, pull
+from lab.loopback.mirrors import LoopbackNode, NodeFailed, wait_for
 
 IMAGE = "registry.example/demo/hello:1.0"
 LAYER_BYTES = (200_000, 3_000_000, 20_000_000)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from demo.lab import cluster, finish, roll_out
 from demo.loopback import say
-from tests.real.browser import Browser
-from tests.real.lab.waiting import eventually
+from lab.browser import Browser
+from lab.nodes.waiting import eventually
 
 #: The picture is this wide, in CSS pixels. It has more pixels than that, so that it is sharp.
 WIDTH, SCALE = 1200, 1.5

@@ -22,7 +22,7 @@ from pathlib import Path
 from bench.dataplane.bars import Bar, in_turn, quartiles, ratios, spread
 from bench.dataplane.measure import Load, cpu_seconds, proportional_megabytes, run, settle
 from bench.dataplane.servers import Server, Servers, servers_with
-from tests.images import TestImage, build_image
+from lab.images import TestImage, build_image
 
 MANY = 8
 HEAD_PERIOD_S = 0.002

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.images import TestImage, write_layout
-from tests.real.loopback import LoopbackNode, free_port, wait_for
-from tests.real.programs import program
+from lab.images import TestImage, write_layout
+from lab.loopback.mirrors import LoopbackNode, free_port, wait_for
+from lab.programs import program
 
 HOST = "127.0.0.1"
 IMAGE_NAME = "docker.io/library/bench:v1"

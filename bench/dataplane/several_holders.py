@@ -11,10 +11,10 @@ import argparse
 import statistics
 from collections.abc import Sequence
 
-from tests.real.lab.containerd import releases
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import releases
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.waiting import eventually
 
 _LAYER_BYTES = 96 * MEBIBYTE
 _ROWS = ((200,), (200, 200), (200, 200, 200), (50, 200, 200))

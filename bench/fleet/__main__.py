@@ -11,7 +11,7 @@ import click
 from bench.fleet import plot
 from bench.fleet.cases import CASES, fleet_rows, with_table
 from bench.fleet.clouds import CLOUDS, cloud_rows, measure
-from tests.clusters.pulls import Simulator
+from lab.simulation.pulls import Simulator
 
 _RESULTS = Path(__file__).with_name("results.json")
 _CLOUD_RESULTS = Path(__file__).with_name("clouds.json")

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from tests.clusters.pulls.fleet import Fleet
-from tests.clusters.pulls.scenario import MB
+from lab.simulation.pulls.fleet import Fleet
+from lab.simulation.pulls.scenario import MB
 
 #: By case and number of nodes: the fields of a `Rollout` for each seed.
 Results = Mapping[str, Mapping[str, Sequence[Mapping[str, float]]]]

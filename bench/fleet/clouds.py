@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.cloud import GBIT, NVME, TEN_GB_MB, THIN, USUAL, WEB_MB, CloudRollout
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.cloud import GBIT, NVME, TEN_GB_MB, THIN, USUAL, WEB_MB, CloudRollout
 
 #: By case: the fields of `PodStarts`, `with` and `without` mirrors.
 CloudResults = Mapping[str, Mapping[str, Mapping[str, float]]]

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from bench.fleet.cases import CASES
 from bench.herd import Case, pull_all
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.fleet import SPREAD_S, Fleet
-from tests.real.lab.containerd import known_releases
-from tests.real.lab.lab import Lab
+from lab.nodes.containerd import known_releases
+from lab.nodes.lab import Lab
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.fleet import SPREAD_S, Fleet
 
 _NODES, _ROUNDS = 24, 3
 #: On a small machine, more mirrors at once would miss the lab's time limit for a start.

@@ -29,9 +29,9 @@ from functools import partial
 from app.directory.versions import TOPIC, decode_delta
 from app.node.engines import GOSSIP
 from gossip.membership import Member
-from tests.clusters.acquainted import acquaint
-from tests.clusters.directory_on_swim import SwimDirectories, SwimDirectory
-from tests.gossip.simulate import SimulatedMembership
+from lab.simulation.gossip.acquainted import acquaint
+from lab.simulation.gossip.directory_on_swim import SwimDirectories, SwimDirectory
+from lab.simulation.gossip.simulate import SimulatedMembership
 
 #: Above `_ALL_WITH_DIRECTORY` nodes, only `_SAMPLE` have a directory, because memory grows with the square of the
 #: number of directories.

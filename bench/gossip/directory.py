@@ -40,9 +40,9 @@ from app.directory.versions import FilterSnapshot, Version, origin_of
 from app.fetch.settings import MAX_RANKED
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
-from tests.clusters.directory_on_swim import SwimDirectories
-from tests.clusters.mass_pull import mass_pull
-from tests.clusters.speakers import SampledDirectories
+from lab.simulation.gossip.directory_on_swim import SwimDirectories
+from lab.simulation.gossip.mass_pull import mass_pull
+from lab.simulation.gossip.speakers import SampledDirectories
 
 _KEYS = 1000
 _ALL, _SAMPLE = 500, 20

@@ -31,11 +31,11 @@ from pathlib import Path
 from bench.dataplane.measure import resident_megabytes
 from gossip.membership import Member, MemberState
 from gossip.swim.settings import LAN, Settings
-from tests.clusters.acquainted import acquaint
-from tests.gossip.simulate import Simulation
-from tests.images import build_image, write_layout
-from tests.real.loopback import LoopbackNode, cpu_seconds, wait_for
-from tests.real.serf_agent import SerfAgent
+from lab.images import build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode, cpu_seconds, wait_for
+from lab.loopback.serf_agent import SerfAgent
+from lab.simulation.gossip.acquainted import acquaint
+from lab.simulation.gossip.simulate import Simulation
 
 _GOSSIP_PORT = 7946
 _DETECTION_S = 30.0

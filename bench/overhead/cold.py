@@ -16,10 +16,10 @@ from collections.abc import Iterator
 from itertools import count
 from statistics import median
 
-from tests.images import TestImage, build_image, build_index, tar_layer, write_layout
-from tests.real.lab.containerd import releases
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
+from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
+from lab.nodes.containerd import releases
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 
 _LAYER_BYTES = 100_000
 _COLUMNS = ("pull", "index", "manifest", "config", "layers")

@@ -41,7 +41,7 @@ from gossip.wire import codec
 from gossip.wire.messages import Ack, NodeEntry, Ping, PushPull, SerfState, UserEvent, UserMessage, WireState
 from gossip.wire.serf import encode_serf, encode_tags
 from gossip.wire.stream import StreamDecoder
-from tests.gossip.wire.streams import encode_stream
+from lab.fakes.streams import encode_stream
 
 GOSSIP_PORT, REGISTRY_PORT = 7946, 7950
 #: The copies of one change arrive within this time, in seconds. This is an estimate of about two gossip intervals.

@@ -22,9 +22,9 @@ from pathlib import Path
 
 from bench.dataplane.measure import resident_megabytes
 from bench.overhead.crowd import Crowd
-from tests.images import TestImage, build_image, write_layout
-from tests.real.loopback import LoopbackNode, cpu_seconds, wait_for
-from tests.real.serf_agent import SerfAgent
+from lab.images import TestImage, build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode, cpu_seconds, wait_for
+from lab.loopback.serf_agent import SerfAgent
 
 _IMAGE_EVERY_S = 600.0
 _SETTLE_S = 20.0

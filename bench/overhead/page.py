@@ -26,15 +26,15 @@ from pathlib import Path
 from app.admin.collector import PREFIX
 from bench.dataplane.measure import resident_megabytes
 from bench.overhead.crowd import Crowd
-from tests.app.admin.fakes import fake_cluster
-from tests.images import write_layout
-from tests.real.browser import Browser
-from tests.real.lab.containerd import releases
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.port_forward import forwarded
-from tests.real.lab.rykte import METRICS_PORT
-from tests.real.loopback import LoopbackNode, wait_for
+from lab.browser import Browser
+from lab.fakes.admin import fake_cluster
+from lab.images import write_layout
+from lab.loopback.mirrors import LoopbackNode, wait_for
+from lab.nodes.containerd import releases
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.port_forward import forwarded
+from lab.nodes.rykte import METRICS_PORT
 
 _COMMANDS = ("status --cluster", "pulls --cluster", "images --cluster")
 #: The views of the page, each with a text that shows that its data are there.

@@ -15,10 +15,10 @@ from bench.herd import machine_ticks
 from bench.peers import plots, table
 from bench.peers.candidates import Cache, NoMirror, Rykte, Spegel
 from bench.peers.cases import CASES, Content, measure
-from tests.real.built_image import ROOT, build_image
-from tests.real.lab.command import run
-from tests.real.lab.containerd import known_releases
-from tests.real.lab.image import Image
+from lab.built_image import ROOT, build_image
+from lab.nodes.command import run
+from lab.nodes.containerd import known_releases
+from lab.nodes.image import Image
 
 _RESULTS = Path(__file__).with_name("results.json")
 _PAGE = ROOT / "docs/explanation/comparison.md"

@@ -6,13 +6,13 @@ import time
 from pathlib import Path
 
 from app import __version__
-from tests.real.lab.command import run
-from tests.real.lab.http import ask
-from tests.real.lab.lab import Lab
-from tests.real.lab.network import Namespace
-from tests.real.lab.node import Node
-from tests.real.lab.process import Process
-from tests.real.lab.upstream import NAME
+from lab.nodes.command import run
+from lab.nodes.http import ask
+from lab.nodes.lab import Lab
+from lab.nodes.network import Namespace
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.upstream import NAME
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from bench.dataplane.measure import cpu_seconds, resident_megabytes, tree
 from bench.peers.candidates import NODES, NoMirror, Refused
-from tests.real.lab.containerd import Release
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
+from lab.nodes.containerd import Release
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 
 #: The figures of one measurement by name, and a `remark` if something went wrong.
 Result = dict[str, float | str]

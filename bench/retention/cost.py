@@ -27,10 +27,10 @@ from statistics import median
 
 import gevent
 
-from tests.real.lab.containerd import known_releases, releases
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
+from lab.nodes.containerd import known_releases, releases
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
 
 
 def push(lab: Lab, name: str, layers: int) -> Image:

@@ -23,16 +23,16 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from tests.kubernetes.api import CORE
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import EKS
-from tests.kubernetes.images import pause_image
-from tests.kubernetes.release import Release
-from tests.real.built_image import build_image
-from tests.real.lab.command import CommandFailed, run
-from tests.real.lab.image import MEBIBYTE
-from tests.real.lab.upstream import NAME as REGISTRY
-from tests.real.lab.waiting import eventually
+from lab.built_image import build_image
+from lab.kubernetes.api import CORE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import EKS
+from lab.kubernetes.images import pause_image
+from lab.kubernetes.release import Release
+from lab.nodes.command import CommandFailed, run
+from lab.nodes.image import MEBIBYTE
+from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.waiting import eventually
 
 _LIMITS = {
     "imageGCHighThresholdPercent": 85,

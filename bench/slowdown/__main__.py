@@ -14,8 +14,8 @@ from pathlib import Path
 from bench import slowdown
 from bench.slowdown.cases import CASES, Case, allowed_s, huge_layer, mixture
 from bench.slowdown.stage import Run, Stage
-from tests.real.lab.containerd import Release, known_releases
-from tests.real.lab.lab import Lab
+from lab.nodes.containerd import Release, known_releases
+from lab.nodes.lab import Lab
 
 _HUGE = "huge-layer"
 #: A pull is ended this long after its bar, so that a miss costs little time.

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from bench.herd import machine_ticks
 from bench.slowdown.cases import Case, Event, Pull
-from tests.kubernetes.cgroups import delegate
-from tests.real.lab.cri import Call, Outcome
-from tests.real.lab.herd import sent_bytes
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.waiting import eventually
+from lab.kubernetes.cgroups import delegate
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.herd import sent_bytes
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.waiting import eventually
 
 _MB = 1_000_000
 _POLL_S = 0.02

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.images import TestBlob, replace_file
+from lab.loopback.engines import wait
 from tests.app.node.test_node import IMAGE, Running, cluster
-from tests.gossip.loopback import wait
-from tests.images import TestBlob, replace_file
 
 LAYERS = IMAGE.layers
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.chart.helm import CHART, NEWEST, helm, rendered
+from lab.kubernetes.helm import CHART, NEWEST, helm, rendered
 
 __all__ = ["CHART", "NEWEST", "Objects", "Render", "helm", "only"]
 

@@ -5,9 +5,9 @@ import re
 import pytest
 import yaml
 
+from lab.docs.chart_readme import at
+from lab.kubernetes.helm import refusal
 from tests.chart.conftest import CHART
-from tests.chart.helm import refusal
-from tests.chart.readme import at
 from tests.chart.test_monitoring import exported
 
 PAGE = (CHART.parent / "docs/how-to/from-spegel.md").read_text()

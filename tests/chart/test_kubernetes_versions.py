@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.chart.helm import refusal
+from lab.kubernetes.helm import refusal
 from tests.chart.matrix import NODE_PORT, SERF
 
 pytestmark = pytest.mark.helm

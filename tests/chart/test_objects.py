@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
+from lab.kubernetes.helm import rendered
 from tests.chart.conftest import CHART, NEWEST, Render, only
-from tests.chart.helm import rendered
 from tests.chart.matrix import NODE_PORT, PRE_PULL
 
 FIRST, SECOND = "BBBBBBBBBBBBBBBBBBBBBB==", "AAAAAAAAAAAAAAAAAAAAAA=="

@@ -8,9 +8,9 @@ import yaml
 
 from app.config.config import OPTIONS, Config
 from app.config.option import Option
+from lab.docs.chart_readme import at
 from tests.chart.conftest import CHART, Render, only
 from tests.chart.matrix import SERF
-from tests.chart.readme import at
 
 #: For each option: the chart's value, an example that is not the default, and the text that the program then gets.
 VALUES: dict[str, tuple[str, Any, str]] = {

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from app import __version__
+from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
-from tests.chart.helm import refusal
 from tests.chart.matrix import PRE_PULL
 
 GOOD = {"images": ["redis:8"]}

@@ -2,7 +2,7 @@
 
 import yaml
 
-from tests.chart.readme import CHART, readme, undocumented, values
+from lab.docs.chart_readme import CHART, readme, undocumented, values
 
 
 def test_readme_is_up_to_date():

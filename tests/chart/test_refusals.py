@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.chart.helm import refusal
+from lab.kubernetes.helm import refusal
 
 pytestmark = pytest.mark.helm
 

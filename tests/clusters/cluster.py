@@ -7,9 +7,9 @@ from random import Random
 from gossip.membership import MemberState
 from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import ClusterKey, Keyring
+from lab.simulation.gossip.simulate import SimulatedMembership, Simulation
+from lab.simulation.gossip.virtual import Conditions
 from tests.contracts.membership import Recorder
-from tests.gossip.simulate import SimulatedMembership, Simulation
-from tests.gossip.virtual import Conditions
 
 
 class Cluster:

@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.clusters.pulls import Run, Simulator
-from tests.clusters.pulls.scenario import Outcome, Scenario
+from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls.scenario import Outcome, Scenario
 
 
 @pytest.fixture(scope="module")

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Run
-from tests.clusters.pulls.cloud import USUAL, WEB_MB, CloudRollout
-from tests.clusters.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from lab.simulation.pulls import Run
+from lab.simulation.pulls.cloud import USUAL, WEB_MB, CloudRollout
+from lab.simulation.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: The holder has pulled the image by this time, and the other hosts begin.
 _AT_S = 30.0

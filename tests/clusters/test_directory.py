@@ -8,7 +8,7 @@ import pytest
 from app.directory.announcer import SUPPRESS_HOLDERS
 from app.directory.antientropy import FIRST_SYNC_DELAY_S
 from app.telemetry.metrics import total
-from tests.clusters.directory_cluster import DirectoryCluster
+from lab.simulation.gossip.directory_cluster import DirectoryCluster
 
 SEEDS = [1, 2, 3]
 

@@ -8,8 +8,8 @@ from functools import partial
 from app.directory.versions import encode_delta
 from app.telemetry.metrics import total
 from gossip.membership import MemberState
-from tests.clusters.directory_on_swim import SwimDirectories
-from tests.clusters.mass_pull import mass_pull
+from lab.simulation.gossip.directory_on_swim import SwimDirectories
+from lab.simulation.gossip.mass_pull import mass_pull
 
 KEY = 0x0123456789ABCDEF
 

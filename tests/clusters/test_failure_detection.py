@@ -8,8 +8,8 @@ from statistics import median
 import pytest
 
 from gossip.swim.settings import LAN, Settings
-from tests.clusters.watch import WatchedCluster
-from tests.gossip.simulate import SimulatedMembership
+from lab.simulation.gossip.simulate import SimulatedMembership
+from lab.simulation.gossip.watch import WatchedCluster
 
 #: Without Lifeguard, a node ignores its own health, and a suspicion does not get longer if few members confirm it.
 WITHOUT_LIFEGUARD = replace(LAN, health_max=1, suspicion_max_mult=1)

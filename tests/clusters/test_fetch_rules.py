@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.clusters.pulls import Run, Simulator
-from tests.clusters.pulls.fleet import Fleet
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls.fleet import Fleet
+from lab.simulation.pulls.scenario import (
     MB,
     NEW,
     NO_DEADLINE,

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.fleet import Fleet, Rollout
-from tests.clusters.pulls.scenario import MB, Fault, Mishap
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.fleet import Fleet, Rollout
+from lab.simulation.pulls.scenario import MB, Fault, Mishap
 
 Run = Callable[[Fleet], list[Rollout]]
 _SLOW = Fleet(16, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Run, Simulator
-from tests.clusters.pulls.fleet import Fleet, FleetScenario
-from tests.clusters.pulls.registry import build
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls.fleet import Fleet, FleetScenario
+from lab.simulation.pulls.registry import build
+from lab.simulation.pulls.scenario import (
     MB,
     NEW,
     NO_DEADLINE,

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Run
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Run
+from lab.simulation.pulls.scenario import (
     BREAKS_BODIES,
     MB,
     NEW,

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.scenario import (
     MB,
     NEW,
     OLD,

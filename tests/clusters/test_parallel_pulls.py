@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.scenario import (
     FALLBACK_TAGS,
     MB,
     NEW,
@@ -20,7 +20,7 @@ from tests.clusters.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
-from tests.clusters.pulls.truth import wrong_digests, wrong_listings
+from lab.simulation.pulls.truth import wrong_digests, wrong_listings
 
 #: When the second host begins to pull. By then, the first one has the old image, and its tag has moved.
 AT_S = 10.0

@@ -3,7 +3,7 @@
 import random
 
 from gossip.membership import MemberState
-from tests.clusters.directory_on_swim import SwimDirectories
+from lab.simulation.gossip.directory_on_swim import SwimDirectories
 
 
 def _one_again(cluster: SwimDirectories) -> bool:

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.clusters.pulls import Run, Simulator
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls.scenario import (
     MB,
     NEW,
     NO_DEADLINE,
@@ -46,7 +46,7 @@ def test_seed(simulator: Simulator, seed: int) -> None:
     Each pull also gets the right image, and is listed truthfully.
     """
     problems = simulator.problems(simulator.run(scenario_of(seed)))
-    assert not problems, f"to see the log, run: .venv/bin/python -m tests.clusters.pulls {seed} --log"
+    assert not problems, f"to see the log, run: .venv/bin/python -m lab.simulation.pulls {seed} --log"
 
 
 def test_a_run_can_be_repeated(simulator: Simulator) -> None:

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from tests.clusters.pulls import Simulator
-from tests.clusters.pulls.scenario import (
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.scenario import (
     MB,
     NEW,
     NO_DEADLINE,

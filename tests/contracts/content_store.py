@@ -16,7 +16,7 @@ from app.content.store import ContentStore
 from app.content.values import Descriptor, Image, NotFound
 from app.oci.key import Digest, Key
 from app.oci.media_types import DOCKER_SCHEMA1, OCI_ARTIFACT, OCI_INDEX, OCI_MANIFEST
-from tests.images import TestBlob, TestImage, build_image, build_index
+from lab.images import TestBlob, TestImage, build_image, build_index
 
 TIMEOUT_S = 45.0  # long enough for a busy machine, but a store that misses a change lists it again after 60 s
 NAME = "registry.test:5000/team/app"

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from gossip.membership import Membership, MemberState
+from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Harness, MembershipSuite, Recorder, states
-from tests.fake_membership import FakeCluster
 
 
 class FakeHarness:

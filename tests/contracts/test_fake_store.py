@@ -6,8 +6,8 @@ import pytest
 
 from app.content.values import Descriptor
 from app.oci.key import Digest
+from lab.fakes.store import FakeStore
 from tests.contracts.content_store import ContentStoreSuite
-from tests.fake_store import FakeStore
 
 
 class FakeHarness:

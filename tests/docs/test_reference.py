@@ -1,6 +1,6 @@
 """The generated pages of docs/reference."""
 
-from tests.docs.reference import pages
+from lab.docs.reference import pages
 
 
 def test_pages_are_up_to_date():

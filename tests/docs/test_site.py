@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.site import DocsError, build
+from lab.docs.site import DocsError, build
 
 
 def site(root: Path, text: str, *, listed: bool = True) -> str:

@@ -11,9 +11,9 @@ import requests
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.gossip.loopback import fresh_host
-from tests.kubernetes.api import PORT
-from tests.real.programs import program
+from lab.kubernetes.api import PORT
+from lab.loopback.engines import fresh_host
+from lab.programs import program
 
 #: The name and the token of a user with all rights.
 ADMIN = "admin"

@@ -1,4 +1,4 @@
-"""A node with HashiCorp's memberlist on a loopback address, controlled by tests. See `tests/go/memberlist`."""
+"""A node with HashiCorp's memberlist on a loopback address, controlled by tests. See `lab/setup/memberlist`."""
 
 import base64
 import json
@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import IO, Any, Self
 
 from gossip.wire.keyring import ClusterKey
-from tests.gossip.loopback import PORT, wait
-from tests.real.programs import program
-from tests.real.serf_agent import MemberlistLog
+from lab.loopback.engines import PORT, wait
+from lab.loopback.serf_agent import MemberlistLog
+from lab.programs import program
 
 
 class MemberlistNode(MemberlistLog):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import yaml
 
-from tests.chart.helm import rendered
+from lab.kubernetes.helm import rendered
 from tests.chart.matrix import FOREIGN, MATRIX, PRE_PULL
 from tests.e2e.api_server import ApiServer
 

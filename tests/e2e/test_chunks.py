@@ -6,12 +6,12 @@ for `bytes=0-`, with the whole layer. containerd then uses a single stream, whic
 
 import pytest
 
-from tests.real.lab.containerd import CHUNK_BYTES
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import Request
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import CHUNK_BYTES
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import Request
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import wait_until_known, wait_until_served
 
 pytestmark = pytest.mark.containerd("containerd-2.4-chunks")

@@ -19,28 +19,28 @@ import yaml
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
 from app.oci.key import is_check_registry
-from tests.chart.helm import CHART, rendered
-from tests.images import TestBlob
-from tests.kubernetes.api import CORE
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import PLAIN_HTTP
-from tests.kubernetes.images import data_image, pause_image, program_image, usurping_image
-from tests.kubernetes.node import Node
-from tests.kubernetes.registry import VENDOR
-from tests.kubernetes.release import NAMESPACE, Release
-from tests.real.built_image import build_image
-from tests.real.lab import leftovers
-from tests.real.lab.command import CommandFailed
-from tests.real.lab.cri import Outcome
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE
-from tests.real.lab.puller import Puller
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import LOGIN
-from tests.real.lab.upstream import NAME as REGISTRY
-from tests.real.lab.upstream import PORT as UPSTREAM_PORT
-from tests.real.lab.waiting import eventually
-from tests.real.programs import program
+from lab.built_image import build_image
+from lab.images import TestBlob
+from lab.kubernetes.api import CORE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import PLAIN_HTTP
+from lab.kubernetes.helm import CHART, rendered
+from lab.kubernetes.images import data_image, pause_image, program_image, usurping_image
+from lab.kubernetes.node import Node
+from lab.kubernetes.registry import VENDOR
+from lab.kubernetes.release import NAMESPACE, Release
+from lab.nodes import leftovers
+from lab.nodes.command import CommandFailed
+from lab.nodes.cri import Outcome
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE
+from lab.nodes.puller import Puller
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import LOGIN
+from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import PORT as UPSTREAM_PORT
+from lab.nodes.waiting import eventually
+from lab.programs import program
 
 pytestmark = pytest.mark.timeout(900)  # for a busy machine
 

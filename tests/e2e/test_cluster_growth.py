@@ -15,22 +15,22 @@ from textwrap import dedent
 
 import pytest
 
-from tests.chart.helm import CHART
-from tests.images import TestBlob
-from tests.kubernetes.api import CORE
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import KUBEADM, Settings
-from tests.kubernetes.images import pause_image
-from tests.kubernetes.registry import TLS_PORT, VENDOR
-from tests.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
-from tests.real.built_image import build_image
-from tests.real.lab.command import CommandFailed
-from tests.real.lab.image import MEBIBYTE
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import NAME as REGISTRY
-from tests.real.lab.upstream import PORT as UPSTREAM_PORT
-from tests.real.lab.upstream import Upstream
-from tests.real.lab.waiting import eventually
+from lab.built_image import build_image
+from lab.images import TestBlob
+from lab.kubernetes.api import CORE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM, Settings
+from lab.kubernetes.helm import CHART
+from lab.kubernetes.images import pause_image
+from lab.kubernetes.registry import TLS_PORT, VENDOR
+from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
+from lab.nodes.command import CommandFailed
+from lab.nodes.image import MEBIBYTE
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import PORT as UPSTREAM_PORT
+from lab.nodes.upstream import Upstream
+from lab.nodes.waiting import eventually
 
 pytestmark = pytest.mark.timeout(900)  # for a busy machine
 

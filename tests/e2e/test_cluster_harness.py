@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.real.lab import leftovers
-from tests.real.lab.runname import RunName
+from lab.nodes import leftovers
+from lab.nodes.runname import RunName
 
 # A process with a cluster. It prints the cluster's name when a node runs a container, and then waits. A control plane
 # would only add more containers, and take a minute. The process handles SIGINT itself, because a shell ignores it for
@@ -18,9 +18,9 @@ import signal, time
 from gevent import monkey
 monkey.patch_all()
 signal.signal(signal.SIGINT, signal.default_int_handler)
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import KUBEADM
-from tests.kubernetes.registry import SANDBOX_IMAGE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM
+from lab.kubernetes.registry import SANDBOX_IMAGE
 from tests.real.conftest import pytest_configure
 pytest_configure(None)
 with Cluster([]) as cluster:

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.real.programs import program
+from lab.programs import program
 from tests.real.test_other_clients import FIXED, IMAGES, MIRROR, Mirrors, mirrors, net
 
 __all__ = ["mirrors", "net"]

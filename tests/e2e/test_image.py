@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.built_image import build_image
-from tests.real.lab.command import run
+from lab.built_image import build_image
+from lab.nodes.command import run
 
 _MACHINES = {"amd64": 62, "arm64": 183}  # the field e_machine in the head of an ELF file
 _TRIPLETS = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}

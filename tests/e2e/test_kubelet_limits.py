@@ -13,11 +13,11 @@ from gevent.pool import Group
 from app.config.config import Config
 from app.content.values import Disk
 from app.retention.room import shortage
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.disk import Settings
-from tests.kubernetes.kubeadm import KUBELET
-from tests.real.lab.command import run
-from tests.real.lab.waiting import eventually
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import Settings
+from lab.kubernetes.kubeadm import KUBELET
+from lab.nodes.command import run
+from lab.nodes.waiting import eventually
 
 
 @contextmanager

@@ -20,10 +20,10 @@ from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource
 from app.kubernetes.node import ZoneFollower
+from lab.fakes.kubernetes import lease
+from lab.loopback.engines import PORT, fresh_host, make_engine, wait
 from tests.contracts.membership import Recorder
 from tests.e2e.api_server import ApiServer
-from tests.fake_kubernetes import lease
-from tests.gossip.loopback import PORT, fresh_host, make_engine, wait
 
 # A test kills a node that is sending a request to the API server. Only the garbage collector closes the node's socket.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <socket object:ResourceWarning")
@@ -217,7 +217,7 @@ def test_invalid_token(server: ApiServer) -> None:
 
 
 def test_fake_is_as_strict_as_the_server(server: ApiServer) -> None:
-    """The real API server refuses the same requests as `tests/fake_kubernetes.py`, with the same status."""
+    """The real API server refuses the same requests as `lab/fakes/kubernetes.py`, with the same status."""
     account = server.account("strict", "rykte", *_RULES)
     place = lease("strict", "rykte")
     api = KubernetesApi(server.url, account)

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from tests.real.lab.herd import pull_everywhere, sent_times
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
+from lab.nodes.herd import pull_everywhere, sent_times
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
 
 #: containerd 2.4 goes to the registry if a mirror sends no response head for this long. containerd 2.1 does not.
 _HEAD_TIMEOUT_S = 30

@@ -13,9 +13,9 @@ from gossip.membership import MemberState
 from gossip.wire.keyring import ClusterKey, Keyring
 from gossip.wire.messages import SerfMessage, SerfState, UserEvent
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
+from lab.loopback.engines import fresh_host, wait
 from tests.contracts.membership import states
 from tests.e2e.memberlist_node import MemberlistNode
-from tests.gossip.loopback import fresh_host, wait
 from tests.gossip.wire.encryption import KEYS
 from tests.real.serf_cluster import RykteNode
 

@@ -9,11 +9,11 @@ from gossip.membership import MemberState
 from gossip.wire.keyring import Keyring
 from gossip.wire.messages import SerfState
 from gossip.wire.serf import encode_serf, encode_tags
+from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.serf_agent import SerfAgent
+from lab.programs import program
 from tests.e2e.memberlist_node import MemberlistNode
-from tests.gossip.loopback import PORT, fresh_host, wait
 from tests.gossip.wire.encryption import KEYS
-from tests.real.programs import program
-from tests.real.serf_agent import SerfAgent
 from tests.real.serf_cluster import RykteNode, wait_for_a_calm_minute
 
 KEY, NEW = KEYS[:2]

@@ -1,9 +1,9 @@
 """A repeated request gets the same response: nothing that a mirror learns from the first request causes a 404 later."""
 
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.waiting import eventually
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.waiting import eventually
 
 _REPOSITORY, _BLOBS = "team/asked-twice", 144
 

@@ -62,14 +62,14 @@ from gossip.wire import codec, lzw, serf
 from gossip.wire.messages import Alive, Dead, Message, NodeEntry, PushPull, Suspect, UserMessage
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
-from tests.app.admin.fakes import fake_mirror, fake_pull, held_image
-from tests.clusters.directory_cluster import member
+from lab.fakes.admin import fake_mirror, fake_pull, held_image
+from lab.fakes.streams import encode_stream
+from lab.images import build_image
+from lab.simulation.gossip.directory_cluster import member
 from tests.golden.files import golden, golden_names
 from tests.gossip.wire.compression import compress
 from tests.gossip.wire.encryption import SECRETS, encryption
 from tests.gossip.wire.samples import DATAGRAMS, PUSH_PULL, SERF, STREAMS
-from tests.gossip.wire.streams import encode_stream
-from tests.images import build_image
 
 _METRICS = Metrics()  # creating one for each input would take most of the time
 _CLOSED = Security(encryption())

@@ -17,9 +17,9 @@ from gossip.wire.fields import pack
 from gossip.wire.messages import PushPull
 from gossip.wire.security import Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
+from lab.fakes.streams import encode_stream
 from tests.gossip.wire.compression import compress, compressed
 from tests.gossip.wire.encryption import encryption
-from tests.gossip.wire.streams import encode_stream
 
 #: The limit for one message in these tests.
 LIMIT_BYTES = 1 << 20

@@ -14,8 +14,8 @@ from app.content.values import ContentInfo, Descriptor, Image
 from app.content.walk import MAX_IMAGE_WEIGHT
 from app.oci.key import Digest
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
+from lab.images import OCI_LAYER
 from tests.contracts.content_store import RecordingWatcher
-from tests.images import OCI_LAYER
 
 
 class CountedNode:

@@ -9,7 +9,7 @@ from app.content.layout import REF_NAME, parse_index
 from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, media_type_of, to_manifest, walk
 from app.oci.key import Digest
-from tests.images import build_image
+from lab.images import build_image
 
 TARGET = Descriptor(Digest.of(b"target"), 1, "")
 _DIGESTS = [str(Digest.of(b"target")), str(Digest.of(b"other")), "sha256:short", "", 7]

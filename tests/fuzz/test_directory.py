@@ -18,7 +18,7 @@ from app.directory.bloom import MAX_LOG2, MIN_LOG2, Bloom
 from app.directory.protocol import DirectoryProtocol
 from app.directory.versions import Delta, FilterSnapshot, Version, decode_delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
-from tests.clusters.directory_cluster import member
+from lab.simulation.gossip.directory_cluster import member
 
 HERE, PEER = member("here"), member("peer")
 METRICS = Metrics()

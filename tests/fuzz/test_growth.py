@@ -38,7 +38,7 @@ from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Alive, NodeEntry, WireState
 from gossip.wire.security import Security
 from gossip.wire.stream import StreamLimits, encode_push_pull
-from tests.app.admin.fakes import fake_cluster
+from lab.fakes.admin import fake_cluster
 from tests.fuzz.targets import PEER_MESSAGES, REPORTS, peer_message
 from tests.gossip.wire.encryption import KEYS
 

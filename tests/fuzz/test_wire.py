@@ -13,9 +13,9 @@ from gossip.wire.keyring import ClusterKey
 from gossip.wire.messages import Alive, NodeEntry, PushPull, UserEvent, WireState
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
+from lab.fakes.streams import encode_stream
 from tests.gossip.wire.compression import compress
 from tests.gossip.wire.encryption import KEYS, encryption
-from tests.gossip.wire.streams import encode_stream
 
 FIELD_NAMES = st.sampled_from(
     """

@@ -19,7 +19,7 @@ from gossip.wire.keyring import ClusterKey, Keyring
 from gossip.wire.messages import Ack, Message, NodeEntry, Ping, PushPull, WireState
 from gossip.wire.security import Security
 from gossip.wire.stream import StreamDecoder
-from tests.gossip.wire.streams import encode_stream
+from lab.fakes.streams import encode_stream
 
 EAR = "127.0.9.9"
 PORT = 7946

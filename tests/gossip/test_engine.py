@@ -19,11 +19,11 @@ from gossip.wire.fields import pack
 from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Ack, ErrorReply, NodeEntry, Ping, PushPull, WireState
 from gossip.wire.security import Security
+from lab.fakes.streams import encode_stream
+from lab.loopback.engines import FAST, PORT, SETTLE_S, Harness, Notices, answer, connect, fresh_host, make_engine, wait
 from tests.contracts.membership import MembershipSuite, Recorder
-from tests.gossip.loopback import FAST, PORT, SETTLE_S, Harness, Notices, answer, connect, fresh_host, make_engine, wait
 from tests.gossip.wire.compression import compressed
 from tests.gossip.wire.encryption import KEYS
-from tests.gossip.wire.streams import encode_stream
 
 #: Blocks the whole thread, with its hub.
 block = get_original("time", "sleep")

@@ -14,7 +14,7 @@ from gossip.errors import Unreachable
 from gossip.loop import SocketLoop
 from gossip.reports import Waiting
 from gossip.swim.effects import Address, CloseStream, Effect, Notice, OpenStream, SendDatagram, WriteStream
-from tests.gossip.loopback import FAST, PORT, fresh_host, wait
+from lab.loopback.engines import FAST, PORT, fresh_host, wait
 
 LARGE = bytes(50 << 20)
 

@@ -9,9 +9,9 @@ from gossip.membership import Membership
 from gossip.swim.effects import SendDatagram
 from gossip.wire.codec import decode, unpack
 from gossip.wire.messages import IndirectPing, Ping
+from lab.simulation.gossip.simulate import SimulatedMembership, Simulation
+from lab.simulation.gossip.virtual import Conditions
 from tests.contracts.membership import Harness, MembershipSuite, Recorder
-from tests.gossip.simulate import SimulatedMembership, Simulation
-from tests.gossip.virtual import Conditions
 from tests.gossip.wire.encryption import KEYS, encryption
 
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from gossip.errors import Unreachable, UsageError
-from tests.gossip.virtual import RETRANSMIT_S, Conditions, VirtualClock, VirtualNetwork
+from lab.simulation.gossip.virtual import RETRANSMIT_S, Conditions, VirtualClock, VirtualNetwork
 
 
 def test_order_of_callbacks() -> None:

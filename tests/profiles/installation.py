@@ -19,17 +19,17 @@ from typing import Any
 
 import yaml
 
+from lab.kubernetes.helm import CHART, rendered
+from lab.nodes.command import run
+from lab.nodes.containerd import known_releases
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import Process, inside
+from lab.nodes.rykte import COMMAND
+from lab.nodes.upstream import PASSWORDS
+from lab.nodes.waiting import eventually
+from lab.profiles.profile import PROFILES
 from tests.chart.conftest import only
-from tests.chart.helm import CHART, rendered
-from tests.profiles.profile import PROFILES
-from tests.real.lab.command import run
-from tests.real.lab.containerd import known_releases
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.process import Process, inside
-from tests.real.lab.rykte import COMMAND
-from tests.real.lab.upstream import PASSWORDS
-from tests.real.lab.waiting import eventually
 
 #: A registry that needs no settings, and one with a login and a CA of its own. Both have the lab's images.
 PUBLIC, COMPANY = "public.test", "company.test:5443"

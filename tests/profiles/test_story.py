@@ -14,14 +14,14 @@ from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import FAULTS, Severity
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from app.oci.key import Digest
+from lab.nodes.command import run
+from lab.nodes.cri import Call
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.node import Node
+from lab.nodes.upstream import LOGIN
+from lab.nodes.waiting import eventually
+from lab.profiles.profile import PROFILES
 from tests.profiles.installation import COMPANY, PUBLIC, Installation, environment
-from tests.profiles.profile import PROFILES
-from tests.real.lab.command import run
-from tests.real.lab.cri import Call
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import LOGIN
-from tests.real.lab.waiting import eventually
 
 #: The kubelet's pause after the first failed attempt of a pull.
 _BACK_OFF_S = 10

@@ -17,7 +17,7 @@ from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 
 from app.directory.antientropy import encode_wanted
 from app.directory.versions import Version
-from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
 
 _HELD = 1100
 _TIMEOUT_S = 5.0

@@ -6,8 +6,8 @@ from types import FrameType
 
 import pytest
 
-from tests.real.lab.containerd import Release, known_releases, releases
-from tests.real.lab.lab import Lab
+from lab.nodes.containerd import Release, known_releases, releases
+from lab.nodes.lab import Lab
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

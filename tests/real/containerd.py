@@ -16,8 +16,8 @@ import grpc
 from app.content.containerd.api import prepare_grpc
 from app.content.values import Descriptor
 from app.oci.key import Digest
-from tests.images import TestImage
-from tests.real.lab.containerd import Home, Release
+from lab.images import TestImage
+from lab.nodes.containerd import Home, Release
 
 # containerd's configuration. Every release reads this version of the format. Without CRI, containerd starts much
 # faster.

@@ -18,7 +18,7 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from tests.real.lab.upstream import LOGIN, NAME
+from lab.nodes.upstream import LOGIN, NAME
 
 #: In place of a status: the request waits until the plan changes.
 HOLD = 0

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from app.access.access import CONTENT_DIGEST, PROOF, TAG_AGE, content_digest
-from tests.images import build_image
+from lab.images import build_image
 
 #: The image that it returns for every tag.
 IMAGE = build_image([b"not what you want"])

@@ -11,9 +11,9 @@ from gossip.membership import MemberState
 from gossip.swim.protocol import LocalNode
 from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import Keyring
+from lab.loopback.engines import PORT, Notices, fresh_host, wait
+from lab.loopback.serf_agent import SerfAgent
 from tests.contracts.membership import Recorder, states
-from tests.gossip.loopback import PORT, Notices, fresh_host, wait
-from tests.real.serf_agent import SerfAgent
 
 #: Enough for twenty probes of each member, and two push/pulls of each node.
 _CALM_S = 60.0

@@ -14,17 +14,17 @@ from app.access.access import CLOCK_TOLERANCE_S, Access, containerd_token, http_
 from app.access.key_file import read_http_keys
 from app.commands.keygen import new_key
 from app.directory.antientropy import KINDS
-from tests.images import TestImage, build_image, write_layout
+from lab.images import TestImage, build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes import leftovers
+from lab.nodes.agent import Agent
+from lab.nodes.http import Answer, ask
+from lab.nodes.network import Namespace, Switch
+from lab.nodes.process import Process
+from lab.nodes.runname import RunName
+from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.real import impostor
-from tests.real.lab import leftovers
-from tests.real.lab.agent import Agent
-from tests.real.lab.http import Answer, ask
-from tests.real.lab.network import Namespace, Switch
-from tests.real.lab.process import Process
-from tests.real.lab.runname import RunName
-from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
 
 NAME = "registry.example/app:1"
 IMAGE, OTHER = build_image([b"right"]), build_image([b"of the stranger"])

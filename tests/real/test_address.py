@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.images import write_layout
-from tests.real.lab import leftovers
-from tests.real.lab.command import run
-from tests.real.lab.http import ask
-from tests.real.lab.network import Switch
-from tests.real.lab.process import Process
-from tests.real.lab.runname import RunName
-from tests.real.lab.rykte import COMMAND, METRICS_PORT
-from tests.real.lab.waiting import eventually
+from lab.images import write_layout
+from lab.nodes import leftovers
+from lab.nodes.command import run
+from lab.nodes.http import ask
+from lab.nodes.network import Switch
+from lab.nodes.process import Process
+from lab.nodes.runname import RunName
+from lab.nodes.rykte import COMMAND, METRICS_PORT
+from lab.nodes.waiting import eventually
 
 STAYS, OLD, NEW = "10.77.0.1", "10.77.0.2", "10.77.0.3"
 

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from app.commands.keygen import new_key
-from tests.images import build_image, write_layout
+from lab.images import build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes import leftovers
+from lab.nodes.http import ask
+from lab.nodes.network import Namespace, Switch
+from lab.nodes.process import Process
+from lab.nodes.runname import RunName
+from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.real.attack import ATTACKS
-from tests.real.lab import leftovers
-from tests.real.lab.http import ask
-from tests.real.lab.network import Namespace, Switch
-from tests.real.lab.process import Process
-from tests.real.lab.runname import RunName
-from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
 
 #: The second layer is larger than the buffers of a connection, so that a client that reads nothing keeps the mirror
 #: busy.

@@ -20,12 +20,12 @@ from app.server.plain_head import peek_known
 from app.telemetry.metrics import Metrics
 from app.upstream.check import RegistryCheck
 from app.upstream.result import CheckResult
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.lab import Lab
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.app.server.test_connection import settings
-from tests.real.lab.command import run
-from tests.real.lab.containerd import Release
-from tests.real.lab.lab import Lab
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.waiting import eventually
 
 HOST, PLAIN, TLS, CLOSED = "registry.test", 5001, 5002, 5003
 #: These ports have the certificate of `TLS`, but no hosts.toml with its CA. The second has `skip_verify`.

@@ -13,11 +13,11 @@ from app.content.containerd.store import ContainerdStore
 from app.content.values import Descriptor, NotFound, StoreUnavailable
 from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
+from lab.images import build_image, tar_layer, write_archive
+from lab.nodes.containerd import Release
+from lab.nodes.waiting import eventually
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
-from tests.images import build_image, tar_layer, write_archive
 from tests.real.containerd import LocalContainerd
-from tests.real.lab.containerd import Release
-from tests.real.lab.waiting import eventually
 
 NAMESPACE = "k8s.io"
 

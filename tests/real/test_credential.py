@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from app.commands.keygen import new_key
-from tests.real.lab import interceptor
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.network import Namespace
-from tests.real.lab.node import Node
-from tests.real.lab.process import Process
-from tests.real.lab.puller import Puller
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import LOGIN, NAME, PORT
-from tests.real.lab.waiting import eventually
+from lab.nodes import interceptor
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.network import Namespace
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.puller import Puller
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.waiting import eventually
 from tests.real.test_doctor import wait_for_faults
 from tests.real.test_tags import requests_during, wait_until_known
 

@@ -12,12 +12,12 @@ from urllib.parse import quote
 
 import pytest
 
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.process import Process
+from lab.nodes.waiting import eventually
 from tests.chart.dashboard import expressions
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.process import Process
-from tests.real.lab.waiting import eventually
 
 PORT = 9099
 _ALERTS = Path(__file__).parents[2] / "helm/files/alerts.yaml"

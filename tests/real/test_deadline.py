@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.real.lab.herd import sent_bytes
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.herd import sent_bytes
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import wait_until_known
 
 

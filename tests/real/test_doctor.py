@@ -12,14 +12,14 @@ import pytest
 
 from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
 from app.oci.key import CHECK_REGISTRY
-from tests.real.lab import clock_behind
-from tests.real.lab.containerd import releases
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes import clock_behind
+from lab.nodes.containerd import releases
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 #: Root without capabilities, as in a pod that drops all of them.
 _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-all")

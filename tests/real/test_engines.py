@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from tests.real.lab.containerd import releases
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import releases
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 _ENGINES = {"swim": ("swim",), "serf": ("serf",), "mixed": ("swim", "serf")}
 #: An agent finds a dead member after about 6 s, and reports members up to 3 s late.

@@ -7,13 +7,13 @@ import pytest
 
 from app.access.access import PLACED, Access
 from app.access.key_file import read_http_keys
-from tests.real.lab.herd import pull_everywhere
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.herd import pull_everywhere
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_credential import Recorder
 from tests.real.test_tags import start_anew, wait_until_known
 

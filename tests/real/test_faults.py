@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.real.faults.rows import ROWS, Row
-from tests.real.faults.table import run
-from tests.real.lab.lab import Lab
+from lab.faults.rows import ROWS, Row
+from lab.faults.table import run
+from lab.nodes.lab import Lab
 
 
 @pytest.mark.parametrize("row", [row for row in ROWS if row.important], ids=lambda row: row.name)

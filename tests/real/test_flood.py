@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from gossip.wire.keyring import ClusterKey
+from lab.images import build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes import leftovers
+from lab.nodes.http import ask
+from lab.nodes.network import Namespace, Switch
+from lab.nodes.process import Process
+from lab.nodes.runname import RunName
+from lab.nodes.waiting import eventually
 from tests.gossip.wire.encryption import SECRETS
-from tests.images import build_image, write_layout
-from tests.real.lab import leftovers
-from tests.real.lab.http import ask
-from tests.real.lab.network import Namespace, Switch
-from tests.real.lab.process import Process
-from tests.real.lab.runname import RunName
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
 
 IMAGE = build_image([b"one", b"two"])
 PACKETS_PER_S = 10_000

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.gossip.loopback import fresh_host
-from tests.real.lab.containerd import Release
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.interception import Fault
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import GUNICORN, REGISTRY_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.loopback.engines import fresh_host
+from lab.nodes.containerd import Release
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.interception import Fault
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import GUNICORN, REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import requests_during, wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-1.6")

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.lab.herd import pull_everywhere, unpack_and_discard
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.herd import pull_everywhere, unpack_and_discard
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 #: Large enough that all nodes start to pull before the registry has sent them.
 _LAYERS = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)

@@ -11,16 +11,16 @@ from threading import Event, Thread
 
 import pytest
 
-from tests.images import write_layout
-from tests.real.lab import leftovers
-from tests.real.lab.command import run
-from tests.real.lab.http import ask
-from tests.real.lab.network import Namespace, Switch
-from tests.real.lab.process import Process, inside
-from tests.real.lab.runname import RunName
-from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
+from lab.images import write_layout
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes import leftovers
+from lab.nodes.command import run
+from lab.nodes.http import ask
+from lab.nodes.network import Namespace, Switch
+from lab.nodes.process import Process, inside
+from lab.nodes.runname import RunName
+from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.waiting import eventually
 
 OLD, NEW, PUBLIC = "10.77.0.1", "10.77.0.2", "10.77.0.102"
 GOSSIP_PORT = 7946

@@ -10,12 +10,12 @@ import pytest
 
 from app.oci.media_types import DOCKER_SCHEMA1, OCI_INDEX, OCI_MANIFEST
 from app.peers.client import Peers
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.process import Process
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.real import hostile_member
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.process import Process
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.waiting import eventually
 
 _PORT = 5999
 _FOREIGN = Image.of("foreign", 1000)

@@ -10,10 +10,10 @@ from gevent.pywsgi import WSGIServer
 
 from app.hosts.files import HostsFiles
 from app.hosts.plan import Mirrors, Registry, parse_mirror
+from lab.nodes.containerd import Release
+from lab.nodes.rykte import COMMAND
+from lab.nodes.waiting import eventually
 from tests.real.containerd import LocalContainerd
-from tests.real.lab.containerd import Release
-from tests.real.lab.rykte import COMMAND
-from tests.real.lab.waiting import eventually
 
 _PULL_S = 30.0
 _DIGEST = f"sha256:{0:064}"

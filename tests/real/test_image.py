@@ -8,14 +8,14 @@ from uuid import uuid4
 
 import pytest
 
-from tests.real.built_image import NAME, ROOT, BuiltImage, build_image
-from tests.real.lab.containerd import known_releases
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import METRICS_PORT, REGISTRY_PORT
-from tests.real.lab.waiting import eventually
+from lab.built_image import NAME, ROOT, BuiltImage, build_image
+from lab.nodes.containerd import known_releases
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from lab.nodes.waiting import eventually
 
 pytestmark = pytest.mark.timeout(900)  # for the first build on a busy machine
 

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 
 
 @pytest.fixture

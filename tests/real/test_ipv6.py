@@ -7,10 +7,10 @@ import pytest
 import requests
 
 from gossip.wire.keyring import ClusterKey
+from lab.images import build_image, write_layout
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes.waiting import eventually
 from tests.gossip.wire.encryption import SECRETS
-from tests.images import build_image, write_layout
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
 
 NAME = "registry.example/team/app:1.0"
 IMAGE = build_image([b"one", b"two"])

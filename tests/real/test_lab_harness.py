@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.lab import leftovers
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.runname import RunName
-from tests.real.lab.upstream import PORT
-from tests.real.lab.waiting import eventually
+from lab.nodes import leftovers
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.runname import RunName
+from lab.nodes.upstream import PORT
+from lab.nodes.waiting import eventually
 
 # A process with a lab. It prints a line when the lab runs, and then waits. It handles SIGINT itself, because a shell
 # ignores it for background processes.
@@ -22,8 +22,8 @@ _OWNER = """
 import signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from tests.real.conftest import pytest_configure
-from tests.real.lab.containerd import releases
-from tests.real.lab.lab import Lab
+from lab.nodes.containerd import releases
+from lab.nodes.lab import Lab
 pytest_configure(None)
 with Lab(releases()[0], ["a", "b"]) as lab:
     lab.start_upstream()

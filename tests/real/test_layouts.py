@@ -16,16 +16,16 @@ import pytest
 from click.testing import CliRunner
 
 from app.cli import cli
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.real import impostor
-from tests.real.lab.command import run
-from tests.real.lab.containerd import Release
-from tests.real.lab.cri import Call, Outcome
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.process import Process
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.waiting import eventually
 
 #: The registry with TLS, and the same registry at a port at which it also demands a client certificate.
 TLS, MUTUAL = "registry.test:5443", "registry.test:5444"

@@ -13,14 +13,14 @@ import pytest
 from app.access.access import Access, containerd_token, http_key
 from app.access.key_file import read_gossip_keys
 from app.commands.keygen import new_key
-from tests.real.lab.containerd import Release
-from tests.real.lab.http import ask
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.process import inside
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import Release
+from lab.nodes.http import ask
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import inside
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_credential import change_keys
 from tests.real.test_tags import push, wait_until_served
 

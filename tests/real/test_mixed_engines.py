@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.gossip.loopback import PORT, fresh_host
-from tests.images import TestImage, build_image, write_layout
-from tests.real.client import pull
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
-from tests.real.serf_agent import SerfAgent
+from lab.images import TestImage, build_image, write_layout
+from lab.loopback.client import pull
+from lab.loopback.engines import PORT, fresh_host
+from lab.loopback.mirrors import LoopbackNode
+from lab.loopback.serf_agent import SerfAgent
+from lab.nodes.waiting import eventually
 
 #: An agent reports members up to 3 s late, and finds a dead one after about 5 s.
 SEEN_S = 20

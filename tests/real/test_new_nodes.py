@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from app.hosts.files import HostsFiles
-from tests.real.lab.command import run
-from tests.real.lab.containerd import Release
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import push, wait_until_known, wait_until_served
 
 _GUIDE = Path(__file__).parents[2] / "docs/how-to/autoscaled-clusters.md"

@@ -13,11 +13,11 @@ from app.content.values import Descriptor, NotFound
 from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
+from lab.images import TestBlob, build_image, build_index, build_manifest, write_archive
+from lab.nodes.containerd import Release
+from lab.nodes.waiting import eventually
 from tests.contracts.content_store import TIMEOUT_S, RecordingWatcher
-from tests.images import TestBlob, build_image, build_index, build_manifest, write_archive
 from tests.real.containerd import LocalContainerd, encode
-from tests.real.lab.containerd import Release
-from tests.real.lab.waiting import eventually
 
 NAMESPACE = "k8s.io"
 NAME = "registry.test:5000/team/app"

@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from app.cli import cli
-from tests.images import build_image, tar_layer
-from tests.real.lab.process import inside
-from tests.real.lab.rykte import REGISTRY_PORT
-from tests.real.lab.waiting import eventually
+from lab.images import build_image, tar_layer
+from lab.nodes.process import inside
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.waiting import eventually
 from tests.real.test_access import Machine, Net, net
 
 __all__ = ["net"]

@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from selenium.webdriver import Keys
 
 from app.admin.documents import FindingInfo
-from tests.app.admin.fakes import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull, held_image
-from tests.gossip.loopback import fresh_host
-from tests.images import build_image, write_layout
-from tests.real.browser import Browser
-from tests.real.client import pull
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
+from lab.browser import Browser
+from lab.fakes.admin import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull, held_image
+from lab.images import build_image, write_layout
+from lab.loopback.client import pull
+from lab.loopback.engines import fresh_host
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes.waiting import eventually
 
 IMAGE = "registry.example/shop/web:2.0"
 #: Seconds for the page to show something, on an idle machine.

@@ -9,14 +9,14 @@ from threading import Event
 import pytest
 
 from app.upstream.health import ANSWER_TIMEOUT_S
+from lab.nodes.containerd import Release
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.waiting import eventually
 from tests.real.front_door import HOLD
-from tests.real.lab.containerd import Release
-from tests.real.lab.cri import Call, Outcome
-from tests.real.lab.image import Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import LOGIN, NAME, PORT
-from tests.real.lab.waiting import eventually
 from tests.real.test_tags import behind_front_door, wait_until_served
 
 #: The lab's registry under a second name, so that it can work while the first one is down.

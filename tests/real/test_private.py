@@ -6,13 +6,13 @@ from functools import partial
 import pytest
 
 from app.upstream.result import CheckResult
-from tests.real.lab.containerd import Release
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import Rykte
-from tests.real.lab.upstream import LOGIN, NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import Release
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import Rykte
+from lab.nodes.upstream import LOGIN, NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import (
     behind_front_door,
     push,

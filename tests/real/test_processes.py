@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.gossip.loopback import fresh_host
-from tests.images import build_image, write_layout
-from tests.real.client import pull
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
-from tests.real.serf_agent import SerfAgent
+from lab.images import build_image, write_layout
+from lab.loopback.client import pull
+from lab.loopback.engines import fresh_host
+from lab.loopback.mirrors import LoopbackNode
+from lab.loopback.serf_agent import SerfAgent
+from lab.nodes.waiting import eventually
 
 IMAGE = "registry.test/team/app:1.0"
 GOSSIP_PORT = 7946

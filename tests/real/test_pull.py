@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.upstream import NAME, Request
-from tests.real.lab.waiting import eventually
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import NAME, Request
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import wait_until_served
 
 

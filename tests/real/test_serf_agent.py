@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from gossip.membership import MemberState
-from tests.gossip.loopback import PORT, fresh_host, wait
-from tests.real.serf_agent import SerfAgent
+from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.serf_agent import SerfAgent
 from tests.real.serf_cluster import Cluster, RykteNode, wait_for_a_calm_minute
 
 

@@ -14,9 +14,9 @@ from gossip.errors import Unreachable
 from gossip.membership import MembershipListener
 from gossip.serf_agent.connection import AgentAccess
 from gossip.serf_agent.engine import SerfAgentEngine
+from lab.loopback.engines import PORT, Harness, Notices, fresh_host
+from lab.loopback.serf_agent import AgentFailed, SerfAgent
 from tests.contracts.membership import MembershipSuite, Recorder, states
-from tests.gossip.loopback import PORT, Harness, Notices, fresh_host
-from tests.real.serf_agent import AgentFailed, SerfAgent
 
 #: Agents delay events until none has come for 1 s, at most 3 s.
 SETTLE_S = 3.5

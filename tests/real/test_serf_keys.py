@@ -7,11 +7,11 @@ import pytest
 
 from gossip.membership import MemberState
 from gossip.wire.keyring import ClusterKey, Keyring
-from tests.gossip.loopback import PORT, fresh_host, wait
+from lab.images import write_layout
+from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.mirrors import LoopbackNode
+from lab.loopback.serf_agent import SerfAgent
 from tests.gossip.wire.encryption import KEYS
-from tests.images import write_layout
-from tests.real.loopback import LoopbackNode
-from tests.real.serf_agent import SerfAgent
 from tests.real.serf_cluster import Cluster, RykteNode
 
 OLD, NEW, OTHER = KEYS[:3]

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.gossip.loopback import PORT, fresh_host, wait
-from tests.real.serf_agent import SerfAgent
+from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.serf_agent import SerfAgent
 from tests.real.serf_cluster import Cluster, RykteNode
 
 EVERYBODY = {"agent", "rykte1", "rykte2", "rykte3"}

@@ -16,10 +16,10 @@ import pytest
 
 from app.oci.key import Digest
 from app.server.watchdog import WATCHDOG_TIMEOUT_S
-from tests.fake_service import blob_of
-from tests.gossip.loopback import fresh_host
+from lab.fakes.service import blob_of
+from lab.loopback.engines import fresh_host
+from lab.nodes.waiting import eventually
 from tests.http_client import Client
-from tests.real.lab.waiting import eventually
 
 BIG = 64 * 1024 * 1024
 TIMEOUT_S = 60.0
@@ -35,7 +35,7 @@ class Server:
 
     def start(self) -> None:
         with (self.directory / "out").open("wb") as out, (self.directory / "err").open("wb") as err:
-            command = [sys.executable, "-m", "tests.fake_service", json.dumps(self.wishes)]
+            command = [sys.executable, "-m", "lab.fakes.service", json.dumps(self.wishes)]
             self._started = subprocess.Popen(command, stdout=out, stderr=err, start_new_session=True)
 
     @property

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from app.server.watchdog import WATCHDOG_TIMEOUT_S
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.waiting import eventually
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.waiting import eventually
 
 pytestmark = pytest.mark.containerd("containerd-1.6")
 

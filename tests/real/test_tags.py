@@ -12,16 +12,16 @@ import pytest
 
 from app.upstream.health import ANSWER_TIMEOUT_S
 from app.upstream.result import CheckResult
-from tests.images import TestImage, build_image, build_index, tar_layer, write_layout
+from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
+from lab.nodes.command import CommandFailed
+from lab.nodes.containerd import Release
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.upstream import LOGIN, NAME, PORT, Request
+from lab.nodes.waiting import eventually
 from tests.real import front_door
-from tests.real.lab.command import CommandFailed
-from tests.real.lab.containerd import Release
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.process import Process
-from tests.real.lab.upstream import LOGIN, NAME, PORT, Request
-from tests.real.lab.waiting import eventually
 
 FIXED = "team/fixed"
 

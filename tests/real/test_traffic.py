@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from tests.real.lab.containerd import Release, releases
-from tests.real.lab.cri import Call
-from tests.real.lab.herd import pull_everywhere
-from tests.real.lab.http import ask
-from tests.real.lab.image import MEBIBYTE, Image
-from tests.real.lab.interception import Fault
-from tests.real.lab.lab import Lab
-from tests.real.lab.node import Node
-from tests.real.lab.rykte import METRICS_PORT
-from tests.real.lab.upstream import NAME
-from tests.real.lab.waiting import eventually
+from lab.nodes.containerd import Release, releases
+from lab.nodes.cri import Call
+from lab.nodes.herd import pull_everywhere
+from lab.nodes.http import ask
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.interception import Fault
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import METRICS_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
 from tests.real.test_tags import wait_until_served
 
 pytestmark = pytest.mark.containerd("containerd-1.6")

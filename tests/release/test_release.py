@@ -17,16 +17,16 @@ import pytest
 import requests
 
 from app import __version__
+from lab.images import write_layout
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.images import pause_image
+from lab.loopback.mirrors import LoopbackNode
+from lab.nodes.command import CommandFailed, run
+from lab.nodes.upstream import LOGIN
+from lab.nodes.upstream import NAME as HOST
+from lab.nodes.waiting import eventually
 from release.build import ARCHITECTURES, ROOT
-from tests.images import write_layout
-from tests.kubernetes.cluster import Cluster
-from tests.kubernetes.images import pause_image
 from tests.project.test_requirements import metadata, names, pins
-from tests.real.lab.command import CommandFailed, run
-from tests.real.lab.upstream import LOGIN
-from tests.real.lab.upstream import NAME as HOST
-from tests.real.lab.waiting import eventually
-from tests.real.loopback import LoopbackNode
 
 pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles all layers
 

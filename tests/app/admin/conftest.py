@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.app.admin.fakes import FakeFleet, fake_cluster
+from lab.fakes.admin import FakeFleet, fake_cluster
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from app.directory.directory import FilterRow
 from app.doctor.diagnosis import Diagnosis
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
+from lab.fakes.membership import FakeCluster
+from lab.fakes.store import FakeStore
 from tests.contracts.membership import Recorder
-from tests.fake_membership import FakeCluster
-from tests.fake_store import FakeStore
 
 NAME = "docker.io/library/nginx:1.27"
 

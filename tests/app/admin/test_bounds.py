@@ -9,7 +9,7 @@ from msgspec import field
 from app.admin.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES, TooLarge, fit_response, read_document
 from app.admin.documents import Document, to_json
 from app.json_size import MAX_VALUES
-from tests.app.admin.fakes import FakeFleet
+from lab.fakes.admin import FakeFleet
 from tests.app.commands.node_api import run, serving
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from app.admin.causes import cause
 from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
 from app.admin.rollouts import describe_rollout
-from tests.app.admin.fakes import MB, fake_pull
+from lab.fakes.admin import MB, fake_pull
 
 
 def _pull(

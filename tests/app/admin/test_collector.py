@@ -15,8 +15,8 @@ from app.peers.errors import Declined, PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name
 from gossip.membership import Member, MemberState
-from tests.app.admin.fakes import fake_mirror
-from tests.fake_clock import FakeClock
+from lab.fakes.admin import fake_mirror
+from lab.fakes.clock import FakeClock
 
 
 class Count(Document, frozen=True):

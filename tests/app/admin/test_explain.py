@@ -14,10 +14,10 @@ from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
 from gossip.membership import Member
+from lab.fakes.peers import FakePeer, Request, dead_member, good, status
+from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.images import build_image, build_index
 from tests.app.admin.scene import NAME, Scene
-from tests.fake_peers import FakePeer, Request, dead_member, good, status
-from tests.fake_upstream import FakeUpstream, make_tag_rule
-from tests.images import build_image, build_index
 
 OWN = build_image([b"a" * 3000, b"b" * 1000])
 IMAGE = build_index({"plan9/mips": build_image([b"foreign"]), own_platform(): OWN})

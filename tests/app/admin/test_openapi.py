@@ -4,7 +4,7 @@ import pytest
 from jsonschema import ValidationError
 from openapi_spec_validator import validate
 
-from tests.app.admin.fakes import fake_cluster
+from lab.fakes.admin import fake_cluster
 from tests.app.admin.schemas import check_response
 
 

@@ -11,7 +11,7 @@ from app.admin.documents import MAX_NUMBER, Sample, Traffic
 from app.admin.status import findings_of
 from app.doctor.diagnosis import Diagnosis, Finding
 from gossip.membership import Member, MemberState
-from tests.app.admin.fakes import FakeFleet, fake_pull, held_image
+from lab.fakes.admin import FakeFleet, fake_pull, held_image
 
 FleetOf = Callable[..., FakeFleet]
 WEB = "docker.io/library/web:1"

@@ -9,8 +9,8 @@ from app.admin.pull_history import HOUR_S, MAX_HISTORY_BYTES, Details, Hour, Pul
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from gossip.membership import Member
-from tests.app.admin.fakes import FakeFleet, fake_mirror, fake_pull
-from tests.fake_clock import FakeClock
+from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull
+from lab.fakes.clock import FakeClock
 from tests.fuzz.test_growth import growth
 
 _NOON = 1000 * HOUR_S

@@ -10,9 +10,9 @@ from app.admin.reports import TRAFFIC_TTL_S, ImagesReport, Reports, StateReport
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
+from lab.images import build_image, build_index
 from tests.app.admin.scene import NAME, Scene
 from tests.app.pulls.scene import IMAGE, REGISTRY, PullScene, query, wide_image
-from tests.images import build_image, build_index
 
 
 class Bench:

@@ -7,9 +7,9 @@ import msgspec
 
 from app.directory.directory import FilterRow, MissCause
 from app.doctor.diagnosis import Diagnosis, Finding
+from lab.images import build_image
 from tests.app.admin.scene import NAME, Scene
 from tests.contracts.membership import Recorder
-from tests.images import build_image
 
 
 def status_of(scene: Scene) -> Any:

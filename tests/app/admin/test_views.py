@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from app.admin.views import create_admin
 from app.telemetry.metrics import Metrics
-from tests.app.admin.fakes import fake_cluster
+from lab.fakes.admin import fake_cluster
 
 
 def client(

@@ -13,8 +13,8 @@ from app.bootstrap.bootstrappers import BOOTSTRAPPERS, ListBootstrapper, Lookup,
 from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.config.config import OPTIONS, Config
 from app.net.address import Address
+from lab.fakes.membership import FakeCluster
 from tests.contracts.bootstrapper import BootstrapperContract, FakeLookup
-from tests.fake_membership import FakeCluster
 
 
 def _static(members: Sequence[Address], look_up: Lookup = lookup) -> ListBootstrapper:

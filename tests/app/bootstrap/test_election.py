@@ -9,7 +9,7 @@ import pytest
 
 from app.bootstrap.election import ELECTION_INTERVAL_S, LEASE_DURATION_S, Election, ForeignLease, holder_address
 from app.net.address import Address
-from tests.fake_kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes
 
 _COLLECTION = "/leases"
 _LEASE = f"{_COLLECTION}/rykte"

@@ -16,9 +16,9 @@ from app.config.config import Config
 from app.kubernetes.api import KubernetesApi
 from app.net.address import Address
 from gossip.membership import Member, MemberState
+from lab.fakes.kubernetes import FakeKubernetes, lease
+from lab.fakes.membership import FakeCluster
 from tests.contracts.bootstrapper import BootstrapperContract
-from tests.fake_kubernetes import FakeKubernetes, lease
-from tests.fake_membership import FakeCluster
 
 _PLACE = lease("mirrors", "rykte")
 

@@ -14,7 +14,7 @@ from app.bootstrap.loop import Bootstrap
 from app.bootstrap.schedule import PATIENCE_S
 from app.net.address import Address
 from gossip.membership import Member, MembershipListener
-from tests.fake_membership import FakeCluster, FakeMembership
+from lab.fakes.membership import FakeCluster, FakeMembership
 
 
 class _Listener(MembershipListener):

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.app.admin.fakes import FakeFleet, fake_cluster
+from lab.fakes.admin import FakeFleet, fake_cluster
 from tests.app.commands.fake_mirror import Registry
 from tests.app.commands.node_api import NodeApi, serving
 

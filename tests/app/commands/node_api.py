@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from gevent.pywsgi import WSGIServer
 
 from app.cli import cli
-from tests.app.admin.fakes import FakeFleet
+from lab.fakes.admin import FakeFleet
 
 
 def run(api: str, *arguments: str, columns: int = 0) -> Result:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from app.admin.documents import FindingInfo, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError
-from tests.app.admin.fakes import FakeFleet, fake_mirror, fake_pull, held_image
+from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull, held_image
 from tests.app.commands.node_api import NodeApi, run, serving, without_colours
 
 _QUESTIONS = [["status"], ["status", "--cluster"], ["pulls"], ["pulls", "1a2b3c4d"], ["images"], ["explain", "redis:7"]]

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from app.admin.documents import ImageInfo, ImageList
-from tests.app.admin.fakes import FakeFleet, held_image
+from lab.fakes.admin import FakeFleet, held_image
 from tests.app.commands.node_api import NodeApi, run, words
 
 _REDIS, _WEB = held_image("docker.io/library/redis:7"), held_image("registry.example/web:1")

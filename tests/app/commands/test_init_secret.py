@@ -10,7 +10,7 @@ from gevent.pywsgi import WSGIServer
 from app.access.key_file import parse_keys
 from app.commands.init_secret import add_key
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from tests.fake_kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes
 
 SECRET = Resource("secrets", "keys", "mirrors")
 

@@ -17,7 +17,7 @@ from app.admin.new_nodes import Arrival
 from app.cli import PLUGIN, cli
 from app.commands.kubectl import Tunnel
 from app.commands.pods import Pod
-from tests.app.admin.fakes import FakeFleet, held_image
+from lab.fakes.admin import FakeFleet, held_image
 from tests.app.commands.node_api import run, words
 from tests.project.test_requirements import metadata, names
 

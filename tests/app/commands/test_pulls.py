@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from app.admin.documents import Failover, PartInfo, PullInfo, PullList, SegmentInfo
 from app.admin.rollouts import describe_rollout, rollout_of
-from tests.app.admin.fakes import MB, FakeFleet
+from lab.fakes.admin import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
 _PARTS = [

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from app import __version__
 from app.admin.documents import Checked, FindingInfo, Gossip, NodeInfo, NodeList, NodeState, Status, Store, Traffic
-from tests.app.admin.fakes import MB, FakeFleet
+from lab.fakes.admin import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
 _STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Checked(12, 165))

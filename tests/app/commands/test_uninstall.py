@@ -13,7 +13,7 @@ from gevent.pywsgi import WSGIServer
 from app.cli import cli
 from app.commands.uninstall import is_installed, wait_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from tests.fake_kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes
 
 Answer = Mapping[str, Any] | KubernetesError | None
 

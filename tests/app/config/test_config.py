@@ -8,7 +8,7 @@ import pytest
 
 from app.config.config import OPTIONS, Config
 from app.config.option import ConfigError
-from tests.options import page
+from lab.docs.options import page
 
 
 def _config(
@@ -218,5 +218,5 @@ def test_every_option_has_a_help_text() -> None:
 
 
 def test_options_page_is_up_to_date() -> None:
-    """docs/reference/options.md is up to date. If not, run `python -m tests.options > docs/reference/options.md`."""
+    """docs/reference/options.md is up to date. If not, run `python -m lab.docs.options > docs/reference/options.md`."""
     assert (Path(__file__).parents[3] / "docs/reference/options.md").read_text() == page()

@@ -8,7 +8,7 @@ import pytest
 from app.content.blob import BlobFiles, is_hollow
 from app.content.values import NotFound, StoreUnavailable
 from app.oci.key import Digest
-from tests.images import write_blob
+from lab.images import write_blob
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreUn
 from app.content.walk import media_type_of, walk
 from app.oci.key import Digest, InvalidName, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
+from lab.images import TestBlob, TestImage, build_image, build_index, parsing
 from tests.contracts.content_store import BlobAdded, BlobRemoved, Change, RecordingWatcher, Tagged, Untagged
-from tests.images import TestBlob, TestImage, build_image, build_index, parsing
 
 NAME = "registry.test/team/app:1"
 KEY = parse_image_name(NAME)

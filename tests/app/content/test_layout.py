@@ -13,8 +13,8 @@ from app.content.values import Descriptor, NotFound, StoreUnavailable
 from app.content.walk import MalformedManifest
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
+from lab.images import as_json, build_image, write_blob, write_index, write_layout
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
-from tests.images import as_json, build_image, write_blob, write_index, write_layout
 
 
 class LayoutHarness:

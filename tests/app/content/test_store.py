@@ -13,9 +13,9 @@ from app.content.walk import MAX_MANIFEST_BYTES
 from app.oci.key import Digest
 from app.oci.media_types import DOCKER_SCHEMA1, MANIFEST_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
+from lab.fakes.store import MemoryContents
+from lab.images import OCI_LAYER, TestBlob, TestImage, build_image
 from tests.contracts.content_store import BlobAdded, BlobRemoved, RecordingWatcher, Tagged, Untagged
-from tests.fake_store import MemoryContents
-from tests.images import OCI_LAYER, TestBlob, TestImage, build_image
 
 
 class CountingContents(MemoryContents):

@@ -18,7 +18,7 @@ from app.content.walk import (
 )
 from app.oci.key import ALGORITHMS, Digest
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
-from tests.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest, parsing
+from lab.images import OCI_LAYER, TestBlob, TestImage, build_image, build_index, build_manifest, parsing
 
 
 def _walk(top: TestBlob, *blobs: TestBlob) -> dict[Digest, str]:

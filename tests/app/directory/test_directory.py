@@ -7,7 +7,7 @@ from app.directory.bloom import Bloom
 from app.directory.directory import FILTER_TTL_S, MAX_OPEN_MISSES, MISS_TIMEOUT_S, Directory, MissCause
 from app.directory.versions import Delta, FilterSnapshot, Version, origin_of
 from gossip.membership import Member, MemberState
-from tests.clusters.directory_cluster import member
+from lab.simulation.gossip.directory_cluster import member
 
 A, B = member("a"), member("b")
 

@@ -25,7 +25,7 @@ from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import Delta, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
-from tests.clusters.directory_cluster import member
+from lab.simulation.gossip.directory_cluster import member
 
 HERE, A, B = member("here"), member("a"), member("b")
 KEY = 0x0123456789ABCDEF

@@ -14,7 +14,7 @@ from app.directory.service import DirectoryService
 from app.peers.errors import PeerError
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
-from tests.fake_membership import FakeCluster, FakeMembership
+from lab.fakes.membership import FakeCluster, FakeMembership
 
 KEY = 0x0123456789ABCDEF
 TAGS = {"v": "1", "http": "5000"}

@@ -27,7 +27,7 @@ from app.directory.versions import (
     origin_of,
 )
 from gossip.membership import MAX_PAYLOAD_BYTES
-from tests.clusters.directory_cluster import member
+from lab.simulation.gossip.directory_cluster import member
 
 ORIGIN = bytes.fromhex("a1b2c3d4e5f60718")
 SMALL = Delta(ORIGIN, epoch=0x5F000001, sequence=7, revision=300, since=298, keys=(0x0123456789ABCDEF, 2**64 - 1))

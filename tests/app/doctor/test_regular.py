@@ -12,7 +12,7 @@ from app.access.access import Access
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Topic, Unchecked
 from app.doctor.regular import NodeDoctor, obstacles
 from app.telemetry.metrics import Metrics
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 _KEYS = Finding("gossip-foreign", "12 packets")
 _VERSIONS = Finding("versions-differ", "n2")

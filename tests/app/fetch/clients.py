@@ -27,8 +27,8 @@ from app.pulls.attempts import Attempts
 from app.rates.exchange import RateExchange
 from app.source import Body, Interrupted, Query, Span
 from gossip.membership import Member, MemberState
+from lab.fakes.peers import Behaviour, FakePeer, fake_peers, members, query_for
 from tests.app.pulls.scene import PullScene
-from tests.fake_peers import Behaviour, FakePeer, fake_peers, members, query_for
 
 LONG = 20.0
 MIB = 1024 * 1024

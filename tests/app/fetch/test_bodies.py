@@ -18,9 +18,9 @@ from app.fetch.bodies import ByteBudget
 from app.fetch.settings import SAMPLE_TIMEOUT_S
 from app.oci.key import Digest
 from app.source import VERIFIED_BYTES, Interrupted, SourceGone, Span
-from tests import fake_peers
+from lab.fakes import peers as fake_peers
+from lab.fakes.peers import Behaviour, Breaking, FakePeer, Request, Served, good, query_for
 from tests.app.fetch.clients import LONG, MIB, receive, relay
-from tests.fake_peers import Behaviour, Breaking, FakePeer, Request, Served, good, query_for
 from tests.fuzz.test_growth import ALLOWED_BYTES, growth
 
 SMALL, LARGE = Random(1).randbytes(300_000), Random(2).randbytes(VERIFIED_BYTES + 300_000)

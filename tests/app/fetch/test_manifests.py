@@ -8,9 +8,9 @@ import pytest
 from app.oci.key import Key
 from app.oci.media_types import DOCKER_MANIFEST, DOCKER_SCHEMA1, OCI_ARTIFACT, OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Kind, SourceGone, Span
+from lab.fakes.peers import good, query_for, tag_query
+from lab.images import build_image
 from tests.app.fetch.clients import receive, relay
-from tests.fake_peers import good, query_for, tag_query
-from tests.images import build_image
 
 MANIFEST = build_image().manifest
 RIGHT = MANIFEST.content

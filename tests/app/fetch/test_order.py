@@ -9,7 +9,7 @@ from app.fetch import settings
 from app.fetch.order import Rank, rank_of
 from app.oci.key import Digest, Key
 from app.pulls.record import Part, Pull
-from tests.clusters.pulls.scenario import MB, ORDERS
+from lab.simulation.pulls.scenario import MB, ORDERS
 
 DIGESTS = [Digest.parse(f"sha256:{number:064x}") for number in range(40)]
 

@@ -4,7 +4,7 @@ import pytest
 
 from app.fetch.recent import RecentDownloads
 from app.oci.key import Digest
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 DIGEST, OTHER = Digest.of(b"layer"), Digest.of(b"other")
 

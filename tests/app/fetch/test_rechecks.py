@@ -8,10 +8,10 @@ import pytest
 from app.content.values import Ingest
 from app.oci.key import Digest
 from app.source import SourceGone, Span
+from lab.fakes.peers import FakePeer, good
+from lab.fakes.store import FakeStore
+from lab.loopback.engines import wait
 from tests.app.fetch.clients import receive, relay
-from tests.fake_peers import FakePeer, good
-from tests.fake_store import FakeStore
-from tests.gossip.loopback import wait
 
 CONTENT = bytes(range(256)) * 20_000
 DIGEST = Digest.of(CONTENT)

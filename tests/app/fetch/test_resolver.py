@@ -12,9 +12,9 @@ from app.fetch.resolver import CONFIRM_BYTES
 from app.fetch.steps import Searched, SourceFailure
 from app.local.body import HELD_BYTES
 from app.oci.key import Digest
-from tests import fake_peers
+from lab.fakes import peers as fake_peers
+from lab.fakes.peers import FakePeer, good, members, query_for, tag_query
 from tests.app.fetch.clients import LONG, relay
-from tests.fake_peers import FakePeer, good, members, query_for, tag_query
 
 CONTENT, LAYER = b"a layer of an image", bytes(200_000)
 QUERY = query_for(CONTENT)

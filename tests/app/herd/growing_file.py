@@ -5,7 +5,7 @@ from typing import BinaryIO
 
 from app.content.values import Ingest
 from app.oci.key import Digest
-from tests.fake_store import FakeStore
+from lab.fakes.store import FakeStore
 
 
 class GrowingFile:

@@ -18,7 +18,7 @@ from app.peers.errors import Declined, PeerError, Reason
 from app.peers.health import PeerHealth
 from app.peers.messages import BadMessage, PeerMessage
 from gossip.membership import Member, Membership
-from tests.fake_membership import FakeCluster
+from lab.fakes.membership import FakeCluster
 
 DIGEST = Digest.of(b"layer")
 MIB = 1024 * 1024

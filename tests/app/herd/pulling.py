@@ -9,10 +9,10 @@ from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
-from tests.fake_clock import FakeClock
-from tests.fake_peers import REGISTRY, REPOSITORY
-from tests.fake_store import FakeStore
-from tests.images import TestImage
+from lab.fakes.clock import FakeClock
+from lab.fakes.peers import REGISTRY, REPOSITORY
+from lab.fakes.store import FakeStore
+from lab.images import TestImage
 
 
 class Pulling:

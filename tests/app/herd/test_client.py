@@ -4,8 +4,8 @@ import pytest
 
 from app.herd.messages import AskAgain, ParentRequest, UseRegistry
 from app.oci.key import Digest
+from lab.fakes.clock import FakeClock
 from tests.app.herd.network import NAMES, Network, ask
-from tests.fake_clock import FakeClock
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from app.herd.settings import (
     ROOT_CHECK_INTERVAL_S,
 )
 from app.oci.key import Digest
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 DIGEST = Digest.of(b"layer")
 MIB = 1024 * 1024

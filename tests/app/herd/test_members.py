@@ -3,9 +3,9 @@
 from app.herd.members import SharingMembers
 from app.oci.key import Digest
 from gossip.membership import Member, MemberState
+from lab.fakes.clock import FakeClock
+from lab.fakes.membership import FakeCluster
 from tests.app.herd.network import Listener, Network
-from tests.fake_clock import FakeClock
-from tests.fake_membership import FakeCluster
 
 
 def test_members_of_large_clusters_are_not_looked_up_for_each_request() -> None:

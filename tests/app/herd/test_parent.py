@@ -12,10 +12,10 @@ from app.content.growth import GrowthWatcher
 from app.herd.parent import GrowingSource
 from app.oci.key import Digest
 from app.source import Interrupted, SourceGone, Span
+from lab.fakes.peers import query_for
+from lab.fakes.store import FakeStore
 from tests.app.fetch.clients import receive
 from tests.app.herd.growing_file import GrowingFile
-from tests.fake_peers import query_for
-from tests.fake_store import FakeStore
 
 CONTENT = Random(1).randbytes(3_000_000)
 

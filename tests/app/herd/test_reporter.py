@@ -21,11 +21,11 @@ from app.herd.settings import (
     SETTLE_INTERVAL_S,
 )
 from app.oci.key import Digest
+from lab.fakes.peers import REGISTRY
+from lab.images import build_image
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
 from tests.app.herd.pulling import Pulling
-from tests.fake_peers import REGISTRY
-from tests.images import build_image
 
 CONTENT = Random(2).randbytes(3_000_000)
 

@@ -9,9 +9,9 @@ from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.source import Kind, Query
+from lab.fakes.peers import REGISTRY, REPOSITORY
+from lab.images import build_image, build_index
 from tests.app.herd.pulling import Pulling
-from tests.fake_peers import REGISTRY, REPOSITORY
-from tests.images import build_image, build_index
 
 IMAGE = build_image([b"one", b"two"])
 FIRST, SECOND = (layer.digest for layer in IMAGE.layers)

@@ -19,8 +19,8 @@ from app.herd.messages import (
 from app.herd.settings import FORK_DELAY_S, MAX_HELD_REQUESTS, PROGRESS_TTL_S, SETTLE_TIMEOUT_S
 from app.peers.errors import Reason
 from app.peers.messages import BadMessage, PeerMessage, parse_message
+from lab.fakes.clock import FakeClock
 from tests.app.herd.network import DIGEST, MIB, NAMES, Listener, Network, ask, report
-from tests.fake_clock import FakeClock
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from app.herd.reporter import ReportedDownload, Reporter
 from app.herd.share import Share, ShareServices
 from app.oci.key import Digest, Key
 from app.source import Kind, Query
+from lab.fakes.peers import REGISTRY, REPOSITORY
+from lab.images import build_image
 from tests.app.herd.pulling import Pulling
-from tests.fake_peers import REGISTRY, REPOSITORY
-from tests.images import build_image
 
 CONTENT = b"new content"
 LAYER = Digest.of(CONTENT)

@@ -7,7 +7,7 @@ import pytest
 from gevent.pywsgi import WSGIServer
 
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
-from tests.fake_kubernetes import FakeKubernetes, lease
+from lab.fakes.kubernetes import FakeKubernetes, lease
 
 _LEASE = lease("mirrors", "rykte")
 _OBJECT = {"metadata": {"name": "rykte"}, "spec": {"holderIdentity": "x"}}

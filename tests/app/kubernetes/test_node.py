@@ -12,9 +12,9 @@ from structlog.testing import capture_logs
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from app.kubernetes.node import ZoneFollower, add_tags, zone_follower, zone_tag
+from lab.fakes.kubernetes import FakeKubernetes
+from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder
-from tests.fake_kubernetes import FakeKubernetes
-from tests.fake_membership import FakeCluster
 
 _GIVEN = {"gossip_addr": "127.0.0.1:1", "open": "true"}
 _NODE = {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}}

@@ -15,7 +15,7 @@ from app.local.body import LocalBody
 from app.source import Interrupted, Span
 from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES
-from tests.fake_store import MemoryBlob
+from lab.fakes.store import MemoryBlob
 
 CONTENT = bytes(range(256)) * (SLICE_BYTES // 256) * 3 + b"tail"
 

@@ -19,9 +19,9 @@ from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
+from lab.fakes.store import FakeStore, MemoryBlob
+from lab.images import OCI_LAYER, TestBlob, as_json, build_image, build_index
 from tests.app.fetch.clients import receive
-from tests.fake_store import FakeStore, MemoryBlob
-from tests.images import OCI_LAYER, TestBlob, as_json, build_image, build_index
 
 
 def query(kind: Kind, reference: str) -> Query:

@@ -16,10 +16,10 @@ from app.local import verification
 from app.local.verification import STEP_BYTES, Verdict, Verifier, _hash_file
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
-from tests.fake_clock import FakeClock
-from tests.fake_store import FakeStore
-from tests.gossip.loopback import wait
-from tests.images import replace_file, write_blob
+from lab.fakes.clock import FakeClock
+from lab.fakes.store import FakeStore
+from lab.images import replace_file, write_blob
+from lab.loopback.engines import wait
 
 TIMEOUT_S = 15.0
 CONTENT = bytes(range(256)) * 5000

@@ -15,9 +15,9 @@ from gossip.errors import Unreachable
 from gossip.membership import Member, MemberState
 from gossip.swim.effects import Notice
 from gossip.wire.serf import encode_tags
+from lab.fakes.agent import FakeAgents
+from lab.loopback.engines import Notices, fresh_host
 from tests.contracts.membership import Recorder
-from tests.fake_agent import FakeAgents
-from tests.gossip.loopback import Notices, fresh_host
 
 
 def test_each_choice_has_an_engine() -> None:

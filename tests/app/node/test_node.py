@@ -21,13 +21,13 @@ from app.server.listener import Listener
 from app.server.worker import StartError
 from app.telemetry.metrics import ByteCounts, total
 from gossip.membership import MemberState
+from lab.fakes.agent import RPC_PORT, FakeAgents
+from lab.images import TestImage, build_image, write_layout
+from lab.loopback.engines import fresh_host, wait
 from tests.app.admin.schemas import check_response
 from tests.app.server.test_connection import settings
-from tests.fake_agent import RPC_PORT, FakeAgents
-from tests.gossip.loopback import fresh_host, wait
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Answer, Client
-from tests.images import TestImage, build_image, write_layout
 
 NAME = "registry.example/team/app:1.0"
 REGISTRY_PORT, GOSSIP_PORT = 5000, 7946

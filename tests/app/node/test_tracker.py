@@ -12,8 +12,8 @@ from app.oci.admission import Admission
 from app.oci.key import Digest, parse_image_name
 from app.oci.media_types import OCI_MANIFEST
 from app.telemetry.metrics import Metrics
-from tests.fake_store import FakeStore
-from tests.images import TestBlob, TestImage, build_image
+from lab.fakes.store import FakeStore
+from lab.images import TestBlob, TestImage, build_image
 
 NAME = "docker.io/library/nginx:1.27"
 ONLY_LIBRARY = Admission(filters=[re.compile("^[^/]*/(?!library/)")])

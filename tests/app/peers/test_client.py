@@ -14,8 +14,8 @@ from app.access.access import CONTENT_DIGEST, FORWARDED_BY, Access, content_dige
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from gossip.membership import Member
-from tests import fake_peers
-from tests.fake_peers import Behaviour, Breaking, FakePeer
+from lab.fakes import peers as fake_peers
+from lab.fakes.peers import Behaviour, Breaking, FakePeer
 
 CONTENT = bytes(range(256)) * 40
 #: Long enough for anything on loopback, also on a busy machine.

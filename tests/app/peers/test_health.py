@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from app.oci.key import Digest
 from app.peers.health import UNRESPONSIVE_TIMEOUT_S, PeerHealth, PeerState
 from gossip.membership import Member, MemberState
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 DIGEST = Digest.of(b"content")
 

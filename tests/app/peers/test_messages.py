@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from app.peers.messages import MAX_BYTES, Backpressure, BadMessage, Count, Name, PeerMessage, parse_message
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 
 class Hello(PeerMessage, frozen=True):

@@ -10,9 +10,9 @@ from app.pulls.start import PullStart
 from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
-from tests.fake_clock import FakeClock
-from tests.fake_store import FakeStore
-from tests.images import TestBlob, TestImage, build_image
+from lab.fakes.clock import FakeClock
+from lab.fakes.store import FakeStore
+from lab.images import TestBlob, TestImage, build_image
 
 MB = 1_000_000
 REGISTRY = "registry.test"

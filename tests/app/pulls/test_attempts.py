@@ -13,11 +13,11 @@ from app.oci.key import Digest, Tag
 from app.pulls.record import FallbackReason, Origin
 from app.rates.aggregator import RegistryRate
 from app.source import Client, Interrupted, Kind, Query, SourceGone, Span
+from lab.fakes.peers import FakePeer, Request, Served, silent
+from lab.images import TestBlob
+from lab.loopback.engines import wait
 from tests.app.fetch.clients import RelayBench, receive, relay
 from tests.app.pulls.scene import IMAGE, MB, query
-from tests.fake_peers import FakePeer, Request, Served, silent
-from tests.gossip.loopback import wait
-from tests.images import TestBlob
 
 FIRST, SECOND, THIRD = IMAGE.layers
 #: The registry needs 3 s for the image, so the pull may fall behind by 9 s.

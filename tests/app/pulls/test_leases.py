@@ -9,8 +9,8 @@ from app.content.values import StoreUnavailable
 from app.oci.key import Key, Tag
 from app.pulls.settings import LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
 from app.pulls.start import StartState
+from lab.fakes.store import FakeStore
 from tests.app.pulls.scene import IMAGE, TAG, PullScene
-from tests.fake_store import FakeStore
 
 FOREIGN = Key("other.test", "other", Tag("v1"))
 

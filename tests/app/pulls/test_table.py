@@ -13,8 +13,8 @@ from app.pulls.settings import ABANDONED_TIMEOUT_S
 from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
+from lab.images import TestBlob, TestImage, build_image, build_index, build_manifest
 from tests.app.pulls.scene import IMAGE, MB, REGISTRY, TAG, PullScene, query, wide_image
-from tests.images import TestBlob, TestImage, build_image, build_index, build_manifest
 
 FIRST, SECOND, THIRD = IMAGE.layers
 SIBLING = replace(TAG, reference=Tag("v2"))

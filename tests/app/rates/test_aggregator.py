@@ -7,7 +7,7 @@ import pytest
 
 from app.peers.messages import MAX_PAUSE_S
 from app.rates.aggregator import RATE_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 MB = 1_000_000
 

@@ -11,7 +11,7 @@ from app.peers.messages import BadMessage
 from app.rates.aggregator import RateSample
 from app.rates.exchange import RateExchange
 from gossip.membership import Member, MemberState
-from tests.fake_clock import FakeClock
+from lab.fakes.clock import FakeClock
 
 SPEED = 20_000_000
 

@@ -17,10 +17,10 @@ from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.images import build_image
 from tests.app.registry.iterable import iterable
-from tests.fake_store import FakeStore
-from tests.fake_upstream import FakeUpstream, make_tag_rule
-from tests.images import build_image
 
 IMAGE = build_image([b"layer one"])
 NAMES = ("library/nginx", "blobs/manifests/blobs", "A", "a//b", "", "a/", "ü", "%20", "..")

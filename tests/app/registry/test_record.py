@@ -12,7 +12,7 @@ from app.oci.key import Digest
 from app.registry.record import DeferredCalls, RecordedBody, RequestRecord, RequestRecorder
 from app.source import Content
 from app.telemetry.metrics import Metrics
-from tests.fake_peers import query_for
+from lab.fakes.peers import query_for
 
 LONG = 5.0
 HIT = {"kind": "blob", "outcome": "hit", "source": "peer"}

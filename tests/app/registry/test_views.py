@@ -25,10 +25,10 @@ from app.source import Body, Content, Interrupted, Query, SourceGone, Span, Wsgi
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.rule import TagRule
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.images import TestImage, build_image
 from tests.app.registry.iterable import iterable
-from tests.fake_store import FakeStore
-from tests.fake_upstream import FakeUpstream, make_tag_rule
-from tests.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:1.27"
 FORWARDED = {"Rykte-Forwarded-By": "node-2"}

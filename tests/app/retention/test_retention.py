@@ -17,9 +17,9 @@ from app.pulls.table import Pulls
 from app.retention.retention import MAX_LAYERS, MAX_LINKS, LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
-from tests.fake_clock import FakeClock
-from tests.fake_store import FakeStore
-from tests.images import TestImage, build_image, build_index
+from lab.fakes.clock import FakeClock
+from lab.fakes.store import FakeStore
+from lab.images import TestImage, build_image, build_index
 
 SOURCE = ("registry.test", "team/app")
 IMAGE = build_image([b"one", b"three"])

@@ -17,9 +17,9 @@ from gunicorn.config import Config as GunicornConfig
 
 from app.server.worker import Worker
 from app.transfer.sockets import bind
+from lab.fakes.service import FakeService, blob_of
+from lab.loopback.engines import fresh_host
 from tests.app.server.test_connection import settings
-from tests.fake_service import FakeService, blob_of
-from tests.gossip.loopback import fresh_host
 from tests.http_client import Answer, Client
 
 #: Larger than the buffers of a connection, so that the body keeps running if the client does not read.

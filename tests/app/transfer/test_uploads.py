@@ -15,8 +15,8 @@ from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
 from app.transfer.uploads import BUSY_BODIES, MIN_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
+from lab.fakes.store import MemoryBlob
 from tests.app.registry.test_views import Registry
-from tests.fake_store import MemoryBlob
 
 LARGE = bytes(WITHOUT_SLOT_BYTES + 1)
 LONG = 20.0

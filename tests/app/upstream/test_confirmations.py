@@ -8,8 +8,8 @@ import pytest
 from app.content.values import Image
 from app.oci.key import parse_image_name
 from app.upstream.confirmations import Confirmations
-from tests.fake_store import FakeStore
-from tests.images import build_image
+from lab.fakes.store import FakeStore
+from lab.images import build_image
 
 NAME = "a.test:5000/app:stable"
 TAG, IMAGE = parse_image_name(NAME), build_image([b"layer"])

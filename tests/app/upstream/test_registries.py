@@ -11,7 +11,7 @@ from app.pulls.start import Lease, PullStart
 from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, REFERRAL_TTL_S
 from app.upstream.registries import MAX_TOTAL_ENTRIES
 from app.upstream.result import CheckResult
-from tests.fake_upstream import FakeUpstream
+from lab.fakes.upstream import FakeUpstream
 
 TAG = parse_image_name("a.test/app:v1")
 DIGEST = Digest.of(b"manifest")

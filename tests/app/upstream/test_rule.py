@@ -17,9 +17,9 @@ from app.source import Client, Kind, Query
 from app.upstream.health import CHECK_INTERVAL_S
 from app.upstream.result import CheckResult
 from app.upstream.rule import TagRoute
-from tests.fake_store import FakeStore
-from tests.fake_upstream import NO_TAG, FakeUpstream, make_tag_rule
-from tests.images import TestImage, build_image
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import NO_TAG, FakeUpstream, make_tag_rule
+from lab.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:main"
 TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")

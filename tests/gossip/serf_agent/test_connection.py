@@ -10,8 +10,8 @@ from gevent import Timeout, socket
 
 from gossip.errors import Unreachable
 from gossip.serf_agent.connection import AgentAccess, AgentConnection
-from tests.fake_agent import RPC_PORT, FakeAgent, FakeAgents
-from tests.gossip.loopback import fresh_host, wait
+from lab.fakes.agent import RPC_PORT, FakeAgent, FakeAgents
+from lab.loopback.engines import fresh_host, wait
 
 
 @pytest.fixture

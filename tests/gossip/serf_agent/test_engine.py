@@ -13,9 +13,9 @@ from gossip.serf_agent import connection
 from gossip.serf_agent import engine as engine_module
 from gossip.serf_agent.connection import AgentAccess
 from gossip.serf_agent.engine import SerfAgentEngine
+from lab.fakes.agent import RPC_PORT, FakeAgent, FakeAgents
+from lab.loopback.engines import Harness, Notices, fresh_host, wait
 from tests.contracts.membership import MembershipSuite, Recorder, states
-from tests.fake_agent import RPC_PORT, FakeAgent, FakeAgents
-from tests.gossip.loopback import Harness, Notices, fresh_host, wait
 
 
 def make_engine(

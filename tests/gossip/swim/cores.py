@@ -28,8 +28,8 @@ from gossip.wire.messages import (
 from gossip.wire.security import Security
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
 from gossip.wire.stream import StreamDecoder
+from lab.fakes.streams import encode_stream
 from tests.gossip.wire.encryption import KEYS
-from tests.gossip.wire.streams import encode_stream
 
 ME = "me"
 MY_ADDRESS = ("10.0.0.1", 7946)

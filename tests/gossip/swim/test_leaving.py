@@ -3,8 +3,8 @@
 from gossip.membership import MemberState
 from gossip.swim.effects import Effect, Finished
 from gossip.wire.messages import Ack, Alive, Dead, JoinIntent, LeaveIntent, Ping, PushPull, Suspect
+from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import ME, QUIET, Core, entry, opened, sent, told
-from tests.gossip.wire.streams import encode_stream
 
 MANY = tuple(f"m{number}" for number in range(1, 30))
 

@@ -8,8 +8,8 @@ from gossip.membership import MemberState
 from gossip.swim.effects import OpenStream
 from gossip.swim.members import host_bytes
 from gossip.wire.messages import Ack, IndirectPing, Nack, Ping, Suspect
+from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import ME, MY_ADDRESS, QUIET, Core, address_of, alive, closed, opened, sent, told, written
-from tests.gossip.wire.streams import encode_stream
 
 FIVE = ("m1", "m2", "m3", "m4", "m5")
 

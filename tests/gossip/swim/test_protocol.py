@@ -14,11 +14,11 @@ from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec
 from gossip.wire.messages import Ack, ErrorReply, Ping, PushPull, UserMessage
+from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import ME, QUIET, Core, EncryptedNode, address_of, alive, entry, sent
 from tests.gossip.wire.compression import compressed
 from tests.gossip.wire.encryption import KEYS, encryption
 from tests.gossip.wire.samples import DATAGRAMS
-from tests.gossip.wire.streams import encode_stream
 
 SOMEBODY = ("10.0.99.9", 7946)
 

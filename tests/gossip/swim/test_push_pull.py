@@ -25,9 +25,9 @@ from gossip.wire.messages import (
     WireState,
 )
 from gossip.wire.serf import encode_serf
+from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import ME, MY_ADDRESS, QUIET, Core, address_of, alive, entry, opened, told, written
 from tests.gossip.wire.compression import compressed
-from tests.gossip.wire.streams import encode_stream
 
 BARE = bytes((1, 5, 2, 0, 0, 0))
 

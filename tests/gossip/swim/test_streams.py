@@ -17,9 +17,9 @@ from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Ack, ErrorReply, Message, Ping, PushPull, UserMessage
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
+from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import closed, written
 from tests.gossip.wire.encryption import KEYS, encryption
-from tests.gossip.wire.streams import encode_stream
 
 PEER = ("10.0.1.2", 7946)
 PING = encode_stream(Ping(7, "me"))

@@ -9,9 +9,9 @@ from gossip.wire.messages import Ping, SerfQuery, UserMessage
 from gossip.wire.security import PLAIN, Security
 from gossip.wire.serf import decode_serf
 from gossip.wire.stream import StreamDecoder
+from lab.fakes.streams import encode_stream
 from tests.golden.files import golden, golden_names
 from tests.gossip.wire.encryption import GOLDEN_KEY, KEYS, encryption
-from tests.gossip.wire.streams import encode_stream
 
 MESSAGE = b"\x08message"
 DATAGRAMS = golden_names("serf-0.9.4-encrypted/datagram")

@@ -10,11 +10,11 @@ from gossip.errors import WireError
 from gossip.wire.messages import Ack, Message, Ping, PushPull
 from gossip.wire.security import Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
+from lab.fakes.streams import encode_stream
 from tests.golden.files import golden
 from tests.gossip.wire.compression import compressed
 from tests.gossip.wire.encryption import GOLDEN_KEY, KEYS, encryption
 from tests.gossip.wire.samples import ADDR, PUSH_PULL, STREAMS
-from tests.gossip.wire.streams import encode_stream
 
 SMALL = StreamLimits(nodes=4, message_bytes=1000, compressed_bytes=500)
 

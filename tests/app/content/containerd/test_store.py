@@ -20,8 +20,8 @@ from app.content.containerd.store import MAX_LOOSE_BLOBS, ContainerdStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
+from lab.images import TestImage, build_image, write_blob
 from tests.contracts.content_store import NAME, TIMEOUT_S, RecordingWatcher
-from tests.images import TestImage, build_image, write_blob
 
 
 class FakeApi:

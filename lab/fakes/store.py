@@ -1,0 +1,179 @@
+"""A fake content store in memory. It passes `tests/contracts/content_store.py`.
+
+Tests change it with `put_blob`, `put_image`, `drop_blob` and `drop_image`. These return after the watcher has been
+called. Blobs are memory files, so they have a file descriptor for sendfile.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from app.content.blob import FileBlob
+from app.content.store import ContentStore
+from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, StoreUnavailable, StoreWatcher
+from app.oci.key import Digest, Key
+from app.telemetry.metrics import Metrics
+from lab.images import TestImage
+
+#: All fake stores share these, since no test reads them, and new ones take milliseconds.
+_UNREAD_METRICS = Metrics()
+
+
+class MemoryBlob:
+    """Content without a file. `fileno` is None, as if the bytes had to be requested from a daemon."""
+
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+
+    @property
+    def size(self) -> int:
+        return len(self._content)
+
+    @property
+    def state(self) -> tuple[int, ...]:
+        return (hash(self._content),)
+
+    def fileno(self) -> None:
+        return None
+
+    def pread(self, count: int, offset: int) -> bytes:
+        return self._content[offset : offset + count]
+
+    def close(self) -> None:
+        pass
+
+
+class MemoryContents:
+    """A `ContentReader` that reads from a dictionary."""
+
+    def __init__(self, *, has_files: bool) -> None:
+        self._has_files = has_files
+        self.contents: dict[Digest, bytes] = {}
+        self.is_available = True
+
+    def holds(self, digest: Digest, size: int) -> bool:
+        return len(self.contents.get(digest, b"")) == size
+
+    def open(self, digest: Digest, size: int) -> Blob:
+        content = self.contents.get(digest)
+        if content is None or len(content) != size:
+            raise NotFound(f"{digest} is not in this store with {size} bytes")
+        if not self._has_files:
+            return MemoryBlob(content)
+        descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR)  # conda's Python has no memfd_create
+        written = 0
+        while written < len(content):
+            written += os.write(descriptor, content[written:])
+        return FileBlob(descriptor, len(content), (hash(content),))
+
+    def state(self, digest: Digest) -> tuple[int, ...] | None:
+        content = self.contents.get(digest)
+        return None if content is None else (hash(content),)
+
+    def place(self, digest: Digest) -> str:
+        return f"{digest} in memory"
+
+    def read(self, digest: Digest, limit: int) -> bytes | None:
+        if not self.is_available:
+            raise StoreUnavailable("the test has turned this store off")
+        content = self.contents.get(digest)
+        return None if content is None else content[:limit]
+
+
+class FakeStore(ContentStore):
+    """The fake store. With `has_files=False`, its blobs have no file descriptor."""
+
+    def __init__(self, *, has_files: bool = True) -> None:
+        self._memory = MemoryContents(has_files=has_files)
+        super().__init__(self._memory, _UNREAD_METRICS)
+        self.problem = None
+        self.downloads: dict[Digest, Ingest] = {}
+        #: The leases of running pulls: when each was created, and what it holds.
+        self.pulls: dict[str, tuple[float, set[Digest]]] = {}
+        self.locked: set[Digest] = set()
+        self.unshared: set[Digest] = set()
+
+    # -- methods for tests ----------------------------------------------------
+
+    def put_blob(
+        self,
+        content: bytes,
+        sources: Iterable[tuple[str, str]] = (),
+        algorithm: str = "sha256",
+        committed_at: float | None = None,
+    ) -> Digest:
+        """Add a blob. `sources` are the registries and repositories that it was pulled from."""
+        digest = Digest.of(content, algorithm)
+        self._memory.contents[digest] = content
+        self.inventory.put(digest, ContentInfo(len(content), frozenset(sources), committed_at))
+        self.announce()
+        return digest
+
+    @contextmanager
+    def unreadable(self) -> Iterator[None]:
+        """Let `reader.read` fail within the `with` block."""
+        self._memory.is_available = False
+        yield
+        self._memory.is_available = True
+
+    def damage(self, digest: Digest, content: bytes) -> None:
+        """Change the bytes in a blob's file without telling the store."""
+        self._memory.contents[digest] = content
+
+    def put_image(self, name: str, image: TestImage, updated_at: float = 0.0) -> Digest:
+        """Add all blobs of an image, then its name."""
+        for blob in image.blobs.values():
+            self.put_blob(blob.content)
+        self.put_name(name, image.target, updated_at)
+        return image.digest
+
+    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
+        if (content := self.contents.get(manifest)) is not None:
+            confirmations = dict(content.confirmations) | {tag.fingerprint: at}
+            self.inventory.put(manifest, replace(content, confirmations=confirmations))
+
+    def is_unshared(self, digest: Digest) -> bool:
+        return digest in self.unshared
+
+    def leases(self) -> dict[str, float]:
+        return {lease: at for lease, (at, _) in self.pulls.items()}
+
+    def leased(self, lease: str) -> set[Digest]:
+        if lease not in self.pulls:
+            raise NotFound(f"there is no lease {lease}")
+        return set(self.pulls[lease][1])
+
+    def locked_manifests(self) -> set[Digest]:
+        return set(self.locked)
+
+    def put_name(self, name: str, target: Descriptor, updated_at: float = 0.0) -> None:
+        """Add only a name. Its content may be missing."""
+        self.inventory.put_image(Image(name, target, updated_at))
+        self.announce()
+
+    def drop_blob(self, digest: Digest) -> None:
+        del self._memory.contents[digest]
+        self._quarantine.pop(digest, None)  # a new file with this digest is not quarantined
+        self.inventory.drop(digest)
+        self.announce()
+
+    def drop_image(self, name: str) -> None:
+        """Delete only the name, like containerd does. The content is deleted later, if nothing else uses it."""
+        self.inventory.drop_image(name)
+        self.announce()
+
+    # -- ContentStore ---------------------------------------------------------
+
+    def start(self, watcher: StoreWatcher) -> None:
+        super().start(watcher)
+        self.listed.set()
+
+    def ingest(self, digest: Digest) -> Ingest | None:
+        return self.downloads.get(digest)
+
+    def is_pulled(self, digest: Digest) -> bool:
+        return digest in self.downloads
+
+    def ingests(self) -> list[Digest]:
+        return list(self.downloads)

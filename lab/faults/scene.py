@@ -1,0 +1,152 @@
+"""The setting for a fault: an image on one or two nodes, a node that pulls it, and functions that break something."""
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.interception import Fault
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.waiting import eventually
+
+HOLDERS, PULLER = ("n1", "n2"), "n3"
+#: Large enough for the relay's method for large bodies, and for a fault in the middle.
+LAYER_BYTES = 24 * MEBIBYTE
+MIDDLE = 8 * MEBIBYTE
+PULL_TIMEOUT_S = 40.0
+_ONE_FOR_ALL = "one"
+#: Delay of a late response to a probe: later than another holder's response, but within the time limit.
+_LATE_S = 0.3
+#: containerd pauses 50 times as long as its garbage collections take. Don't wait longer than this for the next one.
+_COLLECTED_S = 5.0
+
+
+class Scene:
+    """The setting for a row of the fault matrix. The pulling node's mirror is new, and does not know earlier rows."""
+
+    def __init__(self, lab: Lab, row: str, holders: int, layers: Sequence[int]) -> None:
+        """`layers` are the sizes of the image's layers. Faults affect the second one."""
+        self.lab = lab
+        self.image = Image.of(row, *layers)
+        self.reference = f"faults/{row}:v1"
+        self.holders = [lab.nodes[name] for name in HOLDERS[:holders]]
+        self.puller = lab.nodes[PULLER]
+        self._interceptions = {node.name: lab.interception(node) for node in self.holders}
+        self._tokens = lab.directory / f"tokens-{row}"
+
+    @property
+    def layer(self) -> str:
+        """The digest of the layer that faults affect."""
+        return self.image.layers[1].digest
+
+    def prepare(self) -> None:
+        """Start everything. Wait until the holders have the image, and the pulling node's new mirror knows them."""
+        self.lab.heal()
+        self._tokens.mkdir()
+        self.puller.rykte.process.stop()
+        self.lab.start_mirrors(*HOLDERS)
+        self.lab.upstream.push(self.image, self.reference.partition(":")[0], "v1")
+        for holder in self.holders:
+            holder.pull(self.reference)
+        for interception in self._interceptions.values():
+            interception.start()
+        self.lab.start_mirrors(PULLER)
+        self.wait_until_known(*self.holders)
+
+    def clear(self) -> None:
+        """Stop the faults in responses. The next `prepare` repairs everything else."""
+        for interception in self._interceptions.values():
+            interception.stop()
+
+    def wait_until_known(self, *holders: Node) -> None:
+        """Wait until the pulling node's mirror knows that these nodes have the whole image."""
+        names = {holder.name for holder in holders}
+        for digest in self.image.digests:
+            knows = partial(self._knows, digest, names)
+            eventually(knows, 15, f"{self.puller.name} knows that {sorted(names)} hold {digest}")
+
+    def _knows(self, digest: str, names: set[str]) -> bool:
+        return names <= self.puller.rykte.holders(digest)
+
+    # -- faults -----------------------------------------------------------------
+
+    def spoil(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+        """Break the responses of one holder: the first that gets a request for `path` (default: the large layer)."""
+        self._plan({node.name: [self._fault(kind, value, method, path, _ONE_FOR_ALL)] for node in self.holders})
+
+    def spoil_at(self, node: Node, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
+        """Break the responses of this holder."""
+        self._plan({node.name: [self._fault(kind, value, method, path, node.name)]})
+
+    def spoil_first_then_all(self, first: Fault, then: str) -> None:
+        """Give all holders both faults. Only the first holder that gets the request uses `first`, the others `then`."""
+        for node in self.holders:
+            self._interceptions[node.name].spoil([first, self._fault(then, 0, first.method, first.path, node.name)])
+
+    def prefer(self, node: Node) -> None:
+        """Delay the probe responses of the other holders, so that `node` is chosen for each content."""
+        for other in self.holders:
+            if other is not node:
+                self.spoil_at(other, "wait", _LATE_S, method="HEAD", path="/")
+
+    def break_disk(self, node: Node, good_bytes: int, how: str = "unreadable") -> None:
+        """Make the layer on this node `unreadable` or `wrong` after this many bytes."""
+        self._interceptions[node.name].break_file(node.containerd.blob(self.layer), good_bytes, how)
+
+    def first_fault(self, kind: str, value: float) -> Fault:
+        """Return a fault for the first holder that gets the request. Pass it to `spoil_first_then_all` as `first`."""
+        return self._fault(kind, value, "GET", "", _ONE_FOR_ALL)
+
+    def _fault(self, kind: str, value: float, method: str, path: str, token: str) -> Fault:
+        return Fault(kind, self._tokens / f"{kind}-{token}", value, method, path or f"/blobs/{self.layer}")
+
+    def _plan(self, faults: dict[str, list[Fault]]) -> None:
+        for name, planned in faults.items():
+            self._interceptions[name].spoil(planned)
+
+    # -- pulls ------------------------------------------------------------------
+
+    def pull(self) -> Outcome:
+        """Pull the image and wait for the result."""
+        return self.start_pull().outcome()
+
+    def start_pull(self) -> Call:
+        return self.puller.start_pull(self.reference, PULL_TIMEOUT_S)
+
+    def pull_and_at(self, value: int, act: Callable[[Node], None]) -> Outcome:
+        """Pull the image. When a holder has sent `value` bytes of the layer, call `act(holder)`, then continue."""
+        self.spoil("pause", value)
+        token = self._tokens / f"pause-{_ONE_FOR_ALL}"
+        reached = token.with_suffix(".reached")
+        call = self.start_pull()
+        eventually(reached.exists, 20, f"{value} bytes of the layer have left a holder")
+        act(self._owner(token))
+        token.with_suffix(".go").touch()
+        return call.outcome()
+
+    def _owner(self, token: Path) -> Node:
+        plan = Path(token.read_text())
+        return next(each.node for each in self._interceptions.values() if each.plan == plan)
+
+    def pull_again(self, outcome: Outcome) -> Outcome:
+        """Repeat a failed pull as soon as containerd has deleted the failed download. The time includes both pulls.
+
+        A pull before the deletion would fail without a request, because containerd would use the complete download with
+        the wrong bytes. The deletion takes up to a second, or longer if the machine is busy.
+        """
+        if outcome.ok:
+            return outcome
+        started = time.monotonic()
+        content = self.puller.containerd.content
+
+        def is_deleted() -> bool:
+            if time.monotonic() > started + _COLLECTED_S:
+                self.puller.collect_garbage()
+            return not any(content.glob("ingest/*"))
+
+        eventually(is_deleted, 20, f"{self.puller.name} has deleted the failed download")
+        again = self.pull()
+        return Outcome(again.status, again.message, outcome.seconds + time.monotonic() - started)

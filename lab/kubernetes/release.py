@@ -1,0 +1,216 @@
+"""The chart, installed in the cluster as users do it, and its mirrors."""
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from app.oci.key import Digest
+from lab.built_image import BuiltImage
+from lab.kubernetes.api import APPS, CORE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.helm import CHART
+from lab.kubernetes.registry import VENDOR
+from lab.nodes.command import CommandFailed, run
+from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.waiting import eventually
+
+NAMESPACE, NAME = "mirrors", "rykte"
+REPOSITORY, TAG = "rykte/rykte", "test"
+IMAGE = f"{VENDOR}/{REPOSITORY}:{TAG}"
+#: The values for autoscaled clusters, and the key of the start-up taint that they remove.
+AUTOSCALED = CHART / "values-autoscaled.yaml"
+TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
+#: Prints a response of the JSON API, which serves only clients in the mirror's pod.
+_GET = (
+    "import http.client, os, sys; api = http.client.HTTPConnection(os.environ['RYKTE_API'].removeprefix('http://'));"
+    "api.request('GET', sys.argv[1]); print(api.getresponse().read().decode())"
+)
+_PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
+_FOR_TESTS = {
+    "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
+    "log__level": "debug",
+    "fixedTags": ".",  # the cluster resolves all tags at once, because tests block the registry
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    """The pod of a mirror, as the API server knows it."""
+
+    name: str
+    node: str
+    address: str
+    is_ready: bool
+    #: The id of the mirror's container in containerd. Empty before it exists.
+    container: str
+
+    @classmethod
+    def of(cls, document: dict[str, Any]) -> Self:
+        status = document["status"]
+        ready = any(each["type"] == "Ready" and each["status"] == "True" for each in status.get("conditions", ()))
+        spec, metadata = document["spec"], document["metadata"]
+        ends = "deletionTimestamp" in metadata
+        ids = [each.get("containerID", "") for each in status.get("containerStatuses", ()) if each["name"] == "mirror"]
+        container = "".join(ids).removeprefix("containerd://")
+        return cls(metadata["name"], spec.get("nodeName", ""), status.get("podIP", ""), ready and not ends, container)
+
+
+class Release:
+    """The chart's Helm release in a cluster."""
+
+    def __init__(self, cluster: Cluster, image: BuiltImage) -> None:
+        """`image` is the image that `make image` has built. It is pushed to the system's registry."""
+        self._cluster = cluster
+        self.first_layer = Digest.parse(image.manifest["layers"][0]["digest"])
+        layout = cluster.directory / "layouts" / REPOSITORY
+        layout.mkdir(parents=True, exist_ok=True)
+        run("tar", "-xf", str(image.archive), "-C", str(layout))  # Debian's Python 3.11.2 has no safe `extractall`
+        cluster.system.push_layout(layout, REPOSITORY, TAG)
+        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+        cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+        self._values: dict[str, Any] = {}
+        self._files: tuple[Path, ...] = ()
+
+    def install(self, **values: Any) -> None:
+        """Like `install_plain`, with the values that most tests need."""
+        self.install_plain(**_FOR_TESTS | values)
+
+    def install_plain(self, *files: Path, **values: Any) -> None:
+        """Install the chart or upgrade it, with only the image, these files of values, and these values.
+
+        Waits until it is ready. `__` means a dot in a name.
+        """
+        self._files = files
+        self._values = values
+        self.upgrade()
+
+    def upgrade(self) -> None:
+        """Install or upgrade the chart with the values of the last `install`, and wait until it is ready."""
+        files = [f"--values={file}" for file in self._files]
+        self._cluster.helm("upgrade", "--install", *_arguments(self._values), *files)
+        eventually(self.stands, 120, "all mirrors are ready and know each other")
+
+    def rendered(self, *options: str, **values: Any) -> str:
+        """Return the output of `helm template` with these options and values."""
+        return self._cluster.helm("template", *options, *_arguments(values))
+
+    def kubectl(self, *words: str, text: str = "") -> str:
+        """Run kubectl in the release's namespace, and return its output. Raises `CommandFailed`."""
+        return self._cluster.run("kubectl", f"--namespace={NAMESPACE}", *words, text=text)
+
+    def restart(self) -> None:
+        """Restart all mirrors, as `kubectl rollout restart` does, and wait until they are ready."""
+        template = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": str(time.time())}}}
+        path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
+        self._cluster.api.patch(path, {"spec": {"template": template}})
+        eventually(self.stands, 120, "all mirrors are ready and know each other")
+
+    @contextmanager
+    def away_from(self, node: str) -> Iterator[None]:
+        """Remove this node's mirror, and start it again afterwards. The other mirrors keep running."""
+        path = f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}"
+        strategy = self._cluster.api.get(path)["spec"]["updateStrategy"]
+        terms = [{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]}]}]
+        affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+        away = {"updateStrategy": {"type": "OnDelete"}, "template": {"spec": {"affinity": affinity}}}
+        self._cluster.api.patch(path, {"spec": away})
+        try:
+            eventually(lambda: all(pod.node != node for pod in self.pods()), 60, f"{node} has no mirror")
+            yield
+        finally:
+            back = {"updateStrategy": strategy, "template": {"spec": {"affinity": None}}}
+            self._cluster.api.patch(path, {"spec": back})
+
+    def present(self) -> None:
+        """Call `install`, unless the release comes from an earlier such call. Wait until it is ready."""
+        if not _FOR_TESTS.keys() <= self._values.keys():
+            self.install()
+        eventually(self.stands, 120, "all mirrors are ready and know each other")
+
+    def notes(self) -> str:
+        """Return the release's NOTES.txt."""
+        return self._cluster.helm("get", "notes", NAME, f"--namespace={NAMESPACE}")
+
+    def test(self, *options: str) -> str:
+        """Run `helm test` and return its output. Raises `CommandFailed`."""
+        return self._cluster.helm("test", NAME, f"--namespace={NAMESPACE}", "--timeout=200s", *options)
+
+    def test_log(self) -> str:
+        """Return the doctor's log of the last `helm test`."""
+        pattern = f"{NAMESPACE}_{NAME}-test_*/doctor/*.log"
+        files = [file for node in self._cluster.nodes.values() for file in node.pod_logs.glob(pattern)]
+        return max(files, key=lambda file: file.stat().st_mtime).read_text()
+
+    def uninstall(self) -> None:
+        """Uninstall the release. Raises `CommandFailed`, also if a node's hosts.toml files were not restored."""
+        self._values = {}
+        self._cluster.helm("uninstall", NAME, f"--namespace={NAMESPACE}", "--timeout=200s")
+
+    def pods(self) -> list[Pod]:
+        """Return the pods of all mirrors, including those that start or stop."""
+        selector = "app.kubernetes.io/component=mirror"
+        return [Pod.of(each) for each in self._cluster.api.items(f"{_PODS}?labelSelector={selector}")]
+
+    def pod(self, node: str) -> Pod:
+        """Return the ready pod on this node. Raises `StopIteration` if there is none."""
+        return next(pod for pod in self.pods() if pod.node == node and pod.is_ready)
+
+    def log(self, node: str) -> str:
+        """Return the log of this node's ready mirror."""
+        folders = self._cluster.nodes[node].pod_logs.glob(f"{NAMESPACE}_{self.pod(node).name}_*/mirror/*.log")
+        return "".join(file.read_text(errors="replace") for file in sorted(folders))
+
+    def rolled_out(self) -> bool:
+        """Return whether every node has a ready mirror with the newest values, and no older mirror is left."""
+        daemon_set = self._cluster.api.get(f"{APPS}/namespaces/{NAMESPACE}/daemonsets/{NAME}")
+        status, count = daemon_set["status"], len(self._cluster.nodes)
+        numbers = [status.get(each, 0) for each in ("updatedNumberScheduled", "numberReady", "numberAvailable")]
+        is_seen = status.get("observedGeneration") == daemon_set["metadata"]["generation"]
+        return is_seen and numbers == [count] * 3 and len(self.pods()) == count
+
+    def stands(self) -> bool:
+        """Return whether the release is rolled out, and each mirror sees all others and no former ones."""
+        if not self.rolled_out():
+            return False
+        everybody = {pod.node: {pod.address} for pod in self.pods()}
+        return all(self.alive(node) == everybody for node in everybody)
+
+    def alive(self, node: str) -> dict[str, set[str]]:
+        """Return the addresses of the nodes that this node's mirror sees alive. Empty if it does not respond."""
+        try:
+            members = self.ask(node, "members")["members"]
+        except (CommandFailed, StopIteration):
+            return {}
+        found: dict[str, set[str]] = {}
+        for member in members:
+            if member["state"] == "alive":
+                found.setdefault(member["node"], set()).add(member["host"])
+        return found
+
+    def knows(self, node: str, image: str) -> bool:
+        """Return whether this node's mirror knows a node that has the image, and confirms that."""
+        try:
+            return any(each["confirmed"] for each in self.ask(node, f"explain?image={image}")["holders"])
+        except CommandFailed:
+            return False
+
+    def ask(self, node: str, path: str) -> Any:
+        """Return the response of this node's mirror for `/api/v1/<path>`. Raises `CommandFailed`."""
+        container = self.pod(node).container
+        return json.loads(self._cluster.nodes[node].execute(container, "python3.11", "-c", _GET, f"/api/v1/{path}"))
+
+    def bytes_from_peers(self, node: str) -> int:
+        """Return how many bytes this node's containerd has got from peers."""
+        return int(self.ask(node, "status")["traffic"]["from_peers"])
+
+
+def _arguments(values: dict[str, Any]) -> list[str]:
+    """Return Helm's arguments for the release with its image and these values."""
+    # The nodes share the machine's disk, however full it is. So the kubelets' limits are low too.
+    values = {"image__repository": f"{VENDOR}/{REPOSITORY}", "image__tag": TAG, "containerd__minFreeDisk": 1} | values
+    settings = [f"--set-json={name.replace('__', '.')}={json.dumps(value)}" for name, value in values.items()]
+    return [NAME, str(CHART), f"--namespace={NAMESPACE}", *settings]

@@ -1,0 +1,177 @@
+"""The containerd of a node. All its files are in the node's directory, and it shares nothing with the host."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+from lab.nodes import cri
+from lab.nodes.command import run
+from lab.nodes.network import Namespace
+from lab.nodes.process import Process, inside
+from lab.nodes.waiting import eventually
+from lab.programs import directory
+
+CHUNK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """One containerd release.
+
+    `in_chunks`: it downloads a layer with several requests of `CHUNK_BYTES` at the same time (2.1 and later, off by
+    default).
+    """
+
+    label: str
+    binary: Path
+    in_chunks: bool = False
+
+    def check(self) -> str:
+        """Return the version. Raises `RuntimeError` if the program is missing."""
+        if not os.access(self.binary, os.X_OK):
+            raise RuntimeError(f"no containerd at {self.binary}: run `make e2e`, or `make setup` for 1.6 and 2")
+        return run(str(self.binary), "--version").split()[2]
+
+    @property
+    def ctr(self) -> Path:
+        return self.binary.with_name("ctr")
+
+    def config_version(self) -> int:
+        return 2 if self.check().startswith(("1.", "v1.")) else 3
+
+
+def releases() -> tuple[Release, ...]:
+    """Return the containerd releases that `make setup` installs: Debian 12's 1.6, and a 2.x of a later Debian."""
+    first = os.environ.get("RYKTE_TEST_CONTAINERD16") or "/usr/bin/containerd"
+    second = os.environ.get("RYKTE_TEST_CONTAINERD2") or directory("containerd-2") / "containerd"
+    return Release("containerd-1.6", Path(first)), Release("containerd-2", Path(second))
+
+
+def known_releases() -> dict[str, Release]:
+    """Return the releases that `make setup` and `make e2e` install, by label."""
+    newest = directory("containerd-2.4") / "containerd"
+    more = (
+        Release("containerd-1.7", directory("containerd-1.7") / "containerd"),
+        Release("containerd-2.4", newest),
+        Release("containerd-2.4-chunks", newest, in_chunks=True),
+    )
+    return {release.label: release for release in (*releases(), *more)}
+
+
+# The configuration of every containerd here. All its files are in the node's directory.
+_CONFIG = """\
+version = {version}
+root = "{home}/root"
+state = "{home}/state"
+{settings}
+
+[grpc]
+  address = "{home}/containerd.sock"
+
+[plugins."io.containerd.internal.v1.opt"]
+  path = "{home}/opt"
+"""
+
+_CRI_2 = """
+[plugins."io.containerd.grpc.v1.cri".containerd]
+  snapshotter = "{snapshotter}"
+
+[plugins."io.containerd.grpc.v1.cri".registry]
+  config_path = "{certs}"
+"""
+
+_CRI_3 = """
+[plugins."io.containerd.nri.v1.nri"]
+  disable = true
+
+[plugins."io.containerd.cri.v1.images"]
+  snapshotter = "{snapshotter}"
+
+[plugins."io.containerd.cri.v1.images".registry]
+  config_path = "{certs}"
+"""
+
+# The CRI plugin leaves pulls to the transfer service, which has its own settings.
+_CHUNKS = f"""
+[plugins."io.containerd.transfer.v1.local"]
+  max_concurrent_downloads = 4
+  concurrent_layer_fetch_buffer = {CHUNK_BYTES}
+"""
+
+
+class Home:
+    """The directory of one containerd: configuration, root, state, socket and log."""
+
+    def __init__(self, release: Release, path: Path) -> None:
+        self.path = path
+        self.socket = path / "containerd.sock"
+        self.content = path / "root/io.containerd.content.v1.content"
+        self.log = path / "containerd.log"
+        self._release = release
+        self.config = path / "config.toml"
+        path.mkdir(parents=True, exist_ok=True)
+
+    def command(self, version: int, settings: str = "", plugins: str = "") -> list[str]:
+        """Write the configuration with these `settings` at its top and `plugins` at its end. Return the command."""
+        self.config.write_text(_CONFIG.format(version=version, home=self.path, settings=settings) + plugins)
+        # containerd finds its shim by the PATH
+        path = f"PATH={self._release.binary.parent}:{os.environ['PATH']}"
+        return ["env", path, str(self._release.binary), "--config", str(self.config)]
+
+    def ctr(self, namespace: str, *words: str) -> list[str]:
+        """Return a `ctr` command for this containerd."""
+        return [str(self._release.ctr), "--address", str(self.socket), "--namespace", namespace, *words]
+
+
+class Containerd:
+    """A node's containerd. `home` is its own directory."""
+
+    def __init__(self, release: Release, home: Path, namespace: Namespace, hosts: Path) -> None:
+        self._namespace = namespace
+        self._hosts = hosts
+        self._home = Home(release, home)
+        self.socket, self.content, self.config = self._home.socket, self._home.content, self._home.config
+        self.root, self.certs = home / "root", home / "certs.d"
+        self.certs.mkdir()
+        version = release.config_version()
+        self.snapshotter = snapshotter_for(home)
+        cri = (_CRI_2 if version == 2 else _CRI_3).format(certs=self.certs, snapshotter=self.snapshotter)
+        cri += _CHUNKS if release.in_chunks else ""
+        command = [*self._home.command(version, plugins=cri), "--log-level", "info"]
+        self.process = Process(command, namespace, hosts, self._home.log)
+
+    def discard_layers(self) -> None:
+        """Configure containerd as on EKS from its next start on: it discards layers, and `config_path` is a list."""
+        text = self.config.read_text().replace("  snapshotter =", "  discard_unpacked_layers = true\n  snapshotter =")
+        self.config.write_text(text.replace(f'"{self.certs}"', f'"{self.certs}:{self.certs}.other"'))
+
+    def blob(self, digest: str) -> Path:
+        """Return the path of a complete blob."""
+        return self.content / "blobs" / digest.replace(":", "/")
+
+    def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
+        """Run `ctr` on this node and return its output. In 1.6, `ctr` itself downloads the images, not the daemon."""
+        return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+
+    @contextmanager
+    def locking(self, ref: str) -> Iterator[None]:
+        """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
+        with Popen(self._home.ctr("k8s.io", "content", "ingest", ref), stdin=PIPE) as writer:
+            try:
+                eventually(lambda: ref in self.ctr("content", "active"), 10, f"{ref} is locked")
+                yield
+            finally:
+                writer.kill()
+
+    def answers(self) -> bool:
+        """Return whether the API responds."""
+        return self.process.is_running() and cri.answers(self.socket)
+
+
+def snapshotter_for(directory: Path) -> str:
+    """Return `overlayfs`, or `native` if the directory is itself on an overlayfs, as in a container."""
+    kind = run("stat", "--file-system", "--format=%T", str(directory)).strip()
+    return "native" if kind == "overlayfs" else "overlayfs"

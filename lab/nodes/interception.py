@@ -1,0 +1,78 @@
+"""Breaks a node's responses to other nodes. It controls `interceptor.py` and `broken_file.py`."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from lab.nodes import broken_file, interceptor
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.rykte import REGISTRY_PORT
+
+_PORT = 5999
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault, and the responses that it affects. `interceptor.py` explains the fields."""
+
+    kind: str
+    token: Path
+    value: float = 0
+    method: str = "GET"
+    path: str = "/"
+
+    def __post_init__(self) -> None:
+        if self.kind not in interceptor.KINDS:
+            raise ValueError(f"no fault {self.kind!r}: {', '.join(interceptor.KINDS)}")
+
+
+class Interception:
+    """An interceptor in front of one node's mirror, from `start` to `stop`. Existing connections are not affected."""
+
+    def __init__(self, node: Node, home: Path, hosts: Path) -> None:
+        self.node = node
+        self.plan = home / "faults.json"
+        words = [sys.executable, interceptor.__file__, str(_PORT), str(REGISTRY_PORT), self.plan]
+        self._process = Process(words, node.namespace, hosts, home / "interceptor.log")
+        self._broken: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Start the interceptor without a fault."""
+        self.plan.unlink(missing_ok=True)
+        self._process.start()
+        self.node.namespace.redirect(REGISTRY_PORT, _PORT)
+
+    def listens(self) -> bool:
+        """Return True if the interceptor accepts connections. Raises `OSError` if not. The mirror must run."""
+        self.node.namespace.connect(_PORT).close()
+        return True
+
+    def spoil(self, faults: Sequence[Fault]) -> None:
+        """Set the faults for all further requests."""
+        draft = self.plan.with_suffix(".draft")
+        draft.write_text(json.dumps([asdict(fault) for fault in faults], default=str))
+        draft.rename(self.plan)
+
+    def break_file(self, file: Path, good_bytes: int, how: str = "unreadable") -> None:
+        """Make a file `unreadable` or `wrong` after this many bytes. Affects the mirror if it opens the file later."""
+        words = ["nsenter", f"--mount=/proc/{self.node.rykte.process.pid}/ns/mnt"]
+        words += ["setpriv", "--pdeathsig", "KILL"]
+        words += [sys.executable, broken_file.__file__, str(file), str(good_bytes), how]
+        self._broken = subprocess.Popen(words, stdout=subprocess.PIPE)
+        assert self._broken.stdout is not None
+        if self._broken.stdout.readline() != b"ready\n":
+            raise RuntimeError(f"{file} can't be broken: is /dev/fuse there?")
+
+    def stop(self) -> None:
+        """Stop the interceptor. Idempotent. After `break_file`, it stops the mirror too: only that repairs the file."""
+        self._process.kill()
+        self.node.namespace.mend()
+        if self._broken is not None:
+            self.node.rykte.process.stop()
+            self._broken.kill()
+            self._broken.wait()
+            self._broken = None

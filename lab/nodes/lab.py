@@ -1,0 +1,192 @@
+"""The whole lab: a registry and nodes on one network switch, which start and stop together."""
+
+import atexit
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from types import TracebackType
+from typing import Self
+
+from app.commands.keygen import new_key
+from app.oci.key import PROBE_REGISTRY
+from lab.nodes import leftovers
+from lab.nodes.agent import Agent
+from lab.nodes.containerd import Containerd, Release
+from lab.nodes.docker import Docker
+from lab.nodes.interception import Interception
+from lab.nodes.network import Switch
+from lab.nodes.node import Node
+from lab.nodes.runname import RunName
+from lab.nodes.rykte import Rykte
+from lab.nodes.upstream import NAME, Upstream
+from lab.nodes.waiting import eventually
+
+_SUBNET = "10.77.0"
+_DIRECT_HOSTS = f"""\
+server = "http://{NAME}"
+
+[host."http://{NAME}"]
+  capabilities = ["pull", "resolve"]
+"""
+
+
+class Lab:
+    """The lab; use it as a context manager. At its end, or at the latest when the process exits, nothing is left on the
+    machine.
+
+    A process can have only one lab at a time.
+    """
+
+    def __init__(
+        self,
+        release: Release,
+        nodes: Sequence[str],
+        engines: Sequence[str] = ("swim",),
+        fixed_tags: str = ".",
+        more_releases: Sequence[Release] = (),
+    ) -> None:
+        """`engines` are the membership engines of the nodes: `swim`, or `serf` with an agent for each mirror.
+
+        With `more_releases`, the nodes have different containerds. If there are more nodes than engines or releases,
+        these repeat.
+
+        By default peers resolve all tags, so that tests can stop the registry, or count what it is asked for.
+        """
+        self.name = RunName.own()
+        self.release = release
+        leftovers.sweep()
+        leftovers.remove(self.name)  # from an earlier lab of this process that could not be closed
+        atexit.register(self.close)
+        self.directory = leftovers.directory_of(self.name)
+        self.directory.mkdir()
+        self._hosts = self.directory / "hosts"
+        #: The keys of all mirrors, which serve only clients with a credential.
+        self.key_file = self.directory / "keys"
+        self.key_file.touch(mode=0o600)
+        self.key_file.write_text(f"{new_key()}\n")
+        # the hosts have no DNS server, so the doctor's test registry gets an address here, at which nobody listens
+        names = f"127.0.0.1 localhost\n{_SUBNET}.250 {NAME.partition(':')[0]}\n127.0.0.2 {PROBE_REGISTRY}\n"
+        self._hosts.write_text(names)
+        self._switch = Switch.create(self.name)
+        self.upstream = Upstream(
+            self.directory / "upstream", self._switch.plug_in("upstream", f"{_SUBNET}.250"), self._hosts
+        )
+        self.nodes: dict[str, Node] = {}
+        self._engines = engines
+        self._releases = (release, *more_releases)
+        self._fixed_tags = fixed_tags
+        self._numbers = count()
+        for node in nodes:
+            self.add_node(node)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def add_node(self, name: str) -> Node:
+        """Add a node without starting anything on it. The first three nodes are its seeds.
+
+        If it has the name of an existing node, it replaces that node, with another address.
+        """
+        number = next(self._numbers)
+        label = name if name not in self.nodes else f"{name}-{number}"
+        namespace = self._switch.plug_in(label, f"{_SUBNET}.{11 + number}")
+        home = self.directory / label
+        containerd = Containerd(self._releases[number % len(self._releases)], home, namespace, self._hosts)
+        seeds = [f"{_SUBNET}.{number}" for number in (11, 12, 13)]
+        is_serf = self._engines[number % len(self._engines)] == "serf"
+        agent = Agent(name, home, namespace, self._hosts) if is_serf else None
+        rykte = Rykte(name, home, namespace, self._hosts, containerd, seeds, agent, self._fixed_tags, self.key_file)
+        node = self.nodes[name] = Node(name, namespace, containerd, rykte)
+        return node
+
+    def interception(self, node: Node) -> Interception:
+        """Return an `Interception` for this node. The caller starts it."""
+        return Interception(node, self.directory / node.name, self._hosts)
+
+    def docker(self, node: Node) -> Docker:
+        """Return a Docker daemon for this node, whose containerd must not run yet. The caller starts and stops it."""
+        return Docker(node.containerd, node.namespace, self._hosts)
+
+    def start_upstream(self) -> None:
+        """Start the registry and wait until it responds. Does nothing if it runs."""
+        self.upstream.process.start()
+        eventually(self.upstream.answers, 10, "the upstream registry answers")
+
+    def start_containerds(self, *names: str) -> None:
+        """Start the containerds of these nodes (default: all) and wait until they respond."""
+        nodes = [self.nodes[name] for name in names or self.nodes]
+        for node in nodes:
+            node.containerd.process.start()
+        for node in nodes:
+            eventually(node.containerd.answers, 20, f"containerd of {node.name} answers")
+
+    def without_mirrors(self, *names: str) -> None:
+        """Make the containerds of these nodes (default: all) use the registry directly."""
+        for name in names or self.nodes:
+            directory = self.nodes[name].containerd.certs / NAME
+            directory.mkdir(exist_ok=True)
+            (directory / "hosts.toml").write_text(_DIRECT_HOSTS)
+
+    def start_mirrors(self, *names: str) -> None:
+        """Start the mirrors of these nodes (default: all), and wait until all running mirrors know each other."""
+        for name in names or self.nodes:
+            rykte = self.nodes[name].rykte
+            if not rykte.process.is_running():
+                rykte.add_to_containerd()
+                rykte.start()
+        running = {node.name: node for node in self.nodes.values() if node.rykte.process.is_running()}
+        for node in running.values():
+            eventually(node.rykte.is_ready, 20, f"rykte of {node.name} is ready")
+            sees_all = partial(_sees, node, set(running))
+            eventually(sees_all, 30, f"{node.name} sees {sorted(running)} alive")
+
+    def heal(self) -> None:
+        """Repair all links, and start the registry and all containerds."""
+        for node in self.nodes.values():
+            node.namespace.mend()
+            node.namespace.full_speed()
+        self.start_upstream()
+        self.start_containerds()
+
+    @contextmanager
+    def without_upstream(self) -> Iterator[None]:
+        """Stop the registry for a while. A pull that works meanwhile has come from the peers, however slow they are."""
+        was_running = self.upstream.process.is_running()
+        self.upstream.process.stop()
+        try:
+            yield
+        finally:
+            if was_running:
+                self.start_upstream()
+
+    def pull_from_peers(self, node: Node, reference: str) -> None:
+        """Pull an image while the registry is stopped."""
+        with self.without_upstream():
+            node.pull(reference)
+
+    def logs(self) -> dict[str, str]:
+        """Return the last lines of all logs, by title."""
+        found = {"upstream": self.upstream.process.tail(25)}
+        for node in self.nodes.values():
+            found |= node.logs
+        return found
+
+    def close(self) -> None:
+        """Remove everything. Can be called more than once."""
+        atexit.unregister(self.close)
+        for node in self.nodes.values():
+            node.rykte.stop()
+        for node in self.nodes.values():
+            node.containerd.process.stop()
+        self.upstream.process.stop()
+        leftovers.remove(self.name)
+
+
+def _sees(node: Node, names: set[str]) -> bool:
+    return node.rykte.alive_members() == names

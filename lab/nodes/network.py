@@ -1,0 +1,189 @@
+"""Network namespaces that are connected by a bridge. The bridge has its own namespace, so the host sees no interface.
+
+Each run uses the addresses 10.77.0.x, which exist only inside the namespaces.
+"""
+
+import ctypes
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Self
+
+from lab.nodes.command import run
+from lab.nodes.interceptor import MIRROR_HOST
+from lab.nodes.runname import RunName
+
+_CLONE_NEWNET = 0x40000000
+_LINK_UP = ("link set eth0 up", "route replace default dev eth0")
+# An interceptor connects to the mirror with another host's address. These rules lead the mirror's responses back to it.
+_STAY_HERE = (f"rule add from {MIRROR_HOST} lookup 100", "route add local default dev lo table 100")
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Switch:
+    """The namespace with the bridge, to which all links of a run lead."""
+
+    def __init__(self, name: RunName) -> None:
+        self.name = name
+        self._namespace = f"{name}-switch"
+        self._ports = 0
+
+    @classmethod
+    def create(cls, name: RunName) -> Self:
+        switch = cls(name)
+        run("ip", "netns", "add", switch._namespace)
+        _ip(switch._namespace, "link add bridge type bridge", "link set bridge up")
+        return switch
+
+    def plug_in(self, label: str, address: str) -> "Namespace":
+        """Create a namespace with the interface `eth0` and this address."""
+        self._ports += 1
+        port = f"port{self._ports}"
+        namespace = Namespace(f"{self.name}-{label}", address, (self._namespace, port))
+        run("ip", "netns", "add", namespace.name)
+        link = f"link add {port} type veth peer name eth0 netns {namespace.name}"
+        _ip(self._namespace, link, f"link set {port} master bridge up")
+        # `_LINK_UP` adds a default route. Without `--advertise-addr`, Rykte uses this host's address on that route.
+        _ip(namespace.name, f"address add {address}/24 dev eth0", "link set lo up", *_LINK_UP, *_STAY_HERE)
+        return namespace
+
+    def delete(self) -> None:
+        run("ip", "netns", "delete", self._namespace)
+
+
+class Namespace:
+    """One host of the lab's network."""
+
+    def __init__(self, name: str, address: str, port: tuple[str, str]) -> None:
+        """`port` is the other end of its link: the switch's namespace and interface."""
+        self.name = name
+        self.address = address
+        self._ends = ((name, "eth0"), port)
+        self._slow: set[tuple[str, str]] = set()
+        self._is_broken = False
+
+    @property
+    def path(self) -> Path:
+        return Path("/run/netns", self.name)
+
+    def delete(self) -> None:
+        """Delete the namespace and its link."""
+        run("ip", "netns", "delete", self.name)
+
+    @contextmanager
+    def other_source_address(self) -> Iterator[None]:
+        """Give this host a second address, which the kernel prefers for new connections."""
+        subnet = self.address.rpartition(".")[0]
+        route = f"{subnet}.0/25 dev eth0 src {subnet}.200"
+        _ip(self.name, f"address add {subnet}.200/24 dev eth0", f"route add {route}")
+        try:
+            yield
+        finally:
+            _ip(self.name, f"route delete {route}", f"address delete {subnet}.200/24 dev eth0")
+
+    def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
+        """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.
+
+        While the link is full, packets wait for up to `queue_ms`.
+        """
+        limit = ("tbf", "rate", f"{megabit_per_s}mbit", "burst", "128kb", "latency", f"{queue_ms}ms")
+        for namespace, device in self._ends if both_ways else self._ends[:1]:
+            run("tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *limit)
+            self._slow.add((namespace, device))
+
+    def full_speed(self) -> None:
+        """Remove the limits of `slow_down`."""
+        while self._slow:
+            namespace, device = self._slow.pop()
+            run("tc", "-n", namespace, "qdisc", "delete", "dev", device, "root")
+
+    def cut(self) -> None:
+        """Drop all packets to and from this host, as after a power failure. The others get no error."""
+        for chain in ("INPUT", "OUTPUT"):
+            self._iptables("-A", chain, "!", "-i" if chain == "INPUT" else "-o", "lo", "-j", "DROP")
+
+    def swallow(self, protocol: str, port: int, *more: str) -> None:
+        """Drop packets to this port. `more` restricts the rule, for example with `--syn`."""
+        self._iptables("-A", "INPUT", "!", "-i", "lo", "-p", protocol, "--dport", str(port), *more, "-j", "DROP")
+
+    def swallow_large(self, address: str) -> None:
+        """Drop packets from this address that are larger than an overlay's MTU."""
+        self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", "1356:65535", "-j", "DROP")
+
+    def redirect(self, port: int, to_port: int, source: str = "0.0.0.0/0") -> None:
+        """Redirect new connections from other hosts (default: all) for `port` to `to_port`."""
+        where = ("!", "-i", "lo", "-s", source, "-p", "tcp", "--dport", str(port))
+        self._iptables("-t", "nat", "-A", "PREROUTING", *where, "-j", "REDIRECT", "--to-ports", str(to_port))
+
+    def queue_packets(self) -> None:
+        """Let `latency.py` decide when the packets of other hosts arrive. If it does not run, they arrive at once."""
+        self._iptables("-A", "INPUT", "!", "-i", "lo", "-j", "NFQUEUE", "--queue-bypass")
+
+    def unplug(self) -> None:
+        """Take the link down. Unlike after `cut`, the programs on this host see it."""
+        self._is_broken = True
+        _ip(self.name, "link set eth0 down")
+
+    def mend(self) -> None:
+        """Undo `cut`, `swallow`, `swallow_large`, `redirect`, `queue_packets` and `unplug`. Does nothing if nothing is
+        broken.
+        """
+        if self._is_broken:
+            self._iptables("-F", "INPUT")
+            self._iptables("-F", "OUTPUT")
+            self._iptables("-t", "nat", "-F", "PREROUTING")
+            _ip(self.name, *_LINK_UP)
+            self._is_broken = False
+
+    def forget_rules(self) -> None:
+        """Delete all firewall rules, as a restart of the machine does."""
+        for table in ("filter", "nat", "mangle"):
+            self._iptables("-t", table, "-F")
+            self._iptables("-t", table, "-X")
+
+    def sent_bytes(self) -> int:
+        """Return the number of bytes, including headers, that were sent on the link since its creation."""
+        output = run("ip", "netns", "exec", self.name, "cat", "/sys/class/net/eth0/statistics/tx_bytes")
+        return int(output)
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Create sockets in this namespace, where they stay. No other greenlet may run in the `with` block."""
+        own = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        other = os.open(self.path, os.O_RDONLY)
+        try:
+            _setns(other)
+            yield
+        finally:
+            _setns(own)
+            os.close(own)
+            os.close(other)
+
+    def connect(self, port: int, host: str = "127.0.0.1", timeout_s: float = 10.0) -> socket.socket:
+        """Open a TCP connection from inside this namespace."""
+        with self.entered():
+            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        connection.settimeout(timeout_s)
+        try:
+            connection.connect((host, port))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def _iptables(self, *words: str) -> None:
+        self._is_broken = True
+        run("ip", "netns", "exec", self.name, "iptables", "-w", *words)
+
+
+def _ip(namespace: str, *commands: str) -> None:
+    """Run several `ip` commands in one process, because each start of a program by this large process takes 10 ms."""
+    run("ip", "-n", namespace, "-batch", "-", text="\n".join(commands))
+
+
+def _setns(descriptor: int) -> None:
+    if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
+        code = ctypes.get_errno()
+        raise OSError(code, f"setns: {os.strerror(code)} (the lab needs root)")

@@ -1,0 +1,98 @@
+"""Runs a program inside a namespace with its output in a file. Stops it together with all that it started."""
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from lab.nodes.network import Namespace
+
+# The program gets its own mount namespace, so that the host does not see its mounts. The hosts file replaces DNS.
+_ENTER = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'
+
+
+def inside(namespace: Namespace, hosts: Path) -> list[str]:
+    """Return a command prefix that runs a program in this namespace, without an additional process."""
+    words = ["nsenter", f"--net={namespace.path}", "unshare", "--mount", "--propagation", "private"]
+    return [*words, "sh", "-c", _ENTER, "sh", str(hosts)]
+
+
+class Process:
+    """One program, which can be stopped and started again. Its log is continued."""
+
+    def __init__(self, command: Sequence[str | Path], namespace: Namespace, hosts: Path, log: Path) -> None:
+        #: can be changed between two starts
+        self.command = [str(word) for word in command]
+        self._namespace = namespace
+        self._hosts = hosts
+        self.log = log
+        self._running: subprocess.Popen[bytes] | None = None
+
+    @property
+    def pid(self) -> int:
+        """The process id. Raises `RuntimeError` before `start`, and after `stop` or `kill`."""
+        if self._running is None:
+            raise RuntimeError(f"{self.command[0]} is not started")
+        return self._running.pid
+
+    def is_running(self) -> bool:
+        return self._running is not None and self._running.poll() is None
+
+    def start(self, *before: str) -> None:
+        """Start the program. Does nothing if it runs. It is killed when the process that started it ends.
+
+        `before` are the words of a command that runs the program.
+        """
+        if self.is_running():
+            return
+        entered = ["setpriv", "--pdeathsig", "KILL", *inside(self._namespace, self._hosts)]
+        with self.log.open("ab") as log:
+            log.write(f"--- {time.strftime('%H:%M:%S')} start: {' '.join(self.command)}\n".encode())
+            log.flush()
+            self._running = subprocess.Popen(
+                [*entered, *before, *self.command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # so that one signal reaches it and its children
+            )
+
+    def terminate(self) -> None:
+        """Send SIGTERM without waiting."""
+        if self._running is not None:
+            self._running.terminate()
+
+    def stop(self, timeout_s: float = 10.0) -> None:
+        """Send SIGTERM, and SIGKILL after `timeout_s`. Does nothing if the program does not run."""
+        if self._running is None:
+            return
+        if self._running.poll() is None:
+            self._running.terminate()
+        try:
+            self._running.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self._note(f"still there {timeout_s:g} s after SIGTERM")
+        self.kill()
+
+    def kill(self) -> None:
+        """Kill the program and its children at once."""
+        if self._running is None:
+            return
+        try:
+            os.killpg(self._running.pid, signal.SIGKILL)
+        except ProcessLookupError:
+            pass  # all of them have ended
+        self._running.wait()
+        self._running = None
+
+    def tail(self, lines: int = 60) -> str:
+        """Return the end of its log."""
+        if not self.log.exists():
+            return "(never started)"
+        return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
+
+    def _note(self, text: str) -> None:
+        with self.log.open("a") as log:
+            log.write(f"--- {time.strftime('%H:%M:%S')} {text}\n")

@@ -1,0 +1,75 @@
+"""Pulls images continuously with one node's containerd: a separate program, and the class that starts it.
+
+python puller.py SOCKET IMAGE...    pull and remove the images in turn until SIGTERM
+
+It prints an empty line when it has started, then a line of JSON for each pull.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from dataclasses import asdict
+from itertools import cycle
+from pathlib import Path
+from types import FrameType
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.waiting import eventually
+
+
+class Puller:
+    """Starts this file as a program, which pulls until `finish` or `kill`."""
+
+    def __init__(self, socket: Path, images: list[str]) -> None:
+        descriptor, name = tempfile.mkstemp(prefix="puller-")
+        self._output = Path(name)
+        self._process = subprocess.Popen([sys.executable, __file__, str(socket), *images], stdout=descriptor)
+        os.close(descriptor)
+        eventually(self._output.read_text, 60, "puller.py has started")
+
+    def outcomes(self) -> list[Outcome]:
+        """Return the results of the pulls so far."""
+        return [Outcome(**json.loads(line)) for line in self._output.read_text().split("\n")[1:-1]]
+
+    def wait_for_pulls(self, count: int) -> None:
+        """Wait until this many further pulls have ended."""
+        wanted = len(self.outcomes()) + count
+        eventually(lambda: len(self.outcomes()) >= wanted, 60, f"{count} further pulls have ended")
+
+    def finish(self) -> list[Outcome]:
+        """Stop the program after the current pull. Return the results of all pulls."""
+        self._process.terminate()
+        if self._process.wait(150) != 0:
+            raise RuntimeError(f"puller.py ended with {self._process.returncode}: {self._output.read_text()}")
+        return self.outcomes()
+
+    def kill(self) -> None:
+        """Kill the program if it still runs, and delete its output."""
+        self._process.kill()
+        self._process.wait()
+        self._output.unlink(missing_ok=True)
+
+
+def _pull_on(socket: str, images: list[str]) -> None:
+    is_over = False
+
+    def end(signum: int, frame: FrameType | None) -> None:
+        nonlocal is_over
+        is_over = True
+
+    signal.signal(signal.SIGTERM, end)
+    print(flush=True)
+    for image in cycle(images):
+        print(json.dumps(asdict(Call(Path(socket), "PullImage", image, 60.0).outcome())), flush=True)
+        Call(Path(socket), "RemoveImage", image, 30.0).outcome()
+        if is_over:
+            return
+
+
+if __name__ == "__main__":
+    _pull_on(sys.argv[1], sys.argv[2:])

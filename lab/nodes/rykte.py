@@ -1,0 +1,174 @@
+"""A node's mirror: runs `rykte serve` like an operator, and sends requests to its ports."""
+
+import io
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import Any
+
+from app.access.access import containerd_token
+from app.access.key_file import read_http_keys
+from app.cli import cli
+from app.config.config import OPTIONS
+from lab.nodes.agent import RPC_PORT, Agent
+from lab.nodes.containerd import Containerd
+from lab.nodes.http import Answer, ask
+from lab.nodes.network import Namespace
+from lab.nodes.process import Process, inside
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
+
+REGISTRY_PORT = 7950
+METRICS_PORT = 7951
+COMMAND = Path(sys.executable).with_name("rykte")
+GUNICORN = (str(COMMAND.with_name("gunicorn")), "-k", "gevent", "wsgi:app")
+
+
+class Rykte:
+    """The mirror of one node, and its Serf agent with `--engine serf`."""
+
+    def __init__(
+        self,
+        node: str,
+        home: Path,
+        namespace: Namespace,
+        hosts: Path,
+        containerd: Containerd,
+        seeds: Sequence[str],
+        agent: Agent | None,
+        fixed_tags: str,
+        key_file: Path,
+    ) -> None:
+        self.agent = agent
+        self.key_file = key_file
+        self._namespace = namespace
+        self._hosts = hosts
+        self._containerd = containerd
+        command: list[str | Path] = [COMMAND, "serve", "--node-name", node, "--advertise-addr", namespace.address]
+        command += ["--store", "containerd", "--containerd-socket", containerd.socket]
+        command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
+        command += ["--bootstrap", "static", "--bootstrap-peers", ",".join(seeds)]
+        command += ["--fixed-tags", fixed_tags]
+        command += ["--log-level", "debug"]
+        if agent is not None:
+            command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]
+        self._command = [str(word) for word in command]
+        #: additional options for the next start
+        self.options: tuple[str, ...] = ()
+        #: If not None, the next start uses `gunicorn -k gevent wsgi:app` with these flags, instead of `rykte serve`.
+        self.gunicorn_flags: tuple[str, ...] | None = None
+        self.process = Process([*command, "--key-file", key_file], namespace, hosts, home / "rykte.log")
+
+    @property
+    def token(self) -> str:
+        """The `Authorization` header of the node's containerd, made from the first key in the file."""
+        return containerd_token(read_http_keys(self.key_file)[0])
+
+    def add_to_containerd(self, registry: str = f"http://{NAME}") -> None:
+        """Write the node's hosts.toml: the mirror first, then the registry itself."""
+        self.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", "--key-file", self.key_file, registry=registry)
+
+    def mirror_add(self, *options: str | Path, registry: str = f"http://{NAME}") -> None:
+        """Run `rykte mirror add` with these options."""
+        words = ["--certs-dir", str(self._containerd.certs), "--registry", registry]
+        # run the command in this process, because starting a new one would take longer than the command itself
+        with redirect_stdout(io.StringIO()):  # keep this output out of the benchmarks' tables
+            cli.main(["mirror", "add", *words, *map(str, options)], standalone_mode=False)
+
+    def start(self) -> None:
+        """Start the agent, if there is one, and the mirror. Does nothing if both run."""
+        if self.agent is not None:
+            self.agent.start(self.key_file)
+            eventually(self.agent.answers, 20, "the agent answers")
+        self.process.command = [*self._command, "--key-file", str(self.key_file), *self.options]
+        if self.gunicorn_flags is not None:
+            pairs = zip(self.process.command[2::2], self.process.command[3::2], strict=True)
+            variables = [f"{OPTIONS[flag].variable}={value}" for flag, value in pairs]
+            home = f"XDG_RUNTIME_DIR={self.process.log.parent}"  # for gunicorn's control socket
+            self.process.command = ["env", home, *variables, *GUNICORN, *self.gunicorn_flags]
+        self.process.start()
+
+    def stop(self) -> None:
+        """Stop the mirror, and then the agent."""
+        self.process.stop()
+        if self.agent is not None:
+            self.agent.process.stop()
+
+    def kill(self) -> None:
+        """Kill all processes at once."""
+        self.process.kill()
+        if self.agent is not None:
+            self.agent.process.kill()
+
+    def examine(self) -> Any:
+        """Let the mirror examine its node, and return the report of `rykte doctor --json`, but without `healthy`.
+
+        Use this to wait for a fault: starting the command takes much longer than the examination.
+        """
+        return self.api("doctor", timeout_s=60)
+
+    def doctor(self, *options: str | Path, before: Sequence[str] = ()) -> tuple[int, Any]:
+        """Run `rykte doctor` and return its exit code and JSON. `before` are the words of a command that runs it."""
+        return self.run("doctor", *options, before=before)
+
+    def run(self, name: str, *options: str | Path, before: Sequence[str] = ()) -> tuple[int, Any]:
+        """Run a command of `rykte` on the node, and return its exit code and JSON."""
+        command = [*inside(self._namespace, self._hosts), *before, COMMAND, name, "--json", *options]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        if not done.stdout:
+            raise RuntimeError(f"rykte {name}: exit {done.returncode}: {done.stderr}")
+        return done.returncode, json.loads(done.stdout)
+
+    def is_ready(self) -> bool:
+        try:
+            return ask(self._namespace, METRICS_PORT, "GET", "/readyz", timeout_s=2).status == 200
+        except OSError:
+            return False
+
+    def registry(self, method: str, path: str, headers: Mapping[str, str] | None = None, ns: str = NAME) -> Answer:
+        """Send containerd's request to the mirror, for the lab's registry or another one."""
+        headers = {"Authorization": self.token, **(headers or {})}
+        return ask(self._namespace, REGISTRY_PORT, method, f"/v2/{path}?ns={ns}", headers=headers)
+
+    def api(self, question: str, timeout_s: float = 30.0) -> Any:
+        """Return the JSON response of `/api/v1/<question>`."""
+        answer = ask(self._namespace, METRICS_PORT, "GET", f"/api/v1/{question}", timeout_s=timeout_s)
+        if answer.status != 200:
+            raise RuntimeError(f"/api/v1/{question}: {answer.status} {answer.body[:300]!r}")
+        return json.loads(answer.body)
+
+    def alive_members(self) -> set[str]:
+        """Return the names of the members that this mirror sees alive. Empty if it does not respond."""
+        return set(self.alive_hosts())
+
+    def alive_hosts(self) -> dict[str, set[str]]:
+        """Return the addresses of the living members by name. After a crash, a name can have two for a while."""
+        try:
+            members = self.api("members")["members"]
+        except OSError:
+            return {}
+        hosts: dict[str, set[str]] = {}
+        for member in members:
+            if member["state"] == "alive":
+                hosts.setdefault(member["node"], set()).add(member["host"])
+        return hosts
+
+    def holders(self, reference: str) -> set[str]:
+        """Return the names of the nodes that have the content according to this mirror, its own node included."""
+        return {holder["node"] for holder in self.api(f"explain?image={reference}")["holders"]}
+
+    def sample(self, name: str, **labels: str) -> float:
+        """Return the sum of a metric's samples with these labels, or 0.0 if there is none."""
+        time.sleep(1)  # the mirror updates its metrics once per second
+        body = ask(self._namespace, METRICS_PORT, "GET", "/metrics").body.decode()
+        wanted = [f'{label}="{value}"' for label, value in labels.items()]
+        total = 0.0
+        for line in body.splitlines():
+            head, _, value = line.rpartition(" ")
+            if head.partition("{")[0] == name and all(label in head for label in wanted):
+                total += float(value)
+        return total

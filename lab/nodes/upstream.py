@@ -1,0 +1,209 @@
+"""The registry of the lab: Debian's docker-registry under the name `registry.test:5000`, and a log of its requests."""
+
+import json
+import re
+import shutil
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from app.oci.key import Digest
+from lab.nodes import interceptor, latency
+from lab.nodes.http import ask
+from lab.nodes.image import MANIFEST_TYPE, Document, Image, Layer, StoredBlob
+from lab.nodes.network import Namespace
+from lab.nodes.process import Process
+from lab.nodes.waiting import eventually
+
+NAME = "registry.test:5000"
+PORT = 5000
+_REFUSING_PORT = 5999
+_CONFIG = """\
+version: 0.1
+log:
+  level: warn
+storage:
+  filesystem:
+    rootdirectory: {home}/storage
+http:
+  addr: 0.0.0.0:5000
+"""
+#: The only credential that the registry accepts after `login_needed`.
+LOGIN = "puller:right"
+PASSWORDS = "puller:$2b$05$abcdefghijklmnopqrstuu8xaCxxL82bnl.UY74PMksDxIJShppPC\n"
+# The access log has Apache's combined format: address, two dashes, time, request line, status, bytes.
+_ACCESS = re.compile(
+    r'^(?P<client>\S+) \S+ \S+ \[[^]]*\] "(?P<method>\S+) (?P<path>\S+) [^"]*" (?P<status>\d+) (?P<bytes>\d+)'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """One request to the registry. It is logged when its response has ended."""
+
+    client: str
+    method: str
+    path: str
+    status: int
+    sent_bytes: int
+
+
+class Upstream:
+    """The registry. Requests from its own host are not counted, since the tests send them."""
+
+    def __init__(self, home: Path, namespace: Namespace, hosts: Path) -> None:
+        home.mkdir()
+        self._home = home
+        config = home / "config.yml"
+        config.write_text(_CONFIG.format(home=home))
+        self.namespace = namespace
+        self.process = Process(["docker-registry", "serve", config], namespace, hosts, home / "upstream.log")
+        self._plan = home / "refused.json"
+        words = [sys.executable, interceptor.__file__, str(_REFUSING_PORT), str(PORT), self._plan]
+        self._refusing = Process(words, namespace, hosts, home / "refused.log")
+        self._delay = Process([sys.executable, latency.__file__], namespace, hosts, home / "latency.log")
+
+    def answers(self) -> bool:
+        try:
+            return ask(self.namespace, PORT, "GET", "/v2/", timeout_s=2).status == 200
+        except OSError:
+            return False
+
+    def listens(self, port: int = PORT) -> bool:
+        """Return whether something listens on this port of the registry's host."""
+        try:
+            self.namespace.connect(port).close()
+        except OSError:
+            return False
+        return True
+
+    @contextmanager
+    def login_needed(self) -> Iterator[None]:
+        """Refuse all requests without `LOGIN`, including those of the tests."""
+        config, passwords = self._home / "config.yml", self._home / "passwords"
+        before = config.read_text()
+        passwords.write_text(PASSWORDS)
+        self.process.stop()
+        config.write_text(f"{before}auth:\n  htpasswd:\n    realm: test\n    path: {passwords}\n")
+        self.process.start()
+        eventually(self.listens, 10, "the registry listens")
+        try:
+            yield
+        finally:
+            self.process.stop()
+            config.write_text(before)
+            self.process.start()
+            eventually(self.answers, 10, "the upstream registry answers")
+
+    @contextmanager
+    def refusing(self, client: Namespace, status: int, path: str, kind: str = "status") -> Iterator[None]:
+        """Respond with this status to GET requests of one host, if their path contains `path`.
+
+        With the kind `wait`, respond after `status` seconds instead.
+        """
+        token = self._plan.with_suffix(".token")
+        token.unlink(missing_ok=True)
+        fault = {"kind": kind, "value": status, "method": "GET", "path": path, "token": str(token)}
+        self._plan.write_text(json.dumps([fault]))
+        self._refusing.start()
+        eventually(partial(self.listens, _REFUSING_PORT), 10, "the refusing proxy listens")
+        self.namespace.redirect(PORT, _REFUSING_PORT, client.address)
+        try:
+            yield
+        finally:
+            self._refusing.kill()
+            self.namespace.mend()
+
+    @contextmanager
+    def far_away(self, round_trip_ms: int) -> Iterator[None]:
+        """Let the packets of other hosts arrive this much later."""
+        self._delay.command[2:] = [str(round_trip_ms)]
+        self._delay.start()
+        queues = Path(f"/proc/{self._delay.pid}/net/netfilter/nfnetlink_queue")
+        eventually(queues.read_text, 10, "the packets are delayed")
+        self.namespace.queue_packets()
+        try:
+            yield
+        finally:
+            self._delay.kill()
+            self.namespace.mend()
+
+    def forget(self, repository: str, digests: Iterable[Digest]) -> None:
+        """Delete content of a repository, like a registry does when no tag refers to it."""
+        root = self._home / "storage/docker/registry/v2/repositories" / repository
+        for digest in digests:
+            for place in (
+                "_manifests/revisions/sha256",
+                "_layers/sha256",
+                *root.glob("_manifests/tags/*/index/sha256"),
+            ):
+                shutil.rmtree(root / place / digest.hex, ignore_errors=True)
+
+    def delete(self, image: Image) -> None:
+        """Free the disk space of an image that nobody will request again."""
+        for digest in image.digests:
+            hex_ = digest.partition(":")[2]
+            shutil.rmtree(self._home / "storage/docker/registry/v2/blobs/sha256" / hex_[:2] / hex_)
+
+    def requests(self) -> list[Request]:
+        """Return all requests of other hosts since the start of the lab, in the order in which they ended."""
+        if not self.process.log.exists():
+            return []
+        with suppress(OSError):  # if the registry stalls, wait until it has caught up with its log
+            ask(self.namespace, PORT, "GET", "/v2/")
+        found = []
+        for line in self.process.log.read_text(errors="replace").splitlines():
+            match = _ACCESS.match(line)
+            if match and not match["client"].startswith("127."):
+                request = Request(
+                    match["client"], match["method"], match["path"], int(match["status"]), int(match["bytes"])
+                )
+                found.append(request)
+        return found
+
+    def push(self, image: Image, repository: str, *tags: str) -> None:
+        """Push an image. Raises `RuntimeError` if the registry refuses it."""
+        for layer in image.layers:
+            self._push_blob(layer, repository)
+        self._push_blob(image.config, repository)
+        for tag in tags:
+            self._put(f"/v2/{repository}/manifests/{tag}", image.manifest, {"Content-Type": MANIFEST_TYPE})
+
+    def push_layout(self, layout: Path, repository: str, tag: str) -> str:
+        """Push the first image of an OCI layout with all its platforms. Return its digest. Raises `RuntimeError`."""
+        descriptor = json.loads((layout / "index.json").read_text())["manifests"][0]
+        self._push_stored(layout, descriptor, repository, tag)
+        return str(descriptor["digest"])
+
+    def _push_stored(self, layout: Path, descriptor: dict[str, Any], repository: str, reference: str) -> None:
+        """Push a manifest after everything that it refers to."""
+        top = _stored(layout, descriptor)
+        document = json.loads(top.path.read_text())
+        for manifest in document.get("manifests", ()):
+            self._push_stored(layout, manifest, repository, manifest["digest"])
+        for blob in (document["config"], *document["layers"]) if "layers" in document else ():
+            self._push_blob(_stored(layout, blob), repository)
+        self._put(f"/v2/{repository}/manifests/{reference}", top, {"Content-Type": descriptor["mediaType"]})
+
+    def _push_blob(self, content: Document | Layer | StoredBlob, repository: str) -> None:
+        answer = ask(self.namespace, PORT, "POST", f"/v2/{repository}/blobs/uploads/")
+        if answer.status != 202:
+            raise RuntimeError(f"upload to {repository} refused: {answer.status} {answer.body!r}")
+        location = urlsplit(answer.headers["Location"])
+        query = f"{location.query}&digest={content.digest}".lstrip("&")
+        self._put(f"{location.path}?{query}", content, {"Content-Type": "application/octet-stream"})
+
+    def _put(self, path: str, content: Document | Layer | StoredBlob, headers: dict[str, str]) -> None:
+        headers = {**headers, "Content-Length": str(content.size)}
+        answer = ask(self.namespace, PORT, "PUT", path, headers=headers, body=content.chunks(), timeout_s=120)
+        if answer.status != 201:
+            raise RuntimeError(f"PUT {path} refused: {answer.status} {answer.body!r}")
+
+
+def _stored(layout: Path, descriptor: dict[str, Any]) -> StoredBlob:
+    return StoredBlob(layout / "blobs" / descriptor["digest"].replace(":", "/"))

@@ -1,0 +1,166 @@
+#!/usr/bin/env bash
+# Gets programs that Debian 12 lacks, or has only in other versions. It installs nothing: each program has its directory in
+# the cache. Can be run again, and is quick if everything is there. It gets a program again only if its source below changes.
+# Packages come by name through apt, pip, micromamba, npm and Go, so this machine's settings for these clients apply.
+# usage: programs.sh PROGRAM...
+#
+# RYKTE_CACHE    the binaries are in its directories programs/PROGRAM/bin; default ~/.cache/rykte
+set -euo pipefail
+
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+cache=${RYKTE_CACHE:-$HOME/.cache/rykte}/programs
+
+# For each program: one of the functions below, and the arguments of the function. Tests must not depend on the exact versions
+# from Debian, because they change.
+containerd=github.com/containerd/containerd/v2/cmd
+declare -A sources=(
+    [actionlint]="conda_forge actionlint 1.7.12 1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209"
+    [axe-core]="npm axe-core 4.14.1 e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745"
+    [containerd-1.7]="debian trixie containerd"
+    [containerd-2]="debian forky containerd"
+    [containerd-2.4]="go_install $containerd/containerd@v2.4.2 $containerd/containerd-shim-runc-v2@v2.4.2 $containerd/ctr@v2.4.2"
+    [conformance]="go_install github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111"
+    [coredns]="conda_forge coredns 1.8.4 c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e"
+    [cosign]="conda_forge cosign 3.0.4 047e710de2ebe65c847d811f9f9d8cc39fec1ecca160ef2d38522bd5e825793b"
+    [crane]="conda_forge crane 0.21.6 9ea6c7b64f5599813539a0c28f8a1359efe8fc05ac32fdc30793e0d5927d6ae9"
+    [docker]="debian forky docker.io,docker-cli,docker-buildx"
+    [etcd]="debian trixie etcd-server"
+    [gh]="conda_forge gh 2.102.0 7c7d9b68063b4a3588190fd82efba2c81a13d361250f4e09e57888ae2ea2cb6f"
+    [go]="debian forky golang-go golang-.*"
+    [gomirror]="go_build bench/dataplane/gomirror"
+    [helm]="conda_forge kubernetes-helm 4.2.0 3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
+    [inter]="npm @fontsource-variable/inter 5.3.2 3f4591ec7f7cf1763ce7afb6dc8c4c351ae7c942f18ec344491acb231b27a409"
+    [kubectl]="conda_forge kubernetes-client 1.34.3 1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e"
+    [kubernetes-node]="conda_forge kubernetes-node 1.34.3 d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16"
+    [kubernetes-server]="conda_forge kubernetes-server 1.34.3 631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907"
+    [lit-html]="npm lit-html 3.3.3 ae004138a6327c362fee8e48db2a8ee9619a6ca3014c802857395e6ac447a0eb"
+    [memberlist]="go_build lab/setup/memberlist"
+    [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
+    [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
+    [serf]="go_install github.com/hashicorp/serf/cmd/serf@v0.11.0"
+    [syft]="conda_forge syft 1.44.0 52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90"
+    [zizmor]="conda_forge zizmor 1.23.1 80188255dbd17fba8b2f2d84dd0f5fc67c3e4c62ea40618fb561f409488b8355"
+)
+
+fail() {
+    printf 'programs.sh: %s\n' "$*" >&2
+    exit 1
+}
+
+# Unpacks packages of a later Debian suite. PATTERN is a regular expression that selects some of their dependencies, too.
+# usage: debian SUITE PACKAGE[,PACKAGE...] [PATTERN]
+debian() {
+    local address names packages own=(
+        -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=/dev/null -o "Dir::State::Lists=$work/lists"
+        -o "Dir::Cache=$work" -o APT::Sandbox::User=root
+        # Fail if a list is missing, after retries of one minute.
+        -o APT::Update::Error-Mode=any -o Acquire::Retries=6
+        # Accept an outdated mirror. Signatures are still checked.
+        -o Acquire::Check-Valid-Until=false)
+    address=$(apt-get --print-uris update | awk -F "'|dists/" 'NR == 1 { print $2 }') # this machine's Debian mirror
+    [ -n "$address" ] || fail "/etc/apt has no Debian mirror, so $2 can't be downloaded"
+    printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s main\n' "$address" "$1" >"$work/sources.list"
+    mkdir -p "$work/lists/partial"
+    apt-get -qq "${own[@]}" update
+    IFS=, read -ra names <<<"$2"
+    mapfile -t packages < <(apt-cache "${own[@]}" depends --recurse --important "${names[@]}" |
+        grep -xE "${3:-${2//,/|}}" | sort -u)
+    [ "${#packages[@]}" -gt 0 ] || fail "Debian $1 has no $2"
+    (cd "$work" && apt-get -qq "${own[@]}" download "${packages[@]}")
+    for package in "$work"/*.deb; do
+        dpkg-deb -x "$package" "$work/tree"
+    done
+    ln -s usr/bin "$work/tree/bin"
+}
+
+# Runs a package client: the one in PATH, or else the one of the table above.
+# usage: client PROGRAM ARGUMENT...
+client() {
+    local path=$PATH
+    if ! type -P "$1" >/dev/null; then
+        (get "$1" >&2)
+        path=$cache/$1/bin:$PATH
+    fi
+    env PATH="$path" "$@"
+}
+
+# Gets a package of conda-forge without micromamba, by a client from pip.
+# usage: rattler PACKAGE VERSION SHA256
+rattler() {
+    "$root/lab/setup/venv.sh" "$work/venv"
+    "$work/venv/bin/pip" install --disable-pip-version-check --quiet --require-hashes -r "$root/requirements/conda.txt"
+    XDG_CACHE_HOME=$work/cache "$work/venv/bin/python" "$root/lab/setup/get_micromamba.py" "$1 ==$2[sha256=$3]" "$work/tree"
+}
+
+# Gets packages of conda-forge with their dependencies.
+# usage: conda_environment [OPTION...] SPEC...
+conda_environment() {
+    [ "$(uname -m)" = x86_64 ] || fail "this package of conda-forge is for x86-64: ${*: -1}"
+    rmdir "$work/tree"
+    MAMBA_REGISTER_ENVS=false MAMBA_REMOTE_MAX_RETRIES=4 client micromamba create --yes --log-level error \
+        --root-prefix "$cache/conda" --prefix "$work/tree" --override-channels --channel conda-forge "$@" >/dev/null
+}
+
+# Gets a package of conda-forge, without its dependencies.
+# usage: conda_forge PACKAGE VERSION SHA256
+conda_forge() {
+    conda_environment --no-deps "$1==$2[sha256=$3]"
+    # Don't rely on each version of micromamba to select by the hash.
+    grep -q "\"sha256\": \"$3\"" "$work/tree/conda-meta/$1"-*.json || fail "$1 $2 does not have the hash $3"
+}
+
+# Unpacks a package of npm's registry, without its dependencies.
+# usage: npm PACKAGE VERSION SHA256
+npm() {
+    client npm pack --loglevel=error --no-update-notifier --ignore-scripts --pack-destination "$work" "$1@$2" >/dev/null
+    [ "$(cat "$work"/*.tgz | sha256sum)" = "$3  -" ] || fail "$1 $2 does not have the hash $3"
+    tar -xzf "$work"/*.tgz -C "$work/tree" --strip-components=1 --no-same-owner
+}
+
+# Builds commands of public modules, with the dependency versions that each module pins. Go's checksum database checks them.
+# usage: go_install PACKAGE@VERSION...
+go_install() {
+    (get go)
+    local pause_s
+    for pause_s in 5 30 0; do # unlike apt, Go does not repeat failed downloads
+        # Without cgo no C compiler is needed. All builds share these caches.
+        env GOBIN="$work/tree/bin" GOCACHE="$cache/build" GOMODCACHE="$cache/modules" GOFLAGS=-modcacherw GOTOOLCHAIN=local \
+            CGO_ENABLED=0 "$cache/go/bin/go" install -trimpath -ldflags='-s -w' "$@" 2>&1 |
+            { grep -v '^go: downloading' || true; } && return
+        sleep "$pause_s"
+    done
+    fail "Go could not install $*"
+}
+
+# Builds a Go program of ours.
+# usage: go_build DIRECTORY
+go_build() {
+    cd "$root/$1"
+    go_install .
+}
+
+get() {
+    local source state
+    [ -n "${sources[$1]:-}" ] || fail "$1 is not one of: ${!sources[*]}"
+    read -ra source <<<"${sources[$1]}"
+    state=$({
+        printf '%s\n' "${source[*]}"
+        [ "${source[0]}" != go_build ] || cat "$root/${source[1]}"/*
+    } | sha256sum | head -c 12)
+    if [ ! -e "$cache/$1-$state" ]; then
+        printf 'getting %s from %s\n' "$1" "${source[*]:0:3}"
+        work=$(mktemp -d "$cache/new.XXXXXX")
+        mkdir "$work/tree"
+        "${source[@]}"
+        mv "$work/tree" "$cache/$1-$state"
+    fi
+    ln -sfn "$1-$state" "$cache/$1"
+}
+
+mkdir -p "$cache"
+exec 9>"$cache/lock"
+flock 9 # two clones on one machine share the cache
+trap 'rm -rf "$cache"/new.*' EXIT
+for name in "$@"; do
+    (get "$name")
+done

@@ -1,0 +1,1 @@
+"""Simulations of the real code in virtual time: `gossip/` for membership and directory, `pulls/` for whole mirrors."""

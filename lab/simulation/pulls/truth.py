@@ -1,0 +1,160 @@
+"""Two properties of every run: each pull gets the right image, and the mirrors tell the truth about the pulls.
+
+Both compare with the model's own record of each attempt. They know nothing of how a mirror follows a pull.
+"""
+
+from collections.abc import Iterator, Sequence
+from math import inf
+from typing import Any
+
+from lab.simulation.pulls.scenario import (
+    BREAKS_BODIES,
+    STALLS_BODY,
+    Attempt,
+    Ending,
+    Listing,
+    Mishap,
+    Outcome,
+)
+
+#: With these, a host can't reach the registry.
+_OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
+#: With these, a mirror misses requests and events, or forgets them.
+_ABSENCES = Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.REBOOT
+#: A mirror may miss a failure if another attempt runs within this time. The kubelet's retry comes later.
+_DOUBT_S = 8.0
+
+
+def wrong_digests(outcome: Outcome) -> Iterator[str]:
+    """Yield the attempts that have got another image than the registry's, although the registry worked for their host.
+
+    If a tag moves while it is resolved, both images are right.
+    """
+    for result in outcome.pulls:
+        for attempt in result.attempts:
+            if attempt.image and not _may_be_stale(outcome, result.pull.host, attempt):
+                right = outcome.scenario.tagged(result.pull, attempt.began_s, attempt.resolved_s)
+                if attempt.image not in {name for each in right for name in (each.name, each.copy_of)}:
+                    yield f"wrong image: n{result.pull.host} gets {attempt.image} in {_describe(attempt)}"
+
+
+def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the cluster may resolve this attempt's tag.
+
+    It may do so in an outage. `--fallback-tags` also allows it after an attempt that really got no digest, since a
+    check without the credential can't show that the registry is back.
+    """
+    if _meets_outage(outcome, host, attempt):
+        return True
+    if "fallback_tags" not in outcome.scenario.hosts[host].options:
+        return False
+    earlier = [it for it in _attempts(outcome, host) if it.name == attempt.name and it.began_s < attempt.began_s]
+    return any(not each.image or _meets_outage(outcome, host, each) for each in earlier)
+
+
+def _meets_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the registry has failed for this host while the attempt was resolving its name."""
+    times = [(it.from_s, it.to_s) for it in outcome.sufferings if it.host == host and it.mishap in _OUTAGES]
+    faults = (each for each in outcome.scenario.registry_faults if each.status not in (BREAKS_BODIES, STALLS_BODY))
+    times += [(each.at_s, each.at_s + each.for_s) for each in faults]
+    return any(from_s <= min(attempt.resolved_s, attempt.ended_s) and attempt.began_s <= to_s for from_s, to_s in times)
+
+
+def wrong_listings(outcome: Outcome) -> Iterator[str]:
+    """Yield what is wrong in the mirrors' lists of pulls, and in their metric.
+
+    No mirror may ever show a success as a failure. The other rules hold only for mirrors that have run all the time.
+    """
+    absent = {each.host for each in outcome.sufferings if each.mishap in _ABSENCES}
+    for host, listing in outcome.listings.items():
+        attempts = _attempts(outcome, host)
+        problems = list(_false_failures(listing, attempts))
+        if host not in absent:
+            problems += _false_entries(listing, attempts)
+            for name in listing.found:
+                problems += _miscounted_successes(listing, attempts, name)
+                problems += _missing_failures(listing, attempts, name)
+        yield from (f"wrong listing: n{host} {each}" for each in problems)
+
+
+def _false_failures(listing: Listing, attempts: Sequence[Attempt]) -> Iterator[str]:
+    """Each entry that was ever shown as failed needs an attempt of its own that has failed or was cancelled."""
+    lost = [each for each in attempts if each.ending is not Ending.DONE]
+    if listing.counted_failures > len(lost):
+        yield f"counts {listing.counted_failures:g} failed pulls, but there were {len(lost)}"
+    shown = list(listing.ever_failed.values())
+    for name in sorted({each["image"] for each in shown}):
+        entries = [each for each in shown if each["image"] == name]
+        possible = [each for each in lost if name in _true_names(each)]
+        if len(entries) > len(possible):
+            problems = [each["problem"] for each in entries]
+            yield f"has shown {len(entries)} failed pulls of {name}, but there were {len(possible)}: {problems}"
+    if len(lost) < len(shown):
+        yield f"has shown {len(shown)} failed pulls, but there were {len(lost)}"
+
+
+def _true_names(attempt: Attempt) -> set[str]:
+    """Return what a failed attempt may be called. containerd names no image then, so the tag may be unknown."""
+    return {attempt.name, attempt.repository, *(f"{attempt.repository}@{each}" for each in attempt.manifests)}
+
+
+def _false_entries(listing: Listing, attempts: Sequence[Attempt]) -> Iterator[str]:
+    """In the end, nothing is running, and each success has the name and the digest of a real one."""
+    for entry in listing.entries:
+        if entry["state"] == "done":
+            named = [each for each in attempts if each.name == entry["image"] and each.ending is Ending.DONE]
+            if not any(entry["digest"] in (None, *each.manifests) for each in named):
+                yield f"lists {entry['image']} with the digest {entry['digest']}, but has not pulled that"
+        elif entry["state"] != "failed":
+            yield f"still lists {entry['image']} as {entry['state']}"
+
+
+def _miscounted_successes(listing: Listing, attempts: Sequence[Attempt], name: str) -> Iterator[str]:
+    """Each success is listed once. Concurrent pulls may share an entry. One without a download may have none."""
+    done = [each for each in attempts if each.name == name and each.ending is Ending.DONE]
+    at_least = _count_apart([each for each in done if each.is_needed])
+    if not at_least <= (listed := len(_found(listing, name, "done"))) <= len(done):
+        yield f"lists {listed} successful pulls of {name}, instead of {at_least} to {len(done)}"
+
+
+def _count_apart(attempts: Sequence[Attempt]) -> int:
+    """Return the number of these attempts, if those that overlap in time count as one."""
+    count, busy_until_s = 0, -inf
+    for attempt in sorted(attempts, key=lambda each: each.began_s):
+        count += attempt.began_s > busy_until_s
+        busy_until_s = max(busy_until_s, attempt.ended_s)
+    return count
+
+
+def _missing_failures(listing: Listing, attempts: Sequence[Attempt], name: str) -> Iterator[str]:
+    """A failed attempt keeps its own entry beside that of the retry. Attempts without a digest replace each other."""
+    lost = [it for it in attempts if it.name == name and it.ending is not Ending.DONE and _is_alone(it, attempts)]
+    has_unresolved = any(each.ending is Ending.FAILED and not each.image for each in lost)
+    at_least = sum(each.has_layer_bytes for each in lost) + has_unresolved
+    entries = _found(listing, name, "failed")
+    if len(entries) < at_least:
+        yield f"lists {len(entries)} failed pulls of {name}, instead of at least {at_least}"
+    if (count := sum(each["digest"] is None and bool(each["problem"]) for each in entries)) > 1:
+        yield f"lists {count} attempts of {name} that got no digest, instead of the last one"
+
+
+def _is_alone(attempt: Attempt, attempts: Sequence[Attempt]) -> bool:
+    """Return whether no other attempt can be taken for this one.
+
+    A lease has no name. So an attempt without a digest can be confused with any other, and one with a digest with those
+    of its repository.
+    """
+    rivals = [it for it in attempts if it is not attempt and (not attempt.image or it.repository == attempt.repository)]
+    return not any(it.began_s < attempt.ended_s + _DOUBT_S and attempt.began_s < it.ended_s for it in rivals)
+
+
+def _found(listing: Listing, name: str, state: str) -> list[dict[str, Any]]:
+    return [each for each in listing.entries if each["id"] in listing.found[name] and each["state"] == state]
+
+
+def _attempts(outcome: Outcome, host: int) -> list[Attempt]:
+    return [attempt for result in outcome.pulls if result.pull.host == host for attempt in result.attempts]
+
+
+def _describe(attempt: Attempt) -> str:
+    return f"the pull of {attempt.name} at {attempt.began_s:.2f} s"
