@@ -1,7 +1,8 @@
 """Draws the results as SVG files. They have no background, and their colours are readable on light and dark pages."""
 
+import math
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -18,32 +19,49 @@ STYLE = {
     "font.size": 11,
     "svg.hashsalt": "same file for the same results",
 }
+#: The README shows these cases. Both have real layers, and Rykte is the fastest only in the first one.
+_README_CASES = ("new-real", "fast-registry")
 
 
 def draw(results: Mapping[str, Record], directory: Path) -> None:
-    """Write the plot of the case `new` for the README, and one with all other cases that have figures."""
+    """Write the plot for the README, and one with all other cases that have figures."""
     with matplotlib.rc_context(STYLE):
-        if record := results.get("new"):
-            figure = Figure(figsize=(9, 2.9), layout="constrained")
-            figure.suptitle(record["title"], fontweight="bold")
-            for axes, name in zip(figure.subplots(1, 2, sharey=True), record["figures"], strict=True):
-                _bars(axes, record, name)
-                axes.set_title(FIGURES[name].capitalize(), loc="left", fontsize=11)
-            _save(figure, sample(record), directory / "comparison.svg")
-        panels = [(each, each["figures"][0]) for case, each in results.items() if case != "new" and each["figures"]]
-        panels += [(results["idle"], "ready_s")] if "idle" in results else []
+        if records := [results[case] for case in _README_CASES if case in results]:
+            _draw_for_readme(records, directory / "comparison.svg")
+        panels = [
+            (record, name)
+            for case, record in results.items()
+            if case not in _README_CASES
+            for name in (record["figures"] if case == "idle" else record["figures"][:1])
+        ]
         if panels:
-            rows = -(-len(panels) // 2)
-            figure = Figure(figsize=(9, 0.4 + 2.1 * rows), layout="constrained")
-            for index, (record, name) in enumerate(panels, 1):
-                axes = figure.add_subplot(rows, 2, index)
-                _bars(axes, record, name)
-                if index % 2 == 0 and list(record["runs"]) == list(panels[index - 2][0]["runs"]):
-                    axes.tick_params(labelleft=False)  # the left neighbour has the same names
-                title = textwrap.fill(f"{record['title']}: {FIGURES[name]}", 44)
-                axes.set_title(title, loc="left", fontsize=9.5, fontweight="bold")
-            samples = sorted({sample(record) for record, _ in panels})
-            _save(figure, " or ".join(samples), directory / "comparison-cases.svg")
+            _draw_panels(panels, directory / "comparison-cases.svg")
+
+
+def _draw_for_readme(records: Sequence[Record], path: Path) -> None:
+    """Draw a row for each case, with its two figures side by side."""
+    figure = Figure(figsize=(9, 0.6 + 2.0 * len(records)), layout="constrained")
+    for row, record in zip(figure.subfigures(len(records), 1, squeeze=False).flat, records, strict=True):
+        row.set_facecolor("none")
+        row.suptitle(record["title"], fontweight="bold", fontsize=12)
+        for axes, name in zip(row.subplots(1, 2, sharey=True), record["figures"], strict=True):
+            _bars(axes, record, name)
+            axes.set_title(FIGURES[name].capitalize(), loc="left", fontsize=11)
+    _save(figure, records, path)
+
+
+def _draw_panels(panels: Sequence[tuple[Record, str]], path: Path) -> None:
+    """Draw a panel for each pair of a case and the name of a figure, in two columns."""
+    rows = math.ceil(len(panels) / 2)
+    figure = Figure(figsize=(9, 0.4 + 2.1 * rows), layout="constrained")
+    for index, (record, name) in enumerate(panels, 1):
+        axes = figure.add_subplot(rows, 2, index)
+        _bars(axes, record, name)
+        if index % 2 == 0 and list(record["runs"]) == list(panels[index - 2][0]["runs"]):
+            axes.tick_params(labelleft=False)  # the left neighbour has the same names
+        title = textwrap.fill(f"{record['title']}: {FIGURES[name]}", 44)
+        axes.set_title(title, loc="left", fontsize=9.5, fontweight="bold")
+    _save(figure, [record for record, _ in panels], path)
 
 
 def _bars(axes: Axes, record: Record, figure: str) -> None:
@@ -62,7 +80,8 @@ def _bars(axes: Axes, record: Record, figure: str) -> None:
     axes.tick_params(length=0)
 
 
-def _save(figure: Figure, runs: str, path: Path) -> None:
+def _save(figure: Figure, records: Sequence[Record], path: Path) -> None:
+    runs = " or ".join(sorted({sample(record) for record in records}))
     note = f"Less is better. Bars are medians, and lines show the range.\nmake bench-peers: {runs}"
     figure.supxlabel(note, fontsize=9)
     path.parent.mkdir(exist_ok=True)
