@@ -15,7 +15,7 @@ PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 DURATION ?= 180
 SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
-VENDOR := $(CURDIR)/app/admin/page/vendor
+VENDOR := $(CURDIR)/app/admin/web_ui/vendor
 PYTEST := $(BIN)/python -m pytest -q
 # Runs several targets at once, and prints the output of each when it ends. There are three jobs per core, because the tests
 # with real programs mostly wait. The targets in LAB and E2E install nothing, so `setup` must run before them.
@@ -58,13 +58,13 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 help: ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  \1\t\2/p' Makefile | expand -t 18
 
-run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls on the page; ARGS=--once stops after the first pull
+run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls on the web UI; ARGS=--once stops after the first pull
 	@$(BIN)/python -m demo.loopback $(ARGS)
 
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'
 	@$(BIN)/python -m demo.lab $(ARGS)
 
-screenshots: setup ## take the picture of the page in docs/images from a real run
+screenshots: setup ## take the picture of the web UI in docs/images from a real run
 	@$(BIN)/python -m demo.screenshots $(ARGS)
 
 # A target that needs root has this or `setup` as its first prerequisite, and so stops before it installs anything.
@@ -247,7 +247,7 @@ lock: $(VENV)/.test ## write the dependencies of setup.cfg to the lock files; UP
 	echo 'py-rattler~=0.30.0' | $(LOCK) $(UPGRADE) - -o requirements/conda.txt
 	echo 'atheris~=3.0.0' | $(LOCK) $(UPGRADE) - -o requirements/fuzz.txt
 
-vendor: ## copy the page's library and font from npm, in the versions that lab/setup/programs.sh names
+vendor: ## copy the web UI's library and font from npm, in the versions that lab/setup/programs.sh names
 	@lab/setup/programs.sh lit-html inter
 	rm -rf $(VENDOR) && mkdir -p $(VENDOR)/lit-html $(VENDOR)/inter
 	cd $(CACHE)/programs/lit-html && cp --parents LICENSE lit-html.js directive.js directive-helpers.js directives/repeat.js $(VENDOR)/lit-html

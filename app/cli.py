@@ -20,8 +20,8 @@ _FOR_CLUSTERS = {
     "pulls": "Show the running and the latest pulls, or why one of them was slow.",
     "images": "List the images, and how many nodes have each.",
     "explain": "Show whether an image would come from peers, and if not, why.",
-    "doctor": "Look for known faults around the mirrors, and name the remedies.",
-    "ui": "Open the page that shows the whole cluster.",
+    "doctor": "Look for known faults around the mirrors, and name the fixes.",
+    "ui": "Open the web UI that shows the whole cluster.",
     "version": "Show the versions of this command and of the mirrors.",
 }
 _FOR_NODES = {

@@ -1,7 +1,7 @@
 """`make demo`: nodes with real containerds pull new images at once, and share one download. Needs root.
 
 The nodes and a real registry run in network namespaces (`lab/nodes`), with slow links, so that there is time to
-watch. The page of the first node is forwarded to 127.0.0.1, as `kubectl port-forward` would do.
+watch. The web UI of the first node is forwarded to 127.0.0.1, as `kubectl port-forward` would do.
 """
 
 import argparse
@@ -29,7 +29,7 @@ REGISTRY_LINK, NODE_LINK = 48, 96
 
 @contextmanager
 def cluster(nodes: int, port: int) -> Iterator[tuple[Lab, str]]:
-    """Start the lab. Yield it, and the URL of its page."""
+    """Start the lab. Yield it, and the URL of its web UI."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     names = [f"node-{number + 1}" for number in range(nodes)]
     with Lab(releases()[-1], names) as lab, forwarded(lab.nodes[names[0]].namespace, port) as url:
@@ -39,7 +39,7 @@ def cluster(nodes: int, port: int) -> Iterator[tuple[Lab, str]]:
         for node in lab.nodes.values():
             node.namespace.slow_down(NODE_LINK, both_ways=True)
         say(f"start    {nodes} nodes with {lab.release.label} see each other")
-        say(f"page     {url}")
+        say(f"web UI   {url}")
         yield lab, url
 
 
@@ -100,7 +100,7 @@ def main(arguments: list[str]) -> int:
     """Run the demonstration and return the exit code."""
     parser = argparse.ArgumentParser(prog="make demo", description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=4, choices=range(3, 101), metavar="3..100", help="default: 4")
-    parser.add_argument("--port", type=int, default=7951, help="of the page; default: 7951, or the next free one")
+    parser.add_argument("--port", type=int, default=7951, help="of the web UI; default: 7951, or the next free one")
     parser.add_argument("--once", action="store_true", help="end after one round")
     given = parser.parse_args(arguments)
     with suppress(KeyboardInterrupt), cluster(given.nodes, given.port) as (lab, _):

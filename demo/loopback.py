@@ -1,4 +1,4 @@
-"""`make run`: starts three nodes on loopback, and pulls images between them, so that the page has something to show.
+"""`make run`: starts three nodes on loopback, and pulls images between them, so that the web UI has something to show.
 
 Each node is a real `rykte serve` process with an OCI image layout as its store. There is no upstream registry, so every
 byte that the client gets comes from a peer. The nodes need credentials, as in a cluster: they share a key, and the
@@ -92,7 +92,7 @@ def demonstrate(nodes: list[LoopbackNode]) -> list[Pulled]:
 
 
 class Show:
-    """Rounds of slow pulls. The page is that of the second node, which never dies."""
+    """Rounds of slow pulls. The web UI is that of the second node, which never dies."""
 
     def __init__(self, nodes: list[LoopbackNode]) -> None:
         self._nodes = nodes
@@ -177,7 +177,7 @@ def main(arguments: list[str]) -> int:
             demonstrate(nodes)
             if not once:
                 point_the_way(nodes)
-                say(f"page     {nodes[1].metrics}/ until Ctrl-C")
+                say(f"web UI   {nodes[1].metrics}/ until Ctrl-C")
                 Show(nodes).run()
         except (NodeFailed, PullFailed) as error:
             say(f"FAILED   {error}")

@@ -1,4 +1,4 @@
-"""`make screenshots`: takes the page's picture in docs/images, during a rollout on real containerds. Needs root."""
+"""`make screenshots`: takes the web UI's picture in docs/images, during a rollout on real containerds. Needs root."""
 
 import argparse
 import sys

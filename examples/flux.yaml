@@ -31,7 +31,7 @@ spec:
       sourceRef:
         kind: HelmRepository
         name: rykte
-  # Runs `helm test` after each install and upgrade. It examines every node.
+  # Runs `helm test` after each install and upgrade. It checks every node.
   test:
     enable: true
   values:

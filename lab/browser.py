@@ -1,4 +1,4 @@
-"""Debian's Chromium, for the tests of the page and for its screenshots. It can reach nothing but loopback."""
+"""Debian's Chromium, for the tests of the web UI and for its screenshots. It can reach nothing but loopback."""
 
 import base64
 import json

@@ -1,6 +1,6 @@
 """A long run with pulls, removals, kills and restarts on five nodes, in an order that depends on the seed.
 
-  python -m lab.soak [--minutes 10] [--seed 1] [--containerd LABEL] [--page]
+  python -m lab.soak [--minutes 10] [--seed 1] [--containerd LABEL] [--web-ui]
 
 No pull may fail. The mirrors of two nodes are never restarted, and their memory and descriptors are printed over time.
 Their memory must not grow in the second half. After the last pull, when idle connections are closed, they must have as
@@ -242,22 +242,22 @@ def growth_kib(usage: list[dict[str, Usage]], name: str) -> int:
 
 @contextmanager
 def watching(node: Node) -> Iterator[None]:
-    """Keep the node's page open in Chromium: the overview in one window, and the images in another."""
+    """Keep the node's web UI open in Chromium: the overview in one window, and the images in another."""
     with forwarded(node.namespace, METRICS_PORT) as url, Browser() as overview, Browser() as images:
         overview.driver.get(url)
         images.driver.get(f"{url}#/images")
         yield
         for browser in (overview, images):
-            eventually(partial(browser.shows, "Live", "header"), 30, "the page is still connected")
+            eventually(partial(browser.shows, "Live", "header"), 30, "the web UI is still connected")
 
 
-def soak(release: Release, minutes: float, seed: int, *, with_page: bool = False) -> bool:
+def soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = False) -> bool:
     """Run the test, print the result, and return whether everything was right."""
     with Lab(release, NODES) as lab:
         lab.heal()
         lab.start_mirrors()
         run = Soak(lab, seed)
-        with watching(lab.nodes[STEADY[0]]) if with_page else nullcontext():
+        with watching(lab.nodes[STEADY[0]]) if with_web_ui else nullcontext():
             run.run(minutes * 60)
         run.rest()
     print(f"{release.label}, {minutes:g} minutes, seed {seed}: {dict(run.done)}")
@@ -284,9 +284,9 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--containerd", choices=known, default="containerd-2")
-    parser.add_argument("--page", action="store_true", help=f"keep the page of {STEADY[0]} open in Chromium")
+    parser.add_argument("--web-ui", action="store_true", help=f"keep the web UI of {STEADY[0]} open in Chromium")
     chosen = parser.parse_args()
-    return 0 if soak(known[chosen.containerd], chosen.minutes, chosen.seed, with_page=chosen.page) else 1
+    return 0 if soak(known[chosen.containerd], chosen.minutes, chosen.seed, with_web_ui=chosen.web_ui) else 1
 
 
 if __name__ == "__main__":

@@ -29,13 +29,13 @@ MAX_KEY_FILE_BYTES = 16 << 10
 
 
 class KeyFileError(Exception):
-    """The file can't be used. The text names it, the line and the remedy, and shows no key."""
+    """The file can't be used. The text names it, the line and the fix, and shows no key."""
 
 
 def parse_keys(text: str) -> tuple[ClusterKey, ...]:
     """Return the keys of a key file's text in order, at least one.
 
-    Raises `ValueError`, which names the line and the remedy, and shows no key.
+    Raises `ValueError`, which names the line and the fix, and shows no key.
     """
     keys: list[ClusterKey] = []
     for number, line in enumerate(text.splitlines(), 1):

@@ -1,4 +1,4 @@
-"""What operators see: the JSON API and the page, with data of this node and of the whole cluster.
+"""What operators see: the JSON API and the web UI, with data of this node and of the whole cluster.
 
 - `documents.py` has the responses, `api.py` the operations, and `openapi.py` describes both. `views.py` is the HTTP.
 - Each node makes reports about itself (`reports.py`, `progress.py`). The node that is asked collects those of its peers

@@ -13,11 +13,11 @@ from app.admin import overview
 from app.admin.collector import Collector, NodeReport, PostToPeer
 from app.admin.documents import (
     Document,
-    ExaminationInfo,
-    ExaminationList,
     Explanation,
     ImageList,
     MemberList,
+    NodeCheckInfo,
+    NodeCheckList,
     NodeList,
     PullInfo,
     PullList,
@@ -34,15 +34,15 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
-#: Time limit for the examination of a peer. It takes about 10 s if that peer can't reach others.
-_EXAMINATION_TIMEOUT_S = 20.0
+#: Time limit for the check of a peer. It takes about 10 s if that peer can't reach others.
+_CHECK_TIMEOUT_S = 20.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]
 
 
 class Refusal(Exception):
-    """The API can't answer a request. The text names the value and the remedy."""
+    """The API can't answer a request. The text names the value and the fix."""
 
     def __init__(self, status: Literal[400, 404, 503], text: str) -> None:
         super().__init__(text)
@@ -82,7 +82,7 @@ class Api:
     """The operations raise `Refusal`. The docstring of each is its summary in the OpenAPI document."""
 
     node: NodeStatus
-    examine: Callable[[], Mapping[str, Any]]
+    check_node: Callable[[], Mapping[str, Any]]
     own: Reports
     cluster: Engine
     post: PostToPeer
@@ -96,15 +96,15 @@ class Api:
             "state", StateReport, self.own.report, *others, 0.5, lambda report: bool(report.running)
         )
         self._holdings = Collector("images", ImagesReport, self.own.holdings, *others, 2.0)
-        self._examinations = Collector(
+        self._node_checks = Collector(
             "doctor",
-            ExaminationInfo,
+            NodeCheckInfo,
             lambda *_: self.doctor(Parameters()),
             *others,
             2.0,
-            timeout_s=_EXAMINATION_TIMEOUT_S,
+            timeout_s=_CHECK_TIMEOUT_S,
         )
-        self._collectors = self._reports, self._holdings, self._examinations
+        self._collectors = self._reports, self._holdings, self._node_checks
 
     def status(self, _: Parameters) -> Status:
         """The state and the settings of this node."""
@@ -114,13 +114,13 @@ class Api:
         """The members of the gossip."""
         return self.node.members()
 
-    def doctor(self, _: Parameters) -> ExaminationInfo:
-        """Examine this node now."""
-        return msgspec.convert(msgspec.to_builtins(self.examine()), ExaminationInfo)
+    def doctor(self, _: Parameters) -> NodeCheckInfo:
+        """Check this node now."""
+        return msgspec.convert(msgspec.to_builtins(self.check_node()), NodeCheckInfo)
 
-    def doctors(self, asked: Scope) -> ExaminationList:
-        """Examine the nodes now."""
-        return overview.examinations_of(_collect(self._examinations, asked))
+    def doctors(self, asked: Scope) -> NodeCheckList:
+        """Check the nodes now."""
+        return overview.node_checks_of(_collect(self._node_checks, asked))
 
     def nodes(self, asked: Scope) -> NodeList:
         """The health and the traffic of the nodes."""

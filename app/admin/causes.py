@@ -142,8 +142,8 @@ class _Inquiry:
         if pull.seconds - pull.unread_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s):
             if receiver := self._slow_receiver():
                 return [receiver]
-            if hand_back := self._hand_back():
-                return [failover, hand_back]
+            if fallback := self._fallback():
+                return [failover, fallback]
             if failover_s > _MIN_CAUSE_SHARE * pull.seconds:
                 return [failover]
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
@@ -193,7 +193,7 @@ class _Inquiry:
         if len(sampled) < 2 or _stalled_s(segments) or self._suppliers((0, pull.seconds), 0.5):
             return ""
         # A node that pulls alone is compared with other times, but only if it has tried the registry too.
-        more = [it for it in self._others if it.digest == pull.digest] if pull.handed_back and not self._herd else []
+        more = [it for it in self._others if it.digest == pull.digest] if pull.fell_back and not self._herd else []
         if any(_total_speed(segments, it) > _MAX_SLOW_SHARE * self._fastest(it[0].source, more)[0] for it in sampled):
             return ""
         (best, other), node = self._fastest(None, more), join_names([pull.node])
@@ -202,7 +202,7 @@ class _Inquiry:
             f" {join_names([other])} got {rate(best)}: check the network and the load of {node}."
         )
 
-    def _hand_back(self) -> str:
+    def _fallback(self) -> str:
         parts = [part for part in self._pull.parts if part.fallback_reason == "deadline"]
         if not (rest := [each for part in parts for each in part.segments[-1:] if each.source == "registry"]):
             return ""

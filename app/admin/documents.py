@@ -118,7 +118,7 @@ class Status(Document, frozen=True):
     """The state of one node.
 
     `reason` says why it is not ready. `from_peers_at` is when containerd last got a body from a peer. `findings` is
-    null before the doctor's first examination. `sharing` names the nodes with which it shares running downloads.
+    null before the doctor's first check. `sharing` names the nodes with which it shares running downloads.
     `registries` has the state of each, and `members` a count by state. `registry_errors` has the error of the latest
     check for the registries that are down.
     """
@@ -175,18 +175,18 @@ class FindingInfo(Document, frozen=True):
     topic: str
     severity: str
     meaning: str
-    remedy: str
+    fix: str
     about: list[str] = []
 
 
 class UncheckedTopic(Document, frozen=True):
-    """A topic that the doctor could not examine."""
+    """A topic that the doctor could not check."""
 
     topic: str
     reason: str
 
 
-class ExaminationInfo(Document, frozen=True):
+class NodeCheckInfo(Document, frozen=True):
     """What the doctor finds now, errors first. `node` and `member` are null until the gossip has started.
 
     `outages` are the registries that the node finds down. So are the `unreachable` ones, but these are not known to
@@ -201,10 +201,10 @@ class ExaminationInfo(Document, frozen=True):
     unreachable: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
 
 
-class ExaminationList(Document, frozen=True):
+class NodeCheckList(Document, frozen=True):
     """What the doctors of the nodes find now. A node without a response has the finding `node-unreachable`."""
 
-    nodes: list[ExaminationInfo]
+    nodes: list[NodeCheckInfo]
 
 
 # -- nodes --
@@ -376,7 +376,7 @@ class PullInfo(Document, frozen=True):
     - `size` is what containerd has to download, as far as that is known, and `received` how much of it has arrived.
     - `state` is `done` when containerd has stored the image, and `failed` if it has given up or was cancelled. For
       other clients and other namespaces of containerd, it tells only about the download.
-    - `handed_back`: it was too slow, so the rest went to the registry.
+    - `fell_back`: it was too slow, so the rest went to the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
       `resolving_s`. After it, containerd has unpacked for `unpacking_s`; null if the mirror has not seen that.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
@@ -404,7 +404,7 @@ class PullInfo(Document, frozen=True):
     from_registry: Count
     bytes_per_s: Amount
     remaining_s: Amount | None
-    handed_back: bool
+    fell_back: bool
     slowest_peer: str | None
     parts: list[PartInfo]
     resolving_s: Amount = 0

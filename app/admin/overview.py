@@ -11,11 +11,11 @@ from app.admin.causes import cause, failure
 from app.admin.collector import NodeReport
 from app.admin.documents import (
     MAX_NUMBER,
-    ExaminationInfo,
-    ExaminationList,
     FindingInfo,
     ImageInfo,
     ImageList,
+    NodeCheckInfo,
+    NodeCheckList,
     NodeInfo,
     NodeList,
     NodeState,
@@ -176,15 +176,15 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
     return [Sample(at, min(peers[at], MAX_NUMBER), min(registries[at], MAX_NUMBER)) for at in sorted(peers)]
 
 
-def examinations_of(collected: Sequence[NodeReport[ExaminationInfo]]) -> ExaminationList:
-    def examination(entry: NodeReport[ExaminationInfo]) -> ExaminationInfo:
+def node_checks_of(collected: Sequence[NodeReport[NodeCheckInfo]]) -> NodeCheckList:
+    def check(entry: NodeReport[NodeCheckInfo]) -> NodeCheckInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
-        found = entry.report or ExaminationInfo([], [UncheckedTopic(Topic.NODE, reason)])
+        found = entry.report or NodeCheckInfo([], [UncheckedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
-            found = ExaminationInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
+            found = NodeCheckInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
-    return ExaminationList(sorted(map(examination, collected), key=lambda each: each.node or ""))
+    return NodeCheckList(sorted(map(check, collected), key=lambda each: each.node or ""))
 
 
 def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:

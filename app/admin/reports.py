@@ -46,12 +46,12 @@ _MAX_PULLS_BYTES = MAX_REPORT_BYTES // 2
 _MAX_BYTES_PER_PULL = 50_000
 #: An image keeps this many names if the list of images is too large.
 _MIN_NAMES = 3
-#: No mirror reports that many entries. Far more would stall the node that merges them, and the page.
+#: No mirror reports that many entries. Far more would stall the node that merges them, and the web UI.
 _FEW = msgspec.Meta(max_length=1000)
 
 
 class StateReport(Document, frozen=True):
-    """The state of a node. `not_ready` is the reason, if any. `ExaminationInfo` explains the lists of registries.
+    """The state of a node. `not_ready` is the reason, if any. `NodeCheckInfo` explains the lists of registries.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
     `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `PullHistory`.

@@ -40,7 +40,7 @@ class NodeStatus:
     """Creates the documents on demand, from the snapshots of the node's parts.
 
     - `progress`: see `Verifier`.
-    - `diagnosis`: returns what the doctor found last, None before its first examination.
+    - `diagnosis`: returns what the doctor found last, None before its first check.
     - `sharing`: see `Herd.status`. Its result is empty with `--no-herd`.
     """
 

@@ -1,7 +1,7 @@
-"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the page. It serves no content.
+"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the web UI. It serves no content.
 
 Every pod can usually reach this port. So the text of `/metrics` is cached for a second, and many requests cost little.
-The JSON API, which names images, and the page serve only clients on this machine.
+The JSON API, which names images, and the web UI serve only clients on this machine.
 """
 
 import time
@@ -26,7 +26,7 @@ from app.admin.documents import LEFT_OUT, Document, Failure, to_json
 from app.net.address import client_address
 
 _OPEN_METRICS = "application/openmetrics-text"
-_PAGE = Path(__file__).with_name("page")
+_WEB_UI = Path(__file__).with_name("web_ui")
 _FOR_ALL = ("/metrics", "/livez", "/readyz")
 #: Istio's sidecar connects from this address.
 _ISTIO = ip_address("127.0.0.6")
@@ -43,10 +43,10 @@ _HEADERS = {
 }
 
 _LOCAL_ONLY = (
-    "the JSON API and the page serve only clients on the node itself: run the command there, or use"
+    "the JSON API and the web UI serve only clients on the node itself: run the command there, or use"
     " `kubectl rykte`, kubectl port-forward or ssh -L"
 )
-_NO_DOMAIN = "the JSON API and the page are not served under a domain name: write the node's address, or localhost"
+_NO_DOMAIN = "the JSON API and the web UI are not served under a domain name: write the node's address, or localhost"
 _NO_OTHER_SITE = "other sites may not use the JSON API: type its address into the browser"
 
 log = structlog.get_logger()
@@ -67,7 +67,7 @@ def create_admin(
     add("/livez", "livez", lambda: _verdict(alive()))
     add("/readyz", "readyz", lambda: _verdict(ready()))
     add("/", "index", partial(_file, "index.html"))
-    add("/page/<path:name>", "page", _file)
+    add("/static/<path:name>", "web_ui", _file)
     add("/api/v1/openapi.json", "openapi", lambda: _json(openapi.document()))
     for path, operation in OPERATIONS.items():
         add(f"/api/v1/{path}".replace("{", "<").replace("}", ">"), path, partial(_call, api, operation))
@@ -94,7 +94,7 @@ def _call(api: Api, operation: Callable[[Api, Any], Document], **in_path: str) -
 
 
 def _file(name: str) -> Response:
-    response = send_from_directory(_PAGE, name, conditional=False)
+    response = send_from_directory(_WEB_UI, name, conditional=False)
     response.direct_passthrough = False
     response.make_sequence()  # the server sends only blobs from files
     response.close()  # closes the file, and keeps the bytes
@@ -123,7 +123,7 @@ def _metrics_view(registry: CollectorRegistry, clock: Callable[[], float]) -> Ca
 
 
 def _refuse_strangers() -> Response | None:
-    """Refuse requests for the JSON API and the page from other machines, and those that another site has caused.
+    """Refuse requests for the JSON API and the web UI from other machines, and those that another site has caused.
 
     A client on this machine has a loopback address, or the address that it connects to. So has the sidecar of a service
     mesh, which forwards the requests of all pods. It is refused if it can be recognised.

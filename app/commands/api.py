@@ -64,13 +64,13 @@ class InvalidQuestion(ApiError):
 
 
 @contextmanager
-def explained_errors(address: str, flag: str, remedy: str = "") -> Iterator[None]:
+def explained_errors(address: str, flag: str, fix: str = "") -> Iterator[None]:
     """Turn the errors of a request into an `ApiError`. `flag` is the option that gives the address."""
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
-        remedy = remedy or f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
-        raise ApiError(f"no usable response from {address} ({reason_of(error)}): {remedy}") from error
+        fix = fix or f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
+        raise ApiError(f"no usable response from {address} ({reason_of(error)}): {fix}") from error
 
 
 class ApiClient:
@@ -105,10 +105,10 @@ class ApiClient:
 
     def get(self, path: str, kind: type[_D], headers: Mapping[str, str] | None = None, **query: str | None) -> _D:
         """Return the response, which must be of this kind. Parameters that are None are not sent."""
-        base, remedy = self.base, "try again, or ask another mirror by --node" if self.tunnel else ""
+        base, fix = self.base, "try again, or ask another mirror by --node" if self.tunnel else ""
         if not (self.tunnel or self.address):
-            remedy = "is `rykte serve` running here? Else give a mirror's address by --api, or a cluster by --context"
-        with explained_errors(base, "--api", remedy), requests.Session() as session:
+            fix = "is `rykte serve` running here? Else give a mirror's address by --api, or a cluster by --context"
+        with explained_errors(base, "--api", fix), requests.Session() as session:
             session.trust_env = False  # the environment's proxy may not reach this node
             with session.get(
                 f"{base}{path}", params=query, headers=headers, timeout=self.timeout_s, stream=True

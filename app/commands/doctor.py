@@ -1,4 +1,4 @@
-"""`rykte doctor`: lets mirrors examine themselves, and shows what they find."""
+"""`rykte doctor`: lets mirrors check themselves, and shows what they find."""
 
 import os
 import random
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import ExaminationInfo, ExaminationList, NodeList, NodeState, Outage
+from app.admin.documents import NodeCheckInfo, NodeCheckList, NodeList, NodeState, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
@@ -39,10 +39,10 @@ from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, join_names
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address, host_port
-from app.registry.probes import EXAMINATION
+from app.registry.probes import DOCTOR_PATH
 
 #: Number of nodes to ask at the same time. If each takes half a second, 5,000 nodes take less than a minute.
-_MAX_PARALLEL_EXAMINATIONS = 64
+_MAX_PARALLEL_CHECKS = 64
 #: Maximum number of nodes whose details are shown for one fault.
 _SHOWN = 5
 #: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
@@ -56,12 +56,12 @@ _POD_CHECKS = {
     NodeState.STARTING: "mirror-in-transition",
     NodeState.STOPPING: "mirror-in-transition",
 }
-#: Pulls can fail for reasons that the doctor does not examine, such as a certificate or a full disk.
+#: Pulls can fail for reasons that the doctor does not check, such as a certificate or a full disk.
 _SEE_PULLS = "; for failed pulls, see `rykte pulls`"
 
 
 def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    # click must not refuse an unreadable file: the examination reports it
+    # click must not refuse an unreadable file: the check reports it
     return serve_option(flag, type=click.Path(path_type=Path, readable=False), default=OPTIONS[flag].default)
 
 
@@ -71,7 +71,7 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @click.option(
     "--nodes",
     metavar="HOST:PORT",
-    help="Let all nodes with this name examine themselves. It is usually that of a headless Service; PORT is the"
+    help="Let all nodes with this name check themselves. It is usually that of a headless Service; PORT is the"
     " registry port.",
 )
 @click.option(
@@ -101,31 +101,31 @@ def doctor(
     key_file: Path | None,
     **places: Any,
 ) -> None:
-    """Look for known faults around the mirror of this node, or of all nodes, and name the remedies.
+    """Look for known faults around the mirror of this node, or of all nodes, and name the fixes.
 
-    The mirror examines itself. If it does not respond, this command examines the containerd that the options describe.
+    The mirror checks itself. If it does not respond, this command checks the containerd that the options describe.
     A registry that is down is named first. It is no fault of a mirror, so it does not change the exit code.
     """
     if daemonset and nodes is None:
         raise click.UsageError("--daemonset has an effect only with --nodes: add it")
     if nodes is None and not (cluster or api.is_any_node):
-        seen, responds = _examine(api, places)
+        seen, responds = _check_node(api, places)
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is not None:
         count_nodes = partial(_node_count, daemonset) if daemonset else None
         check_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json, gossip_port=gossip_port)
     listed = api.all_nodes()
-    all_seen = _with_pods(api.collect("/api/v1/doctors", ExaminationList, cluster=True).nodes, listed)
+    all_seen = _with_pods(api.collect("/api/v1/doctors", NodeCheckList, cluster=True).nodes, listed)
     code = _exit_code(all_seen)
     document = {"healthy": code is Exit.OK, "nodes": all_seen, "early_nodes": listed.early_nodes}
     finish(document, [*early_pull_lines(listed), *_text_of_all(all_seen)], code, as_json=as_json)
 
 
-def _with_pods(all_seen: Sequence[ExaminationInfo], listed: NodeList) -> list[ExaminationInfo]:
-    """Return the examinations. For a node without a working mirror, the status of its pod takes their place."""
+def _with_pods(all_seen: Sequence[NodeCheckInfo], listed: NodeList) -> list[NodeCheckInfo]:
+    """Return the checks. For a node without a working mirror, the status of its pod takes their place."""
     by_pod = {
-        each.node: ExaminationInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
+        each.node: NodeCheckInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
         for each in listed.nodes
         if each.state in _POD_CHECKS
     }
@@ -141,17 +141,17 @@ def check_by_name(
     as_json: bool,
     gossip_port: int | None = None,
 ) -> NoReturn:
-    """Let the nodes behind HOST:PORT examine themselves, and end the command.
+    """Let the nodes behind HOST:PORT check themselves, and end the command.
 
     DNS servers cache the addresses, so after an install they may name only some of the nodes. If `count_nodes` says
     how many there are, the command waits for the others.
     """
     deadline = time.monotonic() + timeout_s
-    responses: dict[Address, ExaminationInfo] = {}
+    responses: dict[Address, NodeCheckInfo] = {}
     while True:
         is_last = count_nodes is None or time.monotonic() > deadline
         try:
-            responses = _examine_all(name, timeout_s, key_file, responses, gossip_port)
+            responses = _check_all(name, timeout_s, key_file, responses, gossip_port)
             wanted = count_nodes() if count_nodes else 0
         except ApiError:
             if is_last:
@@ -171,7 +171,7 @@ def check_by_name(
     finish({"healthy": code is Exit.OK, "nodes": all_seen}, text, code, as_json=as_json)
 
 
-def _has_started(seen: ExaminationInfo) -> bool:
+def _has_started(seen: NodeCheckInfo) -> bool:
     return seen.member is not None and all(each.topic != Topic.NODE for each in seen.unchecked)
 
 
@@ -187,39 +187,39 @@ def _node_count(daemonset: str) -> int:
     return int(found.get("status", {}).get("desiredNumberScheduled", 0))
 
 
-def _exit_code(all_seen: Sequence[ExaminationInfo]) -> Exit:
+def _exit_code(all_seen: Sequence[NodeCheckInfo]) -> Exit:
     return Exit.of(
         has_fault=any(each.severity != Severity.NOTICE for seen in all_seen for each in seen.findings),
         is_incomplete=any(seen.unchecked for seen in all_seen),
     )
 
 
-def _examine(api: ApiClient, places: dict[str, Any]) -> tuple[ExaminationInfo, bool]:
-    """Let the node examine itself, and return whether it has. If it does not respond, examine containerd from here."""
+def _check_node(api: ApiClient, places: dict[str, Any]) -> tuple[NodeCheckInfo, bool]:
+    """Let the node check itself, and return whether it has. If it does not respond, check containerd from here."""
     try:
-        return api.get("/api/v1/doctor", ExaminationInfo), True
+        return api.get("/api/v1/doctor", NodeCheckInfo), True
     except ApiError as error:
         if api.tunnel or sys.platform != "linux":
             raise
-        from app.doctor.examination import NodePaths, examine  # only now, since it loads gRPC
+        from app.doctor.node_check import NodePaths, check_node  # only now, since it loads gRPC
 
-        found = examine(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
+        found = check_node(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
         return _unreachable(error, found), False
 
 
-def _unreachable(error: ApiError, found: Diagnosis) -> ExaminationInfo:
-    """Return the examination of a node that does not respond, with what was found without it."""
+def _unreachable(error: ApiError, found: Diagnosis) -> NodeCheckInfo:
+    """Return the check of a node that does not respond, with what was found without it."""
     diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.unchecked)
-    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), ExaminationInfo)
+    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), NodeCheckInfo)
 
 
-def _examine_all(
+def _check_all(
     name: str,
     timeout_s: float,
     key_file: Path | None,
-    earlier: Mapping[Address, ExaminationInfo],
+    earlier: Mapping[Address, NodeCheckInfo],
     gossip_port: int | None,
-) -> dict[Address, ExaminationInfo]:
+) -> dict[Address, NodeCheckInfo]:
     """Ask the nodes behind HOST:PORT, unless `earlier` has their result. A silent node is named by its address."""
     try:
         access = Access(() if key_file is None else read_http_keys(key_file), time.time)
@@ -237,17 +237,17 @@ def _examine_all(
         missing = f"nodes may be missing: a DNS response has no room for more than {len(addresses)} addresses"
         click.echo(f"warning: {missing}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
 
-    def ask(address: Address) -> ExaminationInfo:
+    def ask(address: Address) -> NodeCheckInfo:
         if address in earlier and _has_started(earlier[address]):
             return earlier[address]
         host = host_port(*address)
-        signed = {"Authorization": access.sign("GET", host, EXAMINATION, {}), FORWARDED_BY: "rykte-doctor"}
+        signed = {"Authorization": access.sign("GET", host, DOCTOR_PATH, {}), FORWARDED_BY: "rykte-doctor"}
         try:
-            return ApiClient(host, timeout_s).get(EXAMINATION, ExaminationInfo, signed)
+            return ApiClient(host, timeout_s).get(DOCTOR_PATH, NodeCheckInfo, signed)
         except ApiError as error:
             return replace(_unreachable(error, _taken_port(address[0], gossip_port)), node=address[0])
 
-    with ThreadPoolExecutor(_MAX_PARALLEL_EXAMINATIONS) as pool:
+    with ThreadPoolExecutor(_MAX_PARALLEL_CHECKS) as pool:
         return dict(zip(addresses, pool.map(ask, addresses), strict=True))
 
 
@@ -262,8 +262,8 @@ def _taken_port(host: str, port: int | None) -> Diagnosis:
     return Diagnosis((Finding("port-taken", f"a program listens on {host_port(host, port)}"),))
 
 
-def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[ExaminationInfo]:
-    """Return one examination for each mirror, although a pod can have an IPv4 and an IPv6 address.
+def _each_node_once(responses: list[tuple[Address, NodeCheckInfo]]) -> list[NodeCheckInfo]:
+    """Return one check for each mirror, although a pod can have an IPv4 and an IPv6 address.
 
     If mirrors respond only at addresses of one family, unreachable addresses of the other family are ignored.
     """
@@ -276,14 +276,14 @@ def _each_node_once(responses: list[tuple[Address, ExaminationInfo]]) -> list[Ex
     return list(nodes.values())
 
 
-def _outages(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
+def _outages(nodes: Sequence[NodeCheckInfo]) -> Iterator[Block]:
     if outages := Outage.merge((each.outages, each.unreachable) for each in nodes):
         yield from outage_lines(outages)
         yield Paragraph("The affected nodes get its images only from peers, and the tags may be outdated.", indent=2)
-        yield Paragraph("Remedy: Check the registry, and the network between it and the nodes.", indent=2)
+        yield Paragraph("Fix: Check the registry, and the network between it and the nodes.", indent=2)
 
 
-def _text(seen: ExaminationInfo) -> Iterator[Block]:
+def _text(seen: NodeCheckInfo) -> Iterator[Block]:
     yield from (outages := list(_outages([seen])))
     yield from with_advice(seen.findings)
     yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
@@ -292,7 +292,7 @@ def _text(seen: ExaminationInfo) -> Iterator[Block]:
         yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else healthy
 
 
-def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
+def _text_of_all(nodes: Sequence[NodeCheckInfo]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
     yield from _outages(nodes)
     for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
@@ -305,5 +305,5 @@ def _text_of_all(nodes: Sequence[ExaminationInfo]) -> Iterator[Block]:
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
     is_healthy = not any(seen.findings or seen.unchecked for seen in nodes)
     healthy = f", the mirrors are healthy{_SEE_PULLS}"
-    examined = sum(all(each.check not in _POD_CHECKS.values() for each in seen.findings) for seen in nodes)
-    yield Paragraph(f"{counted(examined, 'node')} examined{healthy if is_healthy else ''}")
+    checked = sum(all(each.check not in _POD_CHECKS.values() for each in seen.findings) for seen in nodes)
+    yield Paragraph(f"{counted(checked, 'node')} checked{healthy if is_healthy else ''}")

@@ -340,7 +340,7 @@ def _story(pull: PullInfo) -> Iterator[Block]:
 def _reasons(pull: PullInfo) -> Iterator[Block]:
     reasons = Counter(each.fallback_text for each in pull.parts if each.kind == "layer" and each.fallback_text)
     for why, layers in reasons.items():
-        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} left to the registry: {why}.", REGISTRY))
+        yield from (BLANK, Paragraph(f"{counted(layers, 'layer')} fell back to the registry: {why}.", REGISTRY))
 
 
 def _waterfall(pull: PullInfo) -> Table:

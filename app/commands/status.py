@@ -72,7 +72,7 @@ def _cluster(nodes: NodeList) -> Iterator[Block]:
             *_traffic(nodes),
         ]
     )
-    yield from _problems(nodes, "`rykte doctor --cluster` names the remedies.")
+    yield from _problems(nodes, "`rykte doctor --cluster` names the fixes.")
     if nodes.early_nodes:
         yield from (BLANK, *early_pull_lines(nodes))
 
@@ -107,7 +107,7 @@ def _traffic(nodes: NodeList) -> list[tuple[str, str | Styled]]:
     ]
 
 
-def _problems(nodes: NodeList, remedy: str) -> Iterator[Block]:
+def _problems(nodes: NodeList, fix: str) -> Iterator[Block]:
     """Yield each problem once, with the nodes that have it. Yields nothing if there is none."""
     problems: dict[tuple[NodeState, str], list[str]] = {}
     for node in nodes.nodes:
@@ -125,7 +125,7 @@ def _problems(nodes: NodeList, remedy: str) -> Iterator[Block]:
         yield headline(first, at_fault(found))
         yield Paragraph(first.what if len(found) == 1 else first.meaning, indent=2)
     if findings:
-        yield Paragraph(remedy)
+        yield Paragraph(fix)
 
 
 def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
@@ -135,7 +135,7 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
             ("node", status.node),
             *(("state", _state(each)) for each in nodes.nodes),
             ("ready", None if status.ready else Styled(f"no: {status.reason or 'no reason given'}", "bold red")),
-            ("doctor", "has not examined the node yet" if status.findings is None else None),
+            ("doctor", "has not checked the node yet" if status.findings is None else None),
             ("version", status.version),
             ("uptime", span(status.uptime_s)),
             *_traffic(nodes),
@@ -151,7 +151,7 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
             *((f"{name} at", address) for name, address in status.addresses.items()),
         ]
     )
-    yield from _problems(nodes, "`rykte doctor` names the remedies.")
+    yield from _problems(nodes, "`rykte doctor` names the fixes.")
 
 
 def _registries(status: Status) -> Iterator[tuple[str, str]]:

@@ -17,7 +17,7 @@ from app.config.values import seconds
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 
 _POLL_INTERVAL_S = 1.0
-_REMEDY = (
+_FIX = (
     "containerd on the other nodes still asks the mirror first, gets no connection, and then asks the registry."
     " To clean such a node, run `rykte mirror remove` in a pod on it: see docs/how-to/upgrade.md#restore-one-node"
 )
@@ -98,7 +98,7 @@ def wait_cleaned(
             return
         if clock() >= deadline:
             left = _not_cleaned(cluster, namespace, name)
-            raise click.ClickException(f"{state} after {timeout_s:g} s; {left}. {_REMEDY}")
+            raise click.ClickException(f"{state} after {timeout_s:g} s; {left}. {_FIX}")
         sleep(_POLL_INTERVAL_S)
 
 

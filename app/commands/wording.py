@@ -43,7 +43,7 @@ def short_digest(digest: str) -> str:
 def finding(check: str, what: str) -> FindingInfo:
     """Return a finding that the command has made itself."""
     fault = FAULTS[check]
-    return FindingInfo(check, what, fault.topic, fault.severity, fault.meaning, fault.remedy)
+    return FindingInfo(check, what, fault.topic, fault.severity, fault.meaning, fault.fix)
 
 
 def by_check(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
@@ -69,7 +69,7 @@ def headline(finding: FindingInfo, text: str) -> Paragraph:
 
 def advice(finding: FindingInfo) -> Iterator[Block]:
     yield Paragraph(finding.meaning, indent=2)
-    yield Paragraph(f"Remedy: {finding.remedy}", indent=2)
+    yield Paragraph(f"Fix: {finding.fix}", indent=2)
 
 
 def with_advice(findings: Sequence[FindingInfo]) -> Iterator[Block]:

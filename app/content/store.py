@@ -142,7 +142,7 @@ class ContentStore:
             self.inventory.verified[digest] = state
 
     def quarantine(self, digest: Digest, state: tuple[int, ...], reason: str, *, passing: bool = False) -> None:
-        """Stop serving a damaged blob until its file changes, and log the remedy. `state` is its `Blob.state`.
+        """Stop serving a damaged blob until its file changes, and log the fix. `state` is its `Blob.state`.
 
         With `passing`, the fault may be temporary: after ten minutes, the next listing adds the blob again.
         """

@@ -69,7 +69,7 @@ class NotFound(StoreError):
 
 
 class StoreUnavailable(StoreError):
-    """containerd or the files can't be reached now. The message names the cause and the remedy."""
+    """containerd or the files can't be reached now. The message names the cause and the fix."""
 
 
 class Blob(Protocol):

@@ -35,7 +35,7 @@ class DirectoryWatch:
     """
 
     def __init__(self, directories: Sequence[Path]) -> None:
-        """Start to watch. Raises `StoreUnavailable`, with the remedy, if the kernel refuses."""
+        """Start to watch. Raises `StoreUnavailable`, with the fix, if the kernel refuses."""
         self._directories = directories
         self._watched: dict[int, Path] = {}  # by watch descriptor
         try:

@@ -1,4 +1,4 @@
-"""The faults that the doctor knows, whose texts are in faults.toml, and what an examination found.
+"""The faults that the doctor knows, whose texts are in faults.toml, and what a check found.
 
 The API of the node and `rykte doctor --json` give a diagnosis as JSON.
 """
@@ -28,7 +28,7 @@ class Severity(StrEnum):
 
 
 class Topic(StrEnum):
-    """What the doctor examines. Users see the values in the report."""
+    """What the doctor checks. Users see the values in the report."""
 
     NODE = "node"
     CONTAINERD = "containerd"
@@ -45,12 +45,12 @@ class Fault:
     topic: Topic
     severity: Severity
     meaning: str
-    remedy: str
+    fix: str
 
 
 #: The faults by name, in the order of the file.
 FAULTS = {
-    name: Fault(Topic(topic), Severity(each.get("severity", "error")), each["meaning"], each["remedy"])
+    name: Fault(Topic(topic), Severity(each.get("severity", "error")), each["meaning"], each["fix"])
     for topic, faults in tomllib.loads(Path(__file__).with_name("faults.toml").read_text()).items()
     for name, each in faults.items()
 }
@@ -60,7 +60,7 @@ FAULTS = {
 class Finding:
     """A fault that was found. `check` is its name in `FAULTS`, and `what` says what exactly was found.
 
-    `about` names the other nodes that have the fault. It is empty if the examined node has it.
+    `about` names the other nodes that have the fault. It is empty if the checked node has it.
     """
 
     check: str
@@ -83,7 +83,7 @@ Result = Finding | Unchecked
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """All results of one examination, errors first."""
+    """All results of one check, errors first."""
 
     findings: tuple[Finding, ...] = ()
     unchecked: tuple[Unchecked, ...] = ()

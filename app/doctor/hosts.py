@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
 from app.doctor.network import Identity, Network, attempt
-from app.doctor.node import ExaminedNode
+from app.doctor.node import CheckedNode
 from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
 from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
@@ -47,8 +47,8 @@ class _File:
 
 
 class HostsCheck:
-    def __init__(self, certs_dir: Path, node: ExaminedNode | None, network: Network, *, in_pod: bool) -> None:
-        """Raises `OSError` if the directory can't be read. For `in_pod`, see `Examination`."""
+    def __init__(self, certs_dir: Path, node: CheckedNode | None, network: Network, *, in_pod: bool) -> None:
+        """Raises `OSError` if the directory can't be read. For `in_pod`, see `NodeCheck`."""
         self._certs_dir = certs_dir
         self._node = node
         self._network = network

@@ -57,7 +57,7 @@ def failed_nodes(members: Iterable[Member], own: Member) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class ExaminedNode:
+class CheckedNode:
     """The node as it describes itself.
 
     `status` is the document of `/api/v1/status`. `address` is the address of the node's registry port. `foreign` is the

@@ -1,4 +1,4 @@
-"""Examines the other mirrors: whether their ports can be reached, their clocks and their versions."""
+"""Checks the other mirrors: whether their ports can be reached, their clocks and their versions."""
 
 import random
 from collections import Counter
@@ -10,11 +10,11 @@ from gevent.pool import Pool
 from app.access.access import CLOCK_TOLERANCE_S
 from app.doctor.diagnosis import Finding, blamed, join_names
 from app.doctor.network import Identity, Network, attempt
-from app.doctor.node import ExaminedNode, PeerMirror
+from app.doctor.node import CheckedNode, PeerMirror
 from app.net.address import host_port
 
 #: Maximum number of peers to check. They are checked in parallel, which takes three seconds at most.
-MAX_EXAMINED_PEERS = 16
+MAX_CHECKED_PEERS = 16
 #: Larger differences between clocks are a fault. A Date header has whole seconds only. Clocks set by NTP differ less.
 _MAX_CLOCK_SKEW_S = 10.0
 _PORT_FAULTS = "peer-registry-unreachable", "peer-gossip-unreachable"
@@ -34,18 +34,18 @@ class PeerCheck:
         return all(fault in self.problems for fault in _PORT_FAULTS)
 
 
-def check(node: ExaminedNode, network: Network, rng: random.Random) -> list[PeerCheck]:
+def check(node: CheckedNode, network: Network, rng: random.Random) -> list[PeerCheck]:
     """Check some peers, chosen at random. Those that share their name with another member come first.
 
     Peers with a problem are checked twice, since a mirror gossips some seconds before it opens its registry port.
     """
 
     def check_all(peers: Sequence[PeerMirror]) -> list[PeerCheck]:
-        return list(Pool(MAX_EXAMINED_PEERS).map(lambda peer: _check(peer, network), peers))
+        return list(Pool(MAX_CHECKED_PEERS).map(lambda peer: _check(peer, network), peers))
 
     names = Counter([node.name, *(each.node for each in node.peers)])
     order = rng.sample(node.peers, len(node.peers))
-    checks = check_all(sorted(order, key=lambda peer: names[peer.node] == 1)[:MAX_EXAMINED_PEERS])
+    checks = check_all(sorted(order, key=lambda peer: names[peer.node] == 1)[:MAX_CHECKED_PEERS])
     if again := [each.peer for each in checks if each.problems]:
         network.pause()
         checks = [*(each for each in checks if not each.problems), *check_all(again)]
@@ -66,13 +66,13 @@ def _check(peer: PeerMirror, network: Network) -> PeerCheck:
     return PeerCheck(peer, None if isinstance(found, str) else found, problems)
 
 
-def judge(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
+def judge(checks: Sequence[PeerCheck], node: CheckedNode) -> Iterator[Finding]:
     """Yield the faults. A peer that is down is no fault of this node, unless all of several peers seem to be down."""
     down = [each.peer.node for each in checks if each.is_down]
     if len(down) == len(checks) > 1:
         down = []
     if failed := sorted({*down, *node.failed}):
-        about = tuple(failed[:MAX_EXAMINED_PEERS])
+        about = tuple(failed[:MAX_CHECKED_PEERS])
         yield Finding("peer-failed", f"the mirror of {join_names(failed)} has failed", about)
     checks = [each for each in checks if each.peer.node not in down]
     yield from _connections(checks)
@@ -105,7 +105,7 @@ def _connections(checks: Sequence[PeerCheck]) -> Iterator[Finding]:
         yield Finding("peer-keys-differ", what, blamed(refusing, len(checks)))
 
 
-def _shared_names(checks: Sequence[PeerCheck], node: ExaminedNode) -> Iterator[Finding]:
+def _shared_names(checks: Sequence[PeerCheck], node: CheckedNode) -> Iterator[Finding]:
     """Yield names that several responding mirrors have. A failed member with the same name does not count."""
     places = {node.name: {node.address}}
     for each in checks:

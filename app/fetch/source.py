@@ -202,4 +202,4 @@ class Relay:
         part.fell_back(reason, self.source.attempts.clock())
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
-            share.take_over()  # Case: `test_a_pull_that_was_handed_back_is_shared`.
+            share.take_over()  # Case: `test_a_pull_that_fell_back_is_shared`.

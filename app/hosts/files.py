@@ -508,7 +508,7 @@ def _is_readable(directory: Path) -> bool:
 
 
 def _reason(error: OSError) -> str:
-    """Return what is wrong with which file, and the remedy."""
+    """Return what is wrong with which file, and the fix."""
     if not error.errno:  # our own code has raised it, with a complete text
         return f"{error.filename} {error.strerror}"
     return (

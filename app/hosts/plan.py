@@ -56,7 +56,7 @@ _CAPABILITIES = {"pull", "resolve", "push", "referrers"}
 
 
 class MirrorError(Exception):
-    """hosts.toml files can't be written or restored. The text names the file and the remedy."""
+    """hosts.toml files can't be written or restored. The text names the file and the fix."""
 
 
 def _is_texts(value: Any) -> bool:

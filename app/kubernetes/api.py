@@ -128,13 +128,13 @@ class KubernetesApi:
         if status == 404 and verb == "get":
             return {}
         reason = str(found.get("message", ""))[:500] if isinstance(found, dict) else "no JSON"
-        remedies = {
+        fixes = {
             401: ": does the pod's ServiceAccount still exist?",
             403: f": bind the ServiceAccount to {resource.rule(verb)}",
         }
         raise (Conflict if status == 409 else KubernetesError)(
             f"the API server responds to {_METHODS[verb]} of {resource} with HTTP {status} ({reason})"
-            f"{remedies.get(status, '')}"
+            f"{fixes.get(status, '')}"
         )
 
 

@@ -88,7 +88,7 @@ _LISTING_TIMEOUT_S = 2.0
 #: How long the start then waits for the peers' filters. Without filters, the node responds with 404 to all requests for
 #: content of peers. It can get such requests at once, for example in a rolling update with `maxSurge`.
 _PEERS_TIMEOUT_S = 1.0
-#: Clients of the registry port can request an examination by the doctor. For this long, all get the same result.
+#: Clients of the registry port can request a check by the doctor. For this long, all get the same result.
 MAX_DIAGNOSIS_AGE_S = 5.0
 #: Maximum time to leave the gossip. It takes 0.15 s if the network is fine.
 _LEAVE_TIMEOUT_S = 1.5
@@ -422,8 +422,8 @@ class Node:
             self._tag_rule,
             self._requested,
         )
-        examine = partial(self._examine, MAX_DIAGNOSIS_AGE_S)
-        app = create_app(content, metrics=self.metrics, node_name=config.node_name, examine=examine)
+        check_node = partial(self._check_node, MAX_DIAGNOSIS_AGE_S)
+        app = create_app(content, metrics=self.metrics, node_name=config.node_name, check_node=check_node)
         services: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (lambda what, body, _sender: self.directory.answer(what, body), MAX_REQUEST_BYTES),
             RECHECK_PREFIX: (self._recheck, MAX_BYTES),
@@ -464,7 +464,7 @@ class Node:
 
         return Api(
             node=self._status,
-            examine=self._examine,
+            check_node=self._check_node,
             own=self._reports,
             cluster=self.membership,
             post=self.peers.post,
@@ -485,7 +485,7 @@ class Node:
             api=self._api,
         )
 
-    def _examine(self, max_age_s: float = 0.0) -> dict[str, Any]:
+    def _check_node(self, max_age_s: float = 0.0) -> dict[str, Any]:
         """Return what the doctor finds, with the node's name and its name in the gossip."""
         if not self.membership.alive:  # the metrics port is open before the gossip has started
             return self._doctor.diagnosis.to_json()

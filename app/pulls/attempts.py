@@ -203,14 +203,14 @@ class Attempts:
         deadline = pull.deadline
         if deadline.state not in (DeadlineState.RUNNING, DeadlineState.EXPIRED):
             return
-        is_first = not deadline.hand_backs
+        is_first = not deadline.fallbacks
         deadline.apply(DeadlineEvent.LATE if self._must_leave(pull, attempt) else DeadlineEvent.ON_TIME)
         if deadline.state is DeadlineState.RUNNING:
             return
         if is_first:
             mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
-            log.info("pull handed back to the registry: it has waited too long for peers", image=pull.name, **figures)
+            log.info("pull fell back to the registry: it has waited too long for peers", image=pull.name, **figures)
         for held in attempt.held:
             gevent.get_hub().loop.run_callback(_end, attempt, held)
 

@@ -51,10 +51,10 @@ class Deadline:
 
     state: DeadlineState = DeadlineState.RUNNING
     #: How often the state has become `EXPIRED`. It is for operators, and decides nothing.
-    hand_backs: int = 0
+    fallbacks: int = 0
 
     def apply(self, event: DeadlineEvent) -> None:
         sources, target = _TRANSITIONS[event]
         if self.state in sources:
             self.state = target
-            self.hand_backs += target is DeadlineState.EXPIRED
+            self.fallbacks += target is DeadlineState.EXPIRED

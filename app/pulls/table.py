@@ -330,7 +330,7 @@ class Pulls:
         """Give a pull its final state, list it, and count it."""
         pull.state = state
         has_result = pull.ready_at or pull.problem or (pull.is_in_namespace and state is PullState.FAILED)
-        if not (has_result or pull.received or pull.deadline.hand_backs):
+        if not (has_result or pull.received or pull.deadline.fallbacks):
             return  # any client can request content that does not exist
         if pull.problem:
             self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
@@ -355,7 +355,7 @@ class Pulls:
     def _problem(self, pull: Pull) -> str | None:
         """Return why a pull has failed before its layers, or None."""
         if pull.awaits_manifest:
-            return "left to the registry, but no manifest has arrived: check whether it hangs or limits the rate"
+            return "fell back to the registry, but no manifest has arrived: the registry may hang or limit the rate"
         if pull.is_at_index and not self._has_any(pull.children or ()):
             return "resolved to an index, of which containerd took no image: it may lack this platform"
         return None
@@ -579,7 +579,7 @@ class Pulls:
         part.is_skipped, part.is_complete = part.origin is None, part.origin is not None
 
     def _count(self, pull: Pull) -> None:
-        self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.hand_backs else "no").inc()
+        self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.fallbacks else "no").inc()
         seconds, parts = pull.seconds(self._clock()), pull.parts.values()
         # Of a pull without requests, only the ends of its downloads are known.
         if pull.state is PullState.DONE and any(part.requested_at for part in parts):

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from app.oci.key import PROBE_REGISTRY, Key
 
 PROBE_REPOSITORY = "doctor/probe"
-#: A request for this path makes a node examine itself, and respond with what it found.
-EXAMINATION = "/_rykte/v1/doctor"
+#: A request for this path makes a node check itself, and respond with what it found.
+DOCTOR_PATH = "/_rykte/v1/doctor"
 #: With this query, the response to `GET /v2/` has 64 KiB. If it does not arrive, the MTU may be wrong.
 LARGE = "large"
 #: Number of test requests to remember, limited because any client can send them. The doctor reads them within seconds.

@@ -156,7 +156,7 @@ class RequestRecord:
 
     def _outcome(self, problem: str | None) -> str:
         if self.refusal is not None:
-            return "left_to_registry" if self.is_left else "refused"
+            return "bypass" if self.is_left else "refused"
         if self.found is None:
             return "miss"
         source, content = self.found

@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)  # not structlog, see `master.py`
 
 
 class StartError(Exception):
-    """The node can't be built or started. The operator sees only this text, so it names the setting and the remedy."""
+    """The node can't be built or started. The operator sees only this text, so it names the setting and the fix."""
 
 
 class Service(Protocol):
@@ -106,14 +106,14 @@ def _bind(flag: str, address: Address, app: WsgiApp, settings: GunicornConfig, *
         return Listener(address, app, settings, **limits)
     except OSError as error:
         if isinstance(error, PermissionError):
-            remedy = "choose a port from 1024 up, or give the process CAP_NET_BIND_SERVICE"
+            fix = "choose a port from 1024 up, or give the process CAP_NET_BIND_SERVICE"
         elif error.errno == errno.EADDRNOTAVAIL:
-            remedy = "choose an address that this machine has, see `ip address`"
+            fix = "choose an address that this machine has, see `ip address`"
         else:
-            remedy = f"end what uses it (`ss -ltnp 'sport = :{address[1]}'` shows it) or choose another"
-            remedy += f" (chart: ports.{flag.removeprefix('--').removesuffix('-addr')})"
+            fix = f"end what uses it (`ss -ltnp 'sport = :{address[1]}'` shows it) or choose another"
+            fix += f" (chart: ports.{flag.removeprefix('--').removesuffix('-addr')})"
         reason = f"can't listen on TCP port {address[1]}: {error.strerror or error}"
-        raise StartError(f"{flag} {host_port(*address)}: {reason}; {remedy}") from error
+        raise StartError(f"{flag} {host_port(*address)}: {reason}; {fix}") from error
 
 
 class Worker(GeventWorker):  # type: ignore[misc]  # gunicorn is untyped

@@ -31,7 +31,7 @@ _ACCESS_REASONS = ("no_credential", "wrong_credential", "clock", "address", "con
 _RESULTS = (
     *product(_KINDS, ["hit"], _STORES),
     *product(_KINDS, ["miss"], ["local"]),
-    *product(_KINDS, ["miss", "left_to_registry", "refused"], ["none"]),
+    *product(_KINDS, ["miss", "bypass", "refused"], ["none"]),
     *product(["blob"], ["refused"], _FROM),
     ("blob", "hit", "growing"),
 )
@@ -97,7 +97,7 @@ class Metrics:
             "Requests for content, by result and by the source of the content.",
             registry=_ANY,
             kind=_KINDS,
-            outcome=("hit", "miss", "left_to_registry", "refused"),
+            outcome=("hit", "miss", "bypass", "refused"),
             source=(*_FROM, "none"),
         )
         self.request_latency = histogram(
@@ -134,7 +134,7 @@ class Metrics:
             "pulls",
             "Pulls of this node's containerd, by how they ended and by whether the deadline left them to the registry.",
             outcome=("done", "failed"),
-            handed_back=("yes", "no"),
+            fell_back=("yes", "no"),
         )
         for result in product(("done", "failed"), ("yes", "no")):
             self.pulls.labels(*result)

@@ -308,5 +308,5 @@ def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool)
 
 def _problem(referral: Referral) -> str:
     if referral.result in (None, CheckResult.WORKS, CheckResult.ERRS, CheckResult.UNKNOWN):
-        return "left to the registry, and the pull ended without a digest: see the pod's events"
-    return f"left to the registry, which {referral.result.value}"
+        return "fell back to the registry, and the pull ended without a digest: see the pod's events"
+    return f"fell back to the registry, but the registry {referral.result.value}"

@@ -1,9 +1,9 @@
-"""Measures what it costs to look at a cluster: the time of the commands and the page, and the mirror's CPU time.
+"""Measures what it costs to look at a cluster: the time of the commands and the web UI, and the mirror's CPU time.
 
 * `large`: one real node in a cluster of `--nodes`, with `--images` different images. `crowd` simulates the other
   members, on real sockets. 50 of them are pulling, and 10 accept connections but never respond.
-* `pull`: real containerds pull 300 MB from a peer over 200 Mbit/s, with the page open and closed in turn. The figure is
-  the CPU time of the mirror that pulls and serves the page.
+* `pull`: real containerds pull 300 MB from a peer over 200 Mbit/s, with the web UI open and closed in turn. The figure
+  is the CPU time of the mirror that pulls and serves the web UI.
 
 Run it on an idle machine, as root, after `make setup`: `python -m bench.overhead.page [--only large|pull]`.
 """
@@ -37,7 +37,7 @@ from lab.nodes.port_forward import forwarded
 from lab.nodes.rykte import METRICS_PORT
 
 _COMMANDS = ("status --cluster", "pulls --cluster", "images --cluster")
-#: The views of the page, each with a text that shows that its data are there.
+#: The views of the web UI, each with a text that shows that its data are there.
 _VIEWS = {"": "shop/web", "nodes": "puppet-", "images": "registry.example"}
 #: Scrolls for 200 frames, and returns the milliseconds of each.
 _SCROLL = """
@@ -72,7 +72,7 @@ def in_crowd(nodes: int, images: int) -> Iterator[tuple[LoopbackNode, Callable[[
         node.stop()
         node.start()
         wait_for("the node sees all", lambda: node.is_ready() and len(node.nodes_alive()) == nodes)
-        time.sleep(5)  # until it has the filters, and has examined itself
+        time.sleep(5)  # until it has the filters, and has checked itself
 
     with tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory, ExitStack() as ending:
         node = LoopbackNode.make(1, Path(directory), host="127.76.0.1")
@@ -100,7 +100,7 @@ def large(nodes: int, images: int) -> None:
             worker, began = node.processes()[1], time.monotonic()
             megabytes = resident_megabytes(worker)
             browser.driver.get(f"{node.metrics}/#/{view}")
-            wait_for(f"the page shows {text}", lambda text=text: browser.shows(text))
+            wait_for(f"the web UI shows {text}", lambda text=text: browser.shows(text))
             first_s = time.monotonic() - began
             time.sleep(5)
             before = cpu_seconds(worker)
@@ -138,7 +138,7 @@ def pull(rounds: int) -> None:
             puller.collect_garbage()
         browser.driver.get("about:blank")
     closed, opened = map(statistics.median, costs.values())
-    print(f"a pull of 300 MB: {closed:.3f} CPU-s with the page closed, {opened:.3f} open ({opened / closed - 1:+.0%})")
+    print(f"a pull of 300 MB: {closed:.3f} CPU-s with the UI closed, {opened:.3f} open ({opened / closed - 1:+.0%})")
 
 
 def main() -> None:

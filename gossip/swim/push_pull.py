@@ -81,8 +81,8 @@ class PushPulls(Component):
             if address == self._own.address:
                 done(address, "is this node itself", now)
             elif address in foreign:
-                remedy = "give all nodes addresses of one family"
-                done(address, f"is not of the same address family as this node's {own_host}: {remedy}", now)
+                fix = "give all nodes addresses of one family"
+                done(address, f"is not of the same address family as this node's {own_host}: {fix}", now)
             else:
                 self._with_node(address, True, partial(done, address), now)
 

@@ -51,7 +51,7 @@ groups:
           description: >-
             containerd on this node sends its requests to the registry instead of the mirror. Usually its
             `config_path` is not the directory of containerd.hosts.certsDir. Run `rykte doctor` in this node's
-            pod: it names the fault and the remedy.
+            pod: it names the fault and the fix.
       - alert: RykteBypassed
         # An image was pulled to the node, but the mirror did not search for content. A mirror reports no images until its
         # first listing. A new tag of an old image, or an image from before the mirror's start, adds no bytes from a registry.
@@ -79,7 +79,7 @@ groups:
           summary: "{{ $labels.instance }}: the doctor reports {{ $labels.check }}"
           description: >-
             The doctor found this fault each time it looked. Run `rykte doctor` in this node's pod: it shows the
-            details and the remedy. docs/reference/findings.md explains every check.
+            details and the fix. docs/reference/findings.md explains every check.
       - alert: RykteWithoutPeers
         expr: |
           rykte_members{state="alive"} == 1
@@ -113,7 +113,7 @@ groups:
           summary: "{{ $labels.instance }}: the mirror can't connect to containerd"
           description: >-
             The mirror could not list containerd's images for 15 minutes. Run `rykte status` in this node's pod:
-            it names the socket and the remedy. Pulls still work, and the mirror serves the content that it knows.
+            it names the socket and the fix. Pulls still work, and the mirror serves the content that it knows.
       - alert: RyktePeersUnreachable
         expr: |
           sum by (job, instance) (rate(rykte_probes_total{result="error"}[15m]))
@@ -134,7 +134,7 @@ groups:
           summary: "{{ $labels.instance }}: {{ $value }} blobs on this node are damaged"
           description: >-
             These blobs have wrong bytes or can't be read. They are neither served nor advertised. The log names
-            each one and the remedy. Check the disk too.
+            each one and the fix. Check the disk too.
       - alert: RykteForeignGossip
         expr: increase(rykte_gossip_refused_total{reason="foreign"}[15m]) > 0
         for: 15m

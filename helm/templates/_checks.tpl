@@ -54,7 +54,7 @@
 {{- end -}}
 {{- end }}
 
-{{/* Checks the form of values for which the schema's error would not name the remedy. */}}
+{{/* Checks the form of values for which the schema's error would not name the fix. */}}
 {{- define "rykte.formChecks" -}}
 {{- $v := .Values -}}
 {{- range $name, $repository := dict "image" $v.image.repository "gossip.serf.image" (dig "serf" "image" "repository" "" $v.gossip) -}}

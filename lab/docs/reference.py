@@ -130,7 +130,7 @@ def findings() -> Iterator[str]:
     """Yield the paragraphs of the page about the doctor. Only its list of findings is generated."""
     yield "".join((FOLDER / "findings.md").read_text().partition("\n## Findings")[:2])
     for name, fault in sorted(FAULTS.items()):
-        yield from (f"### `{name}`", f"*{fault.severity.capitalize()}.* {fault.meaning}", f"**Remedy.** {fault.remedy}")
+        yield from (f"### `{name}`", f"*{fault.severity.capitalize()}.* {fault.meaning}", f"**Fix.** {fault.fix}")
 
 
 def distributions() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The real app of the metrics port over made-up nodes, for tests of the API, the commands and the page."""
+"""The real app of the metrics port over made-up nodes, for tests of the API, the commands and the web UI."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -90,10 +90,10 @@ class FakeFleet:
     def api_of(self, mirror: FakeMirror) -> Api:
         predict = make_tag_rule(self.store, fixed="(?!)").predict
         explainer = Explainer(self._status, self, lambda _member, _key: None, predict, lambda _registry: Diagnosis())  # type: ignore[arg-type]
-        examine, status = Diagnosis().to_json, self._status
+        check_node, status = Diagnosis().to_json, self._status
         return Api(
             node=status,
-            examine=examine,
+            check_node=check_node,
             own=mirror,
             cluster=self,
             post=self.post,
@@ -177,7 +177,7 @@ def fake_pull(node: str, image: str, share: float, parent: str | None = None, la
         from_registry=0 if parent else received,
         bytes_per_s=20.0 * MB,
         remaining_s=None if share == 1 else (sum(sizes) - received) / (20 * MB),
-        handed_back=False,
+        fell_back=False,
         slowest_peer=parent,
         parts=parts,
         took_s=seconds,

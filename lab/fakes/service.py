@@ -67,7 +67,7 @@ class FakeService:
             Uploads(metrics),
             make_tag_rule(store),
         )
-        app = create_app(content, metrics=metrics, node_name="fake", examine=dict)
+        app = create_app(content, metrics=metrics, node_name="fake", check_node=dict)
         self.registry_app = FastLayer(content, app)
         self.admin_app = create_admin(
             registry=metrics.registry,

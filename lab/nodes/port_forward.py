@@ -1,4 +1,4 @@
-"""Makes a node's page reachable from this machine, as `kubectl port-forward` does."""
+"""Makes a node's web UI reachable from this machine, as `kubectl port-forward` does."""
 
 import select
 import socket

@@ -104,10 +104,10 @@ class Rykte:
         if self.agent is not None:
             self.agent.process.kill()
 
-    def examine(self) -> Any:
-        """Let the mirror examine its node, and return the report of `rykte doctor --json`, but without `healthy`.
+    def check_node(self) -> Any:
+        """Let the mirror check its node, and return the report of `rykte doctor --json`, but without `healthy`.
 
-        Use this to wait for a fault: starting the command takes much longer than the examination.
+        Use this to wait for a fault: starting the command takes much longer than the check.
         """
         return self.api("doctor", timeout_s=60)
 

@@ -66,16 +66,16 @@ tests:
   - name: pulls that fail
     interval: 1m
     input_series:
-      - series: rykte_pulls_total{job="failing", instance="n1", outcome="failed", handed_back="no"}
+      - series: rykte_pulls_total{job="failing", instance="n1", outcome="failed", fell_back="no"}
         values: 0+1x40 40x30
-      - series: rykte_pulls_total{job="failing", instance="n1", outcome="done", handed_back="no"}
+      - series: rykte_pulls_total{job="failing", instance="n1", outcome="done", fell_back="no"}
         values: 0+1x70
       # one pod has a mistyped image, and the kubelet's pauses grow to five minutes
-      - series: rykte_pulls_total{job="typo", instance="n1", outcome="failed", handed_back="no"}
+      - series: rykte_pulls_total{job="typo", instance="n1", outcome="failed", fell_back="no"}
         values: 0 3 4 5x2 6x4 7x4 8x4 9x4 10x4 11x4 12x4 13x4
-      - series: rykte_pulls_total{job="busy", instance="n1", outcome="failed", handed_back="no"}
+      - series: rykte_pulls_total{job="busy", instance="n1", outcome="failed", fell_back="no"}
         values: 0+1x70
-      - series: rykte_pulls_total{job="busy", instance="n2", outcome="done", handed_back="no"}
+      - series: rykte_pulls_total{job="busy", instance="n2", outcome="done", fell_back="no"}
         values: 0+20x70
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="RyktePullsFailing", alertstate="firing"})
@@ -117,7 +117,7 @@ tests:
               description: >-
                 containerd on this node sends its requests to the registry instead of the mirror. Usually its
                 `config_path` is not the directory of containerd.hosts.certsDir. Run `rykte doctor` in this
-                node's pod: it names the fault and the remedy.
+                node's pod: it names the fault and the fix.
       - alertname: RykteNotAsked
         eval_time: 8m
         exp_alerts: []
@@ -129,7 +129,7 @@ tests:
               summary: "n3: the doctor reports peer-registry-unreachable"
               description: >-
                 The doctor found this fault each time it looked. Run `rykte doctor` in this node's pod: it
-                shows the details and the remedy. docs/reference/findings.md explains every check.
+                shows the details and the fix. docs/reference/findings.md explains every check.
       - alertname: RykteDoctorFinding
         eval_time: 15m
         exp_alerts: []

@@ -1,4 +1,4 @@
-"""Helm refuses values that can't work together, and names the remedy."""
+"""Helm refuses values that can't work together, and names the fix."""
 
 import re
 

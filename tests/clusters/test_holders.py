@@ -46,7 +46,7 @@ def test_no_deadline_without_a_registry(run: Run, release: str) -> None:
 
 @pytest.mark.parametrize("release", [OLD, NEW])
 def test_a_slow_holder_occupies_all_download_slots(run: Run, release: str) -> None:
-    """The check before the hand-back does not wait for one of them."""
+    """The check before the fallback does not wait for one of them."""
     outcome = run(held([Host(link=10 * MB)], [Host(release)], Fault(Mishap.SLOW, AT_S - 1, 60, host=0)))
     assert outcome.pulls[1].seconds < promised_s(6)
 
@@ -59,7 +59,7 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
     assert outcome.pulls[1].seconds < promised_s(12)  # at half of the uplink; the holder would need 60 s
 
 
-def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
+def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
     faults = Fault(Mishap.SLOW, AT_S - 1, 17, host=0), Fault(Mishap.CRASH, AT_S + 16, 30, host=0)
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S), Pull(2, "app", AT_S + 17)]
@@ -69,7 +69,7 @@ def test_a_pull_that_was_handed_back_is_shared(run: Run) -> None:
 
 
 @pytest.mark.parametrize(("mishap", "hosts"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
-def test_the_registry_breaks_a_body_after_the_hand_back(run: Run, mishap: Mishap, hosts: int) -> None:
+def test_the_registry_breaks_a_body_after_the_fallback(run: Run, mishap: Mishap, hosts: int) -> None:
     """The hosts continue at the registry. They neither stay with the slow holder, nor wait for each other."""
     fault, image = Fault(mishap, AT_S + 0.3, 90, host=0), Image("app", [60 * MB])
     scenario = held([Host(link=10 * MB)], [Host(NEW)] * hosts, fault, image=image)

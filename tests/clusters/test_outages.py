@@ -140,11 +140,11 @@ def test_fallback_tags(simulator: Simulator, status: int, words: str, is_private
     options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
     pulls, outcome = run(simulator, RegistryFault(status, 10, 35), options=options)
     assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
-    assert any(f"problem=left to the registry, which {words}" in line for line in outcome.log)
+    assert any(f"problem=fell back to the registry, but the registry {words}" in line for line in outcome.log)
 
 
 @pytest.mark.parametrize("status", [404, 429, 503])
-def test_no_pull_is_handed_back_to_nothing(simulator: Simulator, status: int) -> None:
+def test_no_pull_falls_back_to_nothing(simulator: Simulator, status: int) -> None:
     """A slow holder keeps a late pull if the registry can't deliver this image."""
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S)]
     slow, refusal = Fault(Mishap.SLOW, 10, 60, host=0), RegistryFault(status, 10, FOREVER_S)

@@ -141,7 +141,7 @@ _CAUSES = {
         replace(_LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, 17, 60, host=0)], uplink=2 * MB),
         r"n0 broke off after [23].\ds; the registry sent the layer's other 1[3-6].\d MB in ",
     ),
-    "hand-back": (
+    "fallback": (
         replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
         r"n1 had got only .* from n0\b.* So the mirror left the rest to the registry, which sent",
     ),

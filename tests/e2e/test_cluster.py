@@ -195,7 +195,7 @@ def test_the_commands_of_the_notes(cluster: Cluster, mirrors: Release) -> None:
     """Each command in NOTES.txt succeeds, including `helm test`, `kubectl exec` and the wait for pre-pulled images."""
     mirrors.install_plain(prePull=[{"images": [push_data(cluster, "noted")[0]], "copies": 2}])
     commands = re.findall(r"^ +((?:kubectl|helm) .*)", mirrors.notes(), re.MULTILINE)
-    # On a busy machine, the doctor can find a fault for a moment. `status` shows it until `helm test` examines again.
+    # On a busy machine, the doctor can find a fault for a moment. `status` shows it until `helm test` checks again.
     said = eventually(lambda: "".join(cluster.run("sh", "-c", f"{each} 2>&1") for each in commands), 90, "all succeed")
     for wanted in (
         'daemon set "rykte" successfully rolled out',
@@ -296,7 +296,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "kubectl rykte pulls test/impostor": r" n2 +\S+/test/impostor:",
         "rykte images --context kubernetes-admin@kubernetes": r"rykte/rykte:test ",
         f"kubectl rykte explain {VENDOR}/rykte/rykte:test": r"digest +sha256:",
-        "kubectl rykte doctor": "3 nodes examined",
+        "kubectl rykte doctor": "3 nodes checked",
         "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
     }.items():
         said = eventually(partial(cluster.run, *words.split()), 60, f"{words} succeeds")
@@ -349,7 +349,7 @@ def test_doctor_on_a_healthy_node(cluster: Cluster, mirrors: Release) -> None:
 
 
 def test_helm_test_finds_an_unused_mirror(cluster: Cluster, mirrors: Release) -> None:
-    """If a node's containerd does not use the mirror, `helm test` fails. It names the fault, node and remedy."""
+    """If a node's containerd does not use the mirror, `helm test` fails. It names the fault, node and fix."""
     mirrors.present()
 
     fault = "error: mirror-not-asked: n2\n"
@@ -363,10 +363,10 @@ def test_helm_test_finds_an_unused_mirror(cluster: Cluster, mirrors: Release) ->
             return said if fault in said else ""
         return ""
 
-    # `helm test` can still succeed for some seconds, because a node reuses the result of a recent examination
+    # `helm test` can still succeed for some seconds, because a node reuses the result of a recent check
     with without_mirror(cluster.nodes["n2"]):
         said = eventually(failure, 60, f"helm test fails with {fault}")
-    assert f"Remedy: {FAULTS['mirror-not-asked'].remedy}" in said
+    assert f"Fix: {FAULTS['mirror-not-asked'].fix}" in said
     eventually(mirrors.test, 60, "helm test passes")
 
 

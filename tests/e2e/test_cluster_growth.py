@@ -115,7 +115,7 @@ def test_helm_test_checks_all_nodes(mirrors: Release) -> None:
     """Right after the install, `helm test` passes only if it has checked each node. `--logs` shows its report."""
     # On a busy machine, the doctor can find a fault for a moment.
     said = eventually(partial(mirrors.test, "--logs"), 60, "helm test passes")
-    assert f"{len(NODES)} nodes examined" in said
+    assert f"{len(NODES)} nodes checked" in said
 
 
 def test_access_in_the_hosts_network(cluster: Cluster, mirrors: Release) -> None:
@@ -244,4 +244,4 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         written = (node.certs / "_default/hosts.toml").read_text()
         assert not any(seed in written for seed in seeds)
         said = eventually(partial(cluster.run, "kubectl", "rykte", "doctor"), 60, "the doctor passes")
-    assert "3 nodes examined" in said
+    assert "3 nodes checked" in said

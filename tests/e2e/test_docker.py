@@ -57,7 +57,7 @@ def held(lab: Lab, hosts: Hosts, use: Use, name: str, mebibytes: int = 5) -> Ima
 
 
 def found(node: Node) -> set[str]:
-    return {each["check"] for each in node.rykte.examine()["findings"]} - {"docker-outages-unnoticed"}
+    return {each["check"] for each in node.rykte.check_node()["findings"]} - {"docker-outages-unnoticed"}
 
 
 @pytest.mark.parametrize("use", [pull, build])
@@ -81,15 +81,15 @@ def test_push(shared_lab: Lab, hosts: Hosts) -> None:
 def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> None:
     """The deadline applies to Docker: it gets the rest from the registry if the holder is much too slow."""
     holder, node = hosts
-    handed_back = partial(node.rykte.sample, "rykte_pulls_total", outcome="done", handed_back="yes")
-    image, before = held(shared_lab, hosts, use, name := f"late-{use.__name__}", 30), handed_back()
+    fell_back = partial(node.rykte.sample, "rykte_pulls_total", outcome="done", fell_back="yes")
+    image, before = held(shared_lab, hosts, use, name := f"late-{use.__name__}", 30), fell_back()
     holder.namespace.slow_down(8)
     try:
         use(hosts[node], name)
     finally:
         holder.namespace.full_speed()
     assert node.has_whole(image)
-    eventually(lambda: handed_back() > before, 30, "the pull is counted as handed back")
+    eventually(lambda: fell_back() > before, 30, "the pull is counted as a fallback")
 
 
 def test_fallback_tags(shared_lab: Lab, hosts: Hosts) -> None:
@@ -110,7 +110,7 @@ def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
     node = shared_lab.nodes["n1"]
     node.rykte.add_to_containerd("_default")
     eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
-    assert node.rykte.examine()["findings"] == []  # no notice about outages, since the mirror has fallback tags
+    assert node.rykte.check_node()["findings"] == []  # no notice about outages, since the mirror has fallback tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
     eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
     hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})

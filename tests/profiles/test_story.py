@@ -151,7 +151,7 @@ def fill_the_disk(cluster: Installation, node: Node) -> None:
 
 
 def assert_helm_test(cluster: Installation, expected: Collection[str]) -> None:
-    """`helm test` examines all nodes completely, and has only these findings."""
+    """`helm test` checks all nodes completely, and has only these findings."""
     results = cluster.helm_test()
     nodes = json.loads(results["doctor"].stdout)["nodes"]
     assert {each["node"]: each["unchecked"] for each in nodes} == {name: [] for name in cluster.nodes}

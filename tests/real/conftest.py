@@ -40,7 +40,7 @@ def _interrupt(signum: int, frame: FrameType | None) -> None:
 
 @pytest.fixture(scope="module")
 def release(request: pytest.FixtureRequest) -> Release:
-    """The containerd release to test with. If it is not installed, the tests fail and name the remedy."""
+    """The containerd release to test with. If it is not installed, the tests fail and name the fix."""
     found: Release = request.param
     print(f"{found.label} is {found.check()}")
     return found

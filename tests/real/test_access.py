@@ -344,7 +344,7 @@ def test_an_upgrade_from_open_nodes(net: Net) -> None:
         eventually(node.is_ready, 60, f"{node.name} is ready again")
         pull_everywhere()
     eventually(lambda: pull_everywhere() == {200}, 60, "all new nodes serve the image")
-    print(f"pulls during the upgrade: {pulls[200]} from mirrors, {pulls[404]} left to the registry")
+    print(f"pulls during the upgrade: {pulls[200]} from mirrors, {pulls[404]} from the registry")
     assert pulls[404] > 0
     assert nodes[0].get(LAYER).status == 401
 

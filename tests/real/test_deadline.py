@@ -40,7 +40,7 @@ def test_the_registry_takes_over(lab: Lab) -> None:
     before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
     node.pull("late:v1")
     assert node.has_whole(image)
-    eventually(lambda: node.rykte.sample("rykte_pulls_total", outcome="done", handed_back="yes"), 30, "it is counted")
+    eventually(lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"), 30, "it is counted")
     counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
     assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
     assert counted > 10 * MEBIBYTE

@@ -47,18 +47,18 @@ def node(lab: Lab, request: pytest.FixtureRequest) -> Node:
 
 
 def checks_of(report: Any) -> set[str]:
-    """Return the names of the faults, and the topics that could not be examined."""
+    """Return the names of the faults, and the topics that could not be checked."""
     return {each["check"] for each in report["findings"]} | {each["topic"] for each in report["unchecked"]}
 
 
-def wait_for_faults(examine: Callable[[], Any], *checks: str) -> Any:
-    """Wait until `examine` finds exactly these faults, and return its report.
+def wait_for_faults(check_node: Callable[[], Any], *checks: str) -> Any:
+    """Wait until `check_node` finds exactly these faults, and return its report.
 
-    On a busy machine, a response can come too late for an examination, which then finds another fault.
+    On a busy machine, a response can come too late for a check, which then finds another fault.
     """
 
     def report() -> Any:
-        found = examine()
+        found = check_node()
         if checks_of(found) != set(checks):
             raise LookupError(f"found {found}")
         return found
@@ -159,14 +159,16 @@ def _mirror(lab: Lab, *settings: str) -> str:
 def test_a_mirror_that_is_not_asked_for_tags(lab: Lab, node: Node):
     """The doctor's test pull uses a digest, so it also works if containerd does not ask the mirror for tags."""
     with _hosts(node, _mirror(lab, 'capabilities = ["pull"]')):
-        wait_for_faults(node.rykte.examine)
+        wait_for_faults(node.rykte.check_node)
 
 
 def test_the_mirror_is_second(lab: Lab, node: Node):
     """The doctor reports a hosts.toml in which the mirror is not the first host."""
     with _hosts(node, f'[host."http://127.0.0.9:1"]\n{_mirror(lab)}'):
         two = {"mirror-not-first", "mirror-not-asked"}
-        eventually(lambda: two & checks_of(node.rykte.examine()) == {"mirror-not-first"}, 60, "the order is reported")
+        eventually(
+            lambda: two & checks_of(node.rykte.check_node()) == {"mirror-not-first"}, 60, "the order is reported"
+        )
 
 
 def test_registry_without_the_mirror(lab: Lab, node: Node):
@@ -178,7 +180,7 @@ def test_registry_without_the_mirror(lab: Lab, node: Node):
     own = file.read_bytes()
     try:
         file.write_text(f'server = "http://{NAME}"\n[host."http://{NAME}"]\n')
-        report = wait_for_faults(node.rykte.examine, "registry-not-mirrored")
+        report = wait_for_faults(node.rykte.check_node, "registry-not-mirrored")
     finally:
         file.write_bytes(own)
         node.remove("team/own:v1")
@@ -194,7 +196,7 @@ def test_socket_of_another_user(node: Node):
     socket.chmod(0o600)
     os.chown(socket, 65532, 0)
     try:
-        wait_for_faults(node.rykte.examine)
+        wait_for_faults(node.rykte.check_node)
         code, report = node.rykte.doctor(
             *("--api", "http://127.0.0.1:1", "--containerd-socket", socket), before=_WITHOUT_CAPABILITIES
         )
@@ -213,7 +215,7 @@ def test_hosts_toml_without_a_credential(node: Node):
     closed.mkdir(mode=0o700)
     try:
         node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")
-        wait_for_faults(node.rykte.examine, "credential-refused", "mirror-not-asked")
+        wait_for_faults(node.rykte.check_node, "credential-refused", "mirror-not-asked")
     finally:
         closed.rmdir()
         node.rykte.add_to_containerd()
@@ -222,7 +224,7 @@ def test_hosts_toml_without_a_credential(node: Node):
 def test_hosts_toml_is_broken(node: Node):
     """containerd ignores an invalid hosts.toml without a message. The doctor names the file."""
     with _hosts(node, '[host."http://127.0.0.1:7950'):
-        report = wait_for_faults(node.rykte.examine, "hosts-broken", "hosts-missing", "mirror-not-asked")
+        report = wait_for_faults(node.rykte.check_node, "hosts-broken", "hosts-missing", "mirror-not-asked")
     told = [each["what"] for each in report["findings"] if each["check"] == "hosts-broken"]
     assert [line.partition(": ")[0] for line in told] == [
         str(node.containerd.certs / name / "hosts.toml") for name in (NAME, "rykte.invalid")
@@ -232,7 +234,7 @@ def test_hosts_toml_is_broken(node: Node):
 def test_hosts_toml_is_missing(node: Node):
     """The doctor reports that there is no hosts.toml, so that containerd does not use the mirror."""
     with _hosts(node, None):
-        wait_for_faults(node.rykte.examine, "hosts-missing", "mirror-not-asked")
+        wait_for_faults(node.rykte.check_node, "hosts-missing", "mirror-not-asked")
 
 
 @pytest.mark.parametrize("text", ['server = "http://127.0.0.1:1"\n[host]\n', ""], ids=["wrong port", "empty"])
@@ -242,17 +244,17 @@ def test_the_node_can_not_check(node: Node, text: str):
     own = file.read_bytes()
     try:
         file.write_text(text)
-        wait_for_faults(node.rykte.examine, "outages-unnoticed")
+        wait_for_faults(node.rykte.check_node, "outages-unnoticed")
     finally:
         file.write_bytes(own)
-    wait_for_faults(node.rykte.examine)
+    wait_for_faults(node.rykte.check_node)
 
 
 def test_config_path_is_not_set(lab: Lab, node: Node):
     """The doctor reports that `config_path` is not set, or for newer containerds, that its default is a list."""
 
     def is_found() -> bool:
-        found = checks_of(node.rykte.examine())
+        found = checks_of(node.rykte.check_node())
         return "mirror-not-asked" in found and not found.isdisjoint(("config-path-unset", "config-path-list"))
 
     with _setting(lab, node, "config_path =", "# config_path ="):
@@ -263,13 +265,15 @@ def test_config_path_is_a_list(lab: Lab, node: Node):
     """`config_path` is a list of directories. containerd 1.x can read it, and for 2.x the doctor reports a fault."""
     certs = str(node.containerd.certs)
     with _setting(lab, node, f'"{certs}"', f'"{certs}:/etc/docker/certs.d"'):
-        wait_for_faults(node.rykte.examine, *(() if _splits_lists(node) else ("config-path-list", "mirror-not-asked")))
+        wait_for_faults(
+            node.rykte.check_node, *(() if _splits_lists(node) else ("config-path-list", "mirror-not-asked"))
+        )
 
 
 def test_config_path_is_another_directory(lab: Lab, node: Node):
     """The doctor reports a `config_path` that is not the directory of the hosts.toml files."""
     with _setting(lab, node, "/certs.d", "/other.d"):
-        wait_for_faults(node.rykte.examine, "config-path-elsewhere", "mirror-not-asked")
+        wait_for_faults(node.rykte.check_node, "config-path-elsewhere", "mirror-not-asked")
 
 
 def test_containerd_hangs(node: Node):
@@ -277,20 +281,20 @@ def test_containerd_hangs(node: Node):
     pid = node.containerd.process.pid
     os.kill(pid, signal.SIGSTOP)
     try:
-        assert "containerd-silent" in checks_of(node.rykte.examine())
+        assert "containerd-silent" in checks_of(node.rykte.check_node())
     finally:
         os.kill(pid, signal.SIGCONT)
 
 
 def test_an_mtu_that_is_too_high(lab: Lab):
-    """If only small responses of a peer arrive, the doctor's remedy names the MTU."""
+    """If only small responses of a peer arrive, the doctor's fix names the MTU."""
     node = lab.nodes["n1"]
     node.namespace.swallow_large(lab.nodes["n2"].namespace.address)
     try:
-        (finding,) = wait_for_faults(node.rykte.examine, "peer-downloads-lost")["findings"]
+        (finding,) = wait_for_faults(node.rykte.check_node, "peer-downloads-lost")["findings"]
     finally:
         node.namespace.mend()
-    assert "MTU" in finding["remedy"]
+    assert "MTU" in finding["fix"]
 
 
 def test_firewall_blocks_udp(lab: Lab):
@@ -298,25 +302,25 @@ def test_firewall_blocks_udp(lab: Lab):
     node, other = lab.nodes["n1"], lab.nodes["n2"]
     other.namespace.swallow("udp", 7946)
     try:
-        (finding,) = wait_for_faults(node.rykte.examine, "peer-datagrams-lost")["findings"]
+        (finding,) = wait_for_faults(node.rykte.check_node, "peer-datagrams-lost")["findings"]
         assert finding["what"].startswith("n2, of 1")
     finally:
         other.namespace.mend()
-    wait_for_faults(node.rykte.examine)
+    wait_for_faults(node.rykte.check_node)
 
 
 def test_a_mirror_is_killed(lab: Lab):
     """The doctor names a node whose mirror has failed, until that mirror runs again."""
     node = lab.nodes["n1"]
     lab.nodes["n2"].rykte.kill()
-    (finding,) = wait_for_faults(node.rykte.examine, "peer-failed")["findings"]
+    (finding,) = wait_for_faults(node.rykte.check_node, "peer-failed")["findings"]
     assert "n2" in finding["what"]
     lab.start_mirrors()
-    wait_for_faults(node.rykte.examine)
+    wait_for_faults(node.rykte.check_node)
 
 
-def test_a_node_examines_itself_when_another_host_asks(lab: Lab):
-    """Another host can make a node examine itself, as `helm test` does, and gets the faults that the node finds."""
+def test_a_node_checks_itself_when_another_host_asks(lab: Lab):
+    """Another host can make a node check itself, as `helm test` does, and gets the faults that the node finds."""
 
     node, other = lab.nodes["n1"], lab.nodes["n2"]
 
@@ -326,14 +330,14 @@ def test_a_node_examines_itself_when_another_host_asks(lab: Lab):
         assert report["node"] == "n1"
         return checks_of(report)
 
-    # the node reuses the result of a recent examination
+    # the node reuses the result of a recent check
     eventually(lambda: ask() == set(), 30, "the node finds nothing")
     with _hosts(node, None):
         eventually(lambda: ask() == {"hosts-missing", "mirror-not-asked"}, 30, "the node finds the faults")
 
 
 def test_fault_at_the_start(lab: Lab):
-    """When a mirror starts, it examines the node, and reports a fault in its log, as a metric and by its API."""
+    """When a mirror starts, it checks the node, and reports a fault in its log, as a metric and by its API."""
     node = lab.nodes["n1"]
     with _hosts(node, None):
         node.rykte.stop()
@@ -351,6 +355,6 @@ def test_a_clock_that_is_too_far_behind(lab: Lab):
     try:
         node.rykte.process.start(sys.executable, "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
         eventually(node.rykte.alive_members, 20, "the mirror responds")
-        wait_for_faults(node.rykte.examine, "clock-differs")
+        wait_for_faults(node.rykte.check_node, "clock-differs")
     finally:
         node.rykte.stop()

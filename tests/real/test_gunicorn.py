@@ -154,7 +154,7 @@ def test_refusals(flags: tuple[str, ...], variables: dict[str, str], reason: str
 
 
 def test_an_import_starts_nothing() -> None:
-    """Outside gunicorn, `wsgi` can be imported without options. A request then gets an error with the remedy."""
+    """Outside gunicorn, `wsgi` can be imported without options. A request then gets an error with the fix."""
     command = [sys.executable, "-c", "import wsgi; print('imported'); wsgi.app({}, None)"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout == "imported\n"

@@ -93,7 +93,7 @@ def test_nodes_without_the_key_are_ignored(cluster: Cluster, key: ClusterKey | N
 
 
 def test_invalid_key_file(tmp_path: Path) -> None:
-    """With an invalid key file, `rykte serve` ends and reports the line and the remedy."""
+    """With an invalid key file, `rykte serve` ends and reports the line and the fix."""
     path = tmp_path / "keys"
     path.write_text(f"{OLD.text()}\n\n{NEW.text()[:10]}\n")
     node = LoopbackNode.make(1, tmp_path, host=fresh_host())

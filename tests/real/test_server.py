@@ -213,7 +213,7 @@ def test_unsupported_signals(server: Callable[..., Server], number: signal.Signa
 
 @pytest.mark.parametrize("port", ["registry", "metrics"])
 def test_port_in_use(server: Callable[..., Server], port: str) -> None:
-    """If a port is in use, the exit code is 1. One log line names the option, the address and the remedy."""
+    """If a port is in use, the exit code is 1. One log line names the option, the address and the fix."""
     node = server()
     host = node.wishes["host"]
     with closing(socket.create_server((host, node.wishes[port]))):

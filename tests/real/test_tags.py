@@ -52,7 +52,7 @@ def nodes(shared_lab: Lab) -> Sequence[Node]:
 
 def wait_for_problem(node: Node, reference: str, words: str) -> None:
     """Wait until the node's mirror shows that the registry gave no digest for `repository:tag`, and why."""
-    wanted = f"{NAME}/{reference}", f"left to the registry, which {words}"
+    wanted = f"{NAME}/{reference}", f"fell back to the registry, but the registry {words}"
 
     def is_shown() -> bool:
         return wanted in [(each["image"], each["problem"]) for each in node.rykte.api("pulls")["finished"]]

@@ -161,7 +161,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
     east = line["from_peers"] + outage["from_peers"] + shared[2]["from_peers"]
     reports = {
         "metrics": counted(lab),
-        "page": of_all_nodes(lambda: first.rykte.api("nodes?scope=cluster")),
+        "web UI": of_all_nodes(lambda: first.rykte.api("nodes?scope=cluster")),
         "command": of_all_nodes(lambda: second.rykte.run("status", "--cluster")[1]),
     }
     for source, report in reports.items():

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles
 
 REGISTRY, URL = f"{HOST}/team", "https://git.example/team/rykte"
 IMAGE, CHART = f"{REGISTRY}/rykte:{__version__}", f"{REGISTRY}/charts/rykte"
-PAGE = ROOT / "app/admin/page"
+WEB_UI = ROOT / "app/admin/web_ui"
 SLOW_S = 600
 
 
@@ -99,7 +99,7 @@ def test_sbom(files: Path, architecture: str) -> None:
 
 
 def test_wheel(files: Path, tmp_path: Path) -> None:
-    """The wheel can be installed into a clean environment, and the mirror then starts and serves the page."""
+    """The wheel can be installed into a clean environment, and the mirror then starts and serves the web UI."""
     run(sys.executable, "-m", "venv", str(tmp_path / "venv"), timeout_s=SLOW_S)
     pip, rykte = (str(tmp_path / "venv/bin" / name) for name in ("pip", "rykte"))
     run(pip, "install", "--require-hashes", "--requirement", str(files / "requirements.txt"), timeout_s=SLOW_S)
@@ -112,9 +112,9 @@ def test_wheel(files: Path, tmp_path: Path) -> None:
     try:
         eventually(node.is_ready, 60, "the mirror is ready")
         assert requests.get(f"{node.registry}/v2/", timeout=60).headers["Rykte-Version"] == __version__
-        assert requests.get(f"{node.metrics}/", timeout=60).content == (PAGE / "index.html").read_bytes()
-        for file in (each for each in PAGE.rglob("*") if each.suffix in (".js", ".css", ".svg", ".woff2")):
-            served = requests.get(f"{node.metrics}/page/{file.relative_to(PAGE)}", timeout=60)
+        assert requests.get(f"{node.metrics}/", timeout=60).content == (WEB_UI / "index.html").read_bytes()
+        for file in (each for each in WEB_UI.rglob("*") if each.suffix in (".js", ".css", ".svg", ".woff2")):
+            served = requests.get(f"{node.metrics}/static/{file.relative_to(WEB_UI)}", timeout=60)
             assert served.content == file.read_bytes(), file
     finally:
         node.stop()

@@ -14,7 +14,7 @@ PLATFORMS = "amd64", "arm64"
 OLD, NEW = "1.6.20", "2.4.0"
 #: The orders in which containerd 2.4 got 40 layers in 14 pulls, on two cores. In two, the first layers come last.
 ORDERS = [tuple(map(int, line.split())) for line in Path(__file__).with_name("orders.txt").read_text().splitlines()]
-#: The options of a mirror that never hands a pull back to the registry.
+#: The options of a mirror that never lets a pull fall back to the registry.
 NO_DEADLINE = {"max_slowdown": "off"}
 #: The options for a single upload slot. The rate has no other effect: the model of the network does not pace sockets.
 ONE_SLOT = {"upload_rate": "1MB"}

@@ -456,7 +456,7 @@ class World(logging.Handler):
     def _log(self, _logger: object, level: str, fields: dict[str, Any]) -> None:
         if fields.pop("exc_info", None):
             self.fail(LOOP.process.name, f"{fields['event']}: {traceback.format_exc()}")
-        elif not fields["event"].startswith("doctor"):  # it examines the real machine too
+        elif not fields["event"].startswith("doctor"):  # it checks the real machine too
             event = fields.pop("event")
             self.note(LOOP.process.name, " ".join([f"{level}: {event}", *(f"{k}={v}" for k, v in fields.items())]))
         raise structlog.DropEvent

@@ -111,7 +111,7 @@ def test_http_keys_follow_the_file(tmp_path: Path) -> None:
     ],
 )
 def test_a_bad_file_at_the_start(tmp_path: Path, content: bytes | None, complaint: str) -> None:
-    """If the file is invalid at the start, the error names `--key-file`, the path and the remedy."""
+    """If the file is invalid at the start, the error names `--key-file`, the path and the fix."""
     path = tmp_path / "keys"
     if content is not None:
         path.write_bytes(content)
@@ -205,7 +205,7 @@ def test_format_of_the_file() -> None:
     ],
 )
 def test_mistakes(text: str, complaint: str) -> None:
-    """The error for an invalid line has the line's number and the remedy, but not the key."""
+    """The error for an invalid line has the line's number and the fix, but not the key."""
     with pytest.raises(ValueError, match=complaint) as refused:
         parse_keys(text)
     shown = str(refused.value)

@@ -85,15 +85,15 @@ def test_a_failed_pull() -> None:
     assert "full disk" in said
 
 
-def test_the_first_cause_comes_before_a_hand_back() -> None:
-    """A hand-back does not hide the failover that has led to it."""
+def test_the_first_cause_comes_before_a_fallback() -> None:
+    """A fallback does not hide the failover that has led to it."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)], failovers=[Failover("n2", 2, "closed")])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline")]), [])
     assert said.startswith("The transfer from n2 broke off after 2.0s")
     assert "left the rest to the registry" in said
 
 
-def test_a_wait_after_the_hand_back() -> None:
+def test_a_wait_after_the_fallback() -> None:
     """The time until the registry's first bytes does not count against the peers."""
     pull = _pull([_sent("n2", 0, 2, 4), SegmentInfo("registry", 9, 10, MB)])
     said = cause(replace(pull, parts=[replace(pull.parts[0], fallback_reason="deadline", left_s=3)]), [])
@@ -146,7 +146,7 @@ def test_a_node_for_which_all_senders_are_slow(second: SegmentInfo, is_named: bo
 def test_a_slow_node_that_pulls_alone(ended_s: float, is_named: bool) -> None:
     """It is compared with earlier pulls of the image, and the registry is not said to have become slower."""
     pull = _pull([_sent("n2", 0, 10, 10), SegmentInfo("registry", 10, ended_s, 10 * MB)])
-    pull = replace(pull, handed_back=True, parts=[replace(pull.parts[0], fallback_reason="deadline")])
+    pull = replace(pull, fell_back=True, parts=[replace(pull.parts[0], fallback_reason="deadline")])
     earlier = _pull([SegmentInfo("registry", 0, 2, 20 * MB)], node="n2"), _pull([_sent("n2", 0, 1, 20)], node="n3")
     said = cause(pull, [replace(each, began_at=50) for each in earlier])
     assert ("check the network and the load of n1" in said, "down from" in said) == (is_named, False)

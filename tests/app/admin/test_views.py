@@ -115,7 +115,7 @@ def test_other_sites(site: str, status: int) -> None:
 
 @pytest.mark.parametrize(
     "path",
-    ["/page/nope", "/page/../views.py", "/v2/", "/api/v1/", "/api/v1/nope", "/metrics/x", "/_rykte/v1/directory/x"],
+    ["/static/nope", "/static/../views.py", "/v2/", "/api/v1/", "/api/v1/nope", "/metrics/x", "/_rykte/v1/directory/x"],
 )
 def test_other_paths(path: str) -> None:
     """Unknown paths lead to 404, and so do those of the registry port."""

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from app.cli import cli
 from app.commands import doctor
 from app.doctor.diagnosis import FAULTS
-from app.registry.probes import EXAMINATION
+from app.registry.probes import DOCTOR_PATH
 from tests.app.commands.node_api import NodeApi
 
 
@@ -31,7 +31,7 @@ def test_a_healthy_node(node: NodeApi) -> None:
 
 
 def test_a_finding(node: NodeApi) -> None:
-    """A finding is printed with its meaning and remedy, without control characters. The exit code is 1."""
+    """A finding is printed with its meaning and fix, without control characters. The exit code is 1."""
     node.answers(_seen("n1", ("not-ready", "looking\x1b[2J")))
     result = _run("--api", node.url)
     assert result.exit_code == 1
@@ -39,7 +39,7 @@ def test_a_finding(node: NodeApi) -> None:
     assert result.stdout.splitlines() == [
         "error: not-ready: looking?[2J",
         f"  {fault.meaning}",
-        f"  Remedy: {fault.remedy}",
+        f"  Fix: {fault.fix}",
     ]
 
 
@@ -61,7 +61,7 @@ def test_not_everything_could_be_checked(node: NodeApi) -> None:
 
 
 def test_a_node_that_does_not_run(tmp_path: Path) -> None:
-    """If no node responds, the command examines the containerd that its options or environment variables name."""
+    """If no node responds, the command checks the containerd that its options or environment variables name."""
     socket = tmp_path / "other.sock"
     result = _run("--json", RYKTE_API="http://127.0.0.1:1", RYKTE_CONTAINERD_SOCKET=str(socket))
     found = {each["check"]: each["what"] for each in json.loads(result.stdout)["findings"]}
@@ -81,7 +81,7 @@ def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Pa
 
 
 def _seen(node: str, *findings: tuple[str, str], unchecked: str = "") -> dict[str, Any]:
-    """Return the response of a node that has examined itself."""
+    """Return the response of a node that has checked itself."""
     blind = [{"topic": "active probe", "reason": unchecked}] if unchecked else []
     found = [{"check": check, "what": what, **asdict(FAULTS[check])} for check, what in findings]
     return {"node": node, "member": f"{node}-a", "findings": found, "unchecked": blind}
@@ -105,16 +105,16 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[NodeApi]]:
         node.stop()
 
 
-def test_every_node_examines_itself(cluster: list[NodeApi]) -> None:
-    """With `--nodes`, each node is told to examine itself. If all are healthy, the output is one line."""
+def test_every_node_checks_itself(cluster: list[NodeApi]) -> None:
+    """With `--nodes`, each node is told to check itself. If all are healthy, the output is one line."""
     for number, node in enumerate(cluster, 1):
         node.answers(_seen(f"n{number}"))
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
     )
-    assert [node.asked for node in cluster] == [[(EXAMINATION, "")]] * 3
+    assert [node.asked for node in cluster] == [[(DOCTOR_PATH, "")]] * 3
 
 
 @pytest.mark.parametrize(("names", "wanted", "code"), [("abc", 3, 0), ("abc", 4, 1), ("abb", 3, 1)])
@@ -137,7 +137,7 @@ def test_all_nodes_of_the_daemonset(
     monkeypatch.setattr(socket, "getaddrinfo", cached)
     with pytest.raises(SystemExit) as ended:
         doctor.check_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
-    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes examined"
+    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes checked"
     assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
     assert [len(node.asked) for node in cluster] == [1] * 3
 
@@ -152,7 +152,7 @@ def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     first, second, *_, last = result.stdout.splitlines()
     assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
     assert "and 245 more" in second
-    assert last == "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`"
+    assert last == "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`"
     assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
 
 
@@ -166,7 +166,7 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
     result = _run(*arguments)
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes examined, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
     )
     assert "no room for more than 3 addresses" in result.stderr
 
@@ -185,9 +185,9 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
         "  n1: not found",
         "  n2: timed out",
         f"  {FAULTS['mirror-not-asked'].meaning}",
-        f"  Remedy: {FAULTS['mirror-not-asked'].remedy}",
+        f"  Fix: {FAULTS['mirror-not-asked'].fix}",
         "not checked: active probe: n2: no CRI",
-        "3 nodes examined",
+        "3 nodes checked",
     ]
 
 

@@ -61,10 +61,10 @@ def test_explanation(node: NodeApi) -> None:
 
 
 def test_obstacle(node: NodeApi) -> None:
-    """A fault that keeps containerd from the mirror is shown with its remedy. The exit code is 1."""
+    """A fault that keeps containerd from the mirror is shown with its fix. The exit code is 1."""
     node.answers(replace(_TOLD, obstacles=[FindingInfo("hosts-missing", "none", "hosts", "error", "Bad.", "Add it.")]))
     result = run(node.url, "explain", "redis:7")
-    assert (result.exit_code, words(result)[-3:]) == (1, ["error: hosts-missing: none", "Bad.", "Remedy: Add it."])
+    assert (result.exit_code, words(result)[-3:]) == (1, ["error: hosts-missing: none", "Bad.", "Fix: Add it."])
 
 
 def test_unknown_image(api: str) -> None:
@@ -103,6 +103,6 @@ def test_measure_from_another_machine(registry: Registry) -> None:
     [(["nginx:"], "such as redis:7"), ([_INDEX, "--measure"], "NAME@DIGEST"), (["a", "--no-layers"], "with --measure")],
 )
 def test_invalid_arguments(arguments: list[str], text: str) -> None:
-    """Invalid arguments lead to exit code 2, and the error names the remedy."""
+    """Invalid arguments lead to exit code 2, and the error names the fix."""
     result = run("127.0.0.1:1", "explain", *arguments)
     assert (result.exit_code, text in result.stderr) == (2, True)

@@ -79,7 +79,7 @@ def test_one_pull(node: NodeApi) -> None:
         "layer cccccccccccc 80.0 MB 25% n2,n3,registry 1.5s 4.0 MB/s",
         "· waiting █ peers ▒ registry ░ unpacking",
         "",
-        "1 layer left to the registry: the nodes failed.",
+        "1 layer fell back to the registry: the nodes failed.",
     ]
 
 

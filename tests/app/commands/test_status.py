@@ -28,7 +28,7 @@ def _answer(node: NodeApi, **told: Any) -> None:
 
 
 def _finding(severity: str) -> FindingInfo:
-    return FindingInfo(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The remedy.")
+    return FindingInfo(f"some-{severity}", "what was found", "node", severity, "The meaning.", "The fix.")
 
 
 def test_a_node_that_is_healthy(node: NodeApi) -> None:
@@ -65,7 +65,7 @@ def test_a_node_that_is_healthy(node: NodeApi) -> None:
         ({"sharing": {"awaited_by": ["n3", "n4"]}}, "awaited by n3, n4"),
         ({"traffic": Traffic()}, "saved nothing yet: containerd has pulled nothing in the last 10m"),
         ({"open": True}, "access open to every client, see --open"),
-        ({"findings": None}, "doctor has not examined the node yet"),
+        ({"findings": None}, "doctor has not checked the node yet"),
         ({"gossip": None}, "encryption the agent's"),
         ({"gossip": Gossip(False, 0)}, "encryption off"),
         ({"store": replace(_STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),
@@ -126,7 +126,7 @@ def test_cluster(fleet: FakeFleet, api: str) -> None:
         "what was found",
         "notice: some-notice: node-1",
         "what was found",
-        "`rykte doctor --cluster` names the remedies.",
+        "`rykte doctor --cluster` names the fixes.",
     ]
     narrow = run(api, "status", "--cluster", columns=80).stdout
     assert "\x1b[1;31mfailed" in narrow

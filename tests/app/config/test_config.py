@@ -145,7 +145,7 @@ def test_all_mistakes_are_reported_together() -> None:
     ],
 )
 def test_contradicting_options(given: dict[str, str], words: str) -> None:
-    """Each contradiction between options is one line that names the flag and the remedy."""
+    """Each contradiction between options is one line that names the flag and the fix."""
     mistakes = _mistakes(None, "10.0.0.7", **given)
     assert len(mistakes) == 1
     assert words in mistakes[0]

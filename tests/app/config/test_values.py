@@ -104,7 +104,7 @@ def test_listen_addresses(text: str, expected: tuple[str, int]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "remedy"),
+    ("text", "fix"),
     [
         ("5000", "has no port"),
         ("127.0.0.1", "has no port"),
@@ -120,9 +120,9 @@ def test_listen_addresses(text: str, expected: tuple[str, int]) -> None:
         ("[localhost]:5000", "where an IP address is needed"),
     ],
 )
-def test_invalid_listen_address(text: str, remedy: str) -> None:
+def test_invalid_listen_address(text: str, fix: str) -> None:
     """An invalid listen address is refused, and the error names the wrong part."""
-    with pytest.raises(ValueError, match=remedy):
+    with pytest.raises(ValueError, match=fix):
         values.listen_address(text)
 
 

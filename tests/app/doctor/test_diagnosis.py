@@ -15,7 +15,7 @@ def test_order_of_findings() -> None:
 
 
 def test_conversion_to_json() -> None:
-    """The JSON of a diagnosis also has the remedies."""
+    """The JSON of a diagnosis also has the fixes."""
     document = json.loads(json.dumps(_DIAGNOSIS.to_json()))
-    assert document["findings"][0]["remedy"] == FAULTS["hosts-missing"].remedy
+    assert document["findings"][0]["fix"] == FAULTS["hosts-missing"].fix
     assert document["unchecked"] == [{"topic": "active probe", "reason": "no CRI"}]

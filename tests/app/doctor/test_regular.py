@@ -1,4 +1,4 @@
-"""The regular examination of a running node."""
+"""The regular check of a running node."""
 
 from collections import Counter
 from pathlib import Path
@@ -20,16 +20,16 @@ _UNSET = Finding("config-path-unset", "config.toml")
 
 
 class Bench:
-    """A doctor whose examinations return `found`."""
+    """A doctor whose checks return `found`."""
 
     def __init__(self) -> None:
         self.found = Diagnosis()
         self.refused: Counter[str] = Counter()
         self.metrics = Metrics()
         self.clock = FakeClock()
-        self.doctor = NodeDoctor(self._examine, lambda: self.refused, self.metrics, self.clock)
+        self.doctor = NodeDoctor(self._check_node, lambda: self.refused, self.metrics, self.clock)
 
-    def _examine(self, foreign: int, may_try: bool) -> Diagnosis:
+    def _check_node(self, foreign: int, may_try: bool) -> Diagnosis:
         self.foreign, self.may_try = foreign, may_try
         return self.found
 
@@ -47,7 +47,7 @@ def bench() -> Bench:
 
 
 def test_fault_is_logged_once(bench: Bench) -> None:
-    """A fault is logged once with its remedy, and again when it is resolved. In between, a metric shows it."""
+    """A fault is logged once with its fix, and again when it is resolved. In between, a metric shows it."""
     with capture_logs() as lines:
         bench.run(_UNSET, _VERSIONS)
         bench.run(Finding("config-path-unset", "other words"), _VERSIONS)
@@ -55,7 +55,7 @@ def test_fault_is_logged_once(bench: Bench) -> None:
         ("error", "config-path-unset"),
         ("warning", "versions-differ"),
     ]
-    assert lines[0]["remedy"] == FAULTS["config-path-unset"].remedy
+    assert lines[0]["fix"] == FAULTS["config-path-unset"].fix
     assert bench.sample("config-path-unset") == 1
     with capture_logs() as lines:
         bench.run(_VERSIONS)
@@ -73,8 +73,8 @@ def test_unchecked_topics_are_logged_once(bench: Bench) -> None:
 
 
 def test_errors_are_looked_at_again_sooner(bench: Bench) -> None:
-    """An error or a problem with peers is examined again after ten seconds at first, and later every minute."""
-    assert bench.run() == 60, "the first examination is incomplete"
+    """An error or a problem with peers is checked again after ten seconds at first, and later every minute."""
+    assert bench.run() == 60, "the first check is incomplete"
     for found in (_UNSET, _VERSIONS):
         periods = []
         for _ in range(10):
@@ -90,11 +90,11 @@ def test_faults_explain_why_a_node_is_not_ready(bench: Bench) -> None:
     assert bench.doctor.explained(None) is None
     reason, cause = (bench.doctor.explained("looking for members") or "").splitlines()
     assert reason == "looking for members"
-    assert cause == f"gossip-foreign: 12 packets. {FAULTS['gossip-foreign'].remedy}"
+    assert cause == f"gossip-foreign: 12 packets. {FAULTS['gossip-foreign'].fix}"
 
 
 def test_only_recent_gossip_of_others_counts(bench: Bench) -> None:
-    """Each examination gets the number of packets that were refused during the last two intervals."""
+    """Each check gets the number of packets that were refused during the last two intervals."""
     counts = []
     for refused in (5, 5, 5, 6):
         bench.refused["foreign"] = refused
@@ -116,8 +116,8 @@ def test_a_healthy_node_tries_a_check_only_on_request(bench: Bench) -> None:
     assert not bench.may_try
 
 
-def test_an_examination_on_request(bench: Bench) -> None:
-    """A request causes an examination, unless the last one is young enough."""
+def test_a_check_on_request(bench: Bench) -> None:
+    """A request causes a check, unless the last one is young enough."""
     ages = []
     for passed_s, max_age_s in ((0, 5), (4, 5), (2, 5), (1, 0)):
         bench.clock.now += passed_s
@@ -129,30 +129,30 @@ def test_an_examination_on_request(bench: Bench) -> None:
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("requests", [1, 4, 64])
-def test_few_requests_wait_for_an_examination(requests: int, fails: bool) -> None:
-    """At most four requests wait for an examination. The others get the last diagnosis at once."""
+def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
+    """At most four requests wait for a check. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def examine(_foreign: int, _may_try: bool) -> Diagnosis:
+    def check_node(_foreign: int, _may_try: bool) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:
             raise OSError("no containerd")
         return Diagnosis()
 
-    doctor = NodeDoctor(examine, Counter, Metrics(), FakeClock())
+    doctor = NodeDoctor(check_node, Counter, Metrics(), FakeClock())
     callers = [gevent.spawn(_refresh, doctor) for _ in range(requests)]
     gevent.idle()
     assert sum(not each.ready() for each in callers) == min(requests, 4)
-    assert doctor.diagnosis.unchecked, "a node that was never examined is not reported as healthy"
+    assert doctor.diagnosis.unchecked, "a node that was never checked is not reported as healthy"
     end.set()
     gevent.joinall(callers)
     assert len(begun) == 1
-    assert sum(each.value for each in callers) == fails, "only the request that examined the node sees the error"
+    assert sum(each.value for each in callers) == fails, "only the request that checked the node sees the error"
 
 
 def _refresh(doctor: NodeDoctor) -> bool:
-    """Request an examination. Return whether it failed."""
+    """Request a check. Return whether it failed."""
     try:
         doctor.refresh()
     except OSError:

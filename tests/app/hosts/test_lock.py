@@ -20,7 +20,7 @@ def test_only_the_owner_can_take_it(tmp_path: Path) -> None:
 
 
 def test_the_wait_ends(tmp_path: Path) -> None:
-    """A second holder gives up with the remedy, and leaves the lock alone. The file of a crashed one is no lock."""
+    """A second holder gives up with the fix, and leaves the lock alone. The file of a crashed one is no lock."""
     (path := tmp_path / "lock").touch()
     with locked(path, 0):
         with pytest.raises(OSError, match="end the other"), locked(path, 0):

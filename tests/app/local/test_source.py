@@ -208,7 +208,7 @@ def test_a_large_file_of_another_size_can_not_be_opened() -> None:
 
 
 def test_damaged_content() -> None:
-    """Damaged content is not found by HEAD or GET. It is counted, and the log names the remedy."""
+    """Damaged content is not found by HEAD or GET. It is counted, and the log names the fix."""
     store, metrics = FakeStore(), Metrics()
     digest = store.put_blob(b"right")
     store.damage(digest, b"wrong")

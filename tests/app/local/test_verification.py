@@ -99,7 +99,7 @@ def test_rechecks_are_limited(bench: Bench) -> None:
 
 
 def test_wrong_bytes(bench: Bench) -> None:
-    """Damaged content is counted, logged with the remedy, and hidden from then on."""
+    """Damaged content is counted, logged with the fix, and hidden from then on."""
     digest = bench.store.put_blob(CONTENT)
     bench.store.damage(digest, CONTENT[:-1] + b"x")
     with capture_logs() as logs:

@@ -91,7 +91,7 @@ def scene() -> Iterator[Scene]:
 
 
 @pytest.mark.parametrize(("sent", "end"), [(None, "404"), (0, "404"), (1000, "FIN")])
-def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) -> None:
+def test_a_late_pull_falls_back(scene: Scene, sent: int | None, end: str) -> None:
     """Wherever a request hangs, it ends at the deadline, and the pull's next requests get a 404 at once."""
     scene.sent = sent
     client = scene.get(scene.request(FIRST))
@@ -105,7 +105,7 @@ def test_a_late_pull_is_handed_back(scene: Scene, sent: int | None, end: str) ->
     assert [(part.origin, part.fallback_reason) for part in parts] == [(Origin.REGISTRY, FallbackReason.DEADLINE)] * 2
     scene.cancel()
     scene.wait(5)
-    assert scene.count("rykte_pulls_total", outcome="failed", handed_back="yes") == 1
+    assert scene.count("rykte_pulls_total", outcome="failed", fell_back="yes") == 1
 
 
 def test_late_ticks_are_recorded(scene: Scene) -> None:
@@ -150,7 +150,7 @@ def test_no_deadline(scene: Scene, reason: str) -> None:
 
 
 def test_containerd_comes_back(scene: Scene) -> None:
-    """If the registry has failed to deliver a part that was handed back, the pull has no deadline any more."""
+    """If the registry has failed to deliver a part that fell back, the pull has no deadline any more."""
     scene.get(scene.request(FIRST))
     scene.wait(10)
     clients = [scene.get(scene.request(layer)) for layer in (FIRST, SECOND)]
@@ -160,7 +160,7 @@ def test_containerd_comes_back(scene: Scene) -> None:
 
 @pytest.mark.parametrize("works", [True, False])
 def test_the_registry_breaks_a_body(scene: Scene, works: bool) -> None:
-    """If containerd comes back with bytes from the registry, the pull is handed back again, unless that is down now."""
+    """If containerd comes back with bytes from the registry, the pull falls back again, unless that is down now."""
     scene.get(scene.request(FIRST))
     scene.wait(10)
     scene.grow(FIRST, MB)

@@ -15,13 +15,13 @@ def after(*events: DeadlineEvent) -> Deadline:
 
 
 @pytest.mark.parametrize("event", [DeadlineEvent.UNSENT, DeadlineEvent.OTHER_CLIENT])
-def test_a_pull_that_would_fail_is_never_handed_back(event: DeadlineEvent) -> None:
+def test_a_pull_that_would_fail_never_falls_back(event: DeadlineEvent) -> None:
     """If the registry refuses a pull, or its client can't go there, no other events make the deadline expire."""
     for before, *later in product(DeadlineEvent, repeat=3):
         assert after(before, event, *later).state is not DeadlineState.EXPIRED
 
 
 def test_a_broken_connection_keeps_the_deadline() -> None:
-    """A pull that returns from the registry can be handed back again."""
+    """A pull that returns from the registry can fall back again."""
     late = DeadlineEvent.LATE
-    assert after(late, late, DeadlineEvent.RETURNED, late) == Deadline(DeadlineState.EXPIRED, hand_backs=2)
+    assert after(late, late, DeadlineEvent.RETURNED, late) == Deadline(DeadlineState.EXPIRED, fallbacks=2)

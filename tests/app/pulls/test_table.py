@@ -47,13 +47,13 @@ def test_a_whole_pull(scene: PullScene) -> None:
     part = pull.parts[FIRST.digest]
     assert (part.from_peers, part.from_registry, part.complete_at) == (4 * MB, 6 * MB, pytest.approx(101))
     assert scene.count("rykte_registry_bytes_total") == sum(len(it.content) for it in image.blobs.values()) - 4 * MB
-    assert scene.count("rykte_pulls_total", outcome="done", handed_back="no") == 1
+    assert scene.count("rykte_pulls_total", outcome="done", fell_back="no") == 1
 
 
 def _states(scene: PullScene, seconds: int) -> tuple[list[str], float, float]:
     """Let time pass. Return the states of all pulls, and how many are counted as done and as failed."""
     scene.wait(seconds)
-    done, failed = (scene.count("rykte_pulls_total", outcome=each, handed_back="no") for each in ("done", "failed"))
+    done, failed = (scene.count("rykte_pulls_total", outcome=each, fell_back="no") for each in ("done", "failed"))
     return [pull.state for pull in (*scene.pulls.finished, *scene.pulls.running)], done, failed
 
 
@@ -375,12 +375,12 @@ def test_registries_are_separate(scene: PullScene) -> None:
 
 @pytest.mark.parametrize("pause_s", [0, 10])
 @pytest.mark.parametrize("image", [IMAGE, build_index({"linux/amd64": IMAGE})], ids=["manifest", "index"])
-@pytest.mark.parametrize("end", ["cancelled", "handed back and cancelled", "handed back and refused"])
+@pytest.mark.parametrize("end", ["cancelled", "fell back and cancelled", "fell back and refused"])
 def test_another_attempt(scene: PullScene, end: str, image: TestImage, pause_s: float) -> None:
-    """Each attempt has its own record. It has no deadline if the registry has refused what was handed back to it."""
+    """Each attempt has its own record. It has no deadline if the registry has refused what fell back to it."""
     first = scene.begin(image)
     scene.request(FIRST)
-    first.parts[FIRST.digest].fallback_reason = FallbackReason.DEADLINE if "handed back" in end else None
+    first.parts[FIRST.digest].fallback_reason = FallbackReason.DEADLINE if "fell back" in end else None
     scene.grow(FIRST, 0 if "refused" in end else MB)
     scene.wait(0.2)
     scene.cancel()

@@ -18,7 +18,7 @@ from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.registry.content import ContentHandler
-from app.registry.probes import EXAMINATION
+from app.registry.probes import DOCTOR_PATH
 from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
@@ -123,7 +123,7 @@ class Registry:
         self,
         default_registry: str = "docker.io",
         exclusion: Callable[[Key, bool], str | None] = ADMITTED,
-        examine: Callable[[], Mapping[str, Any]] = dict,
+        check_node: Callable[[], Mapping[str, Any]] = dict,
     ) -> FlaskClient:
         self.store.put_image(NAME, self.image, updated_at=1700000000.25)
         recorder = RequestRecorder(self.metrics, ["docker.io"])
@@ -137,7 +137,7 @@ class Registry:
             self.uploads or Uploads(self.metrics),
             rule,
         )
-        app = create_app(handler, metrics=self.metrics, node_name="node-1", examine=examine)
+        app = create_app(handler, metrics=self.metrics, node_name="node-1", check_node=check_node)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app
         app.wsgi_app = iterable(behind)  # type: ignore[method-assign, assignment]
         app.test_client_class = Client
@@ -523,7 +523,7 @@ def test_excluded_image(registry: Registry) -> None:
     answer = client.get(blob_path(b"layer one") + "?ns=private.io")
     assert error_code(answer) == "BLOB_UNKNOWN"
     assert client.get(blob_path(b"layer one") + "?ns=docker.io").status_code == 200
-    left = {"registry": "other", "kind": "blob", "outcome": "left_to_registry", "source": "none"}
+    left = {"registry": "other", "kind": "blob", "outcome": "bypass", "source": "none"}
     assert registry.counted("rykte_mirror_requests_total", **left) == 1
 
 
@@ -734,7 +734,7 @@ def test_refused_request_is_logged(registry: Registry, method: str, path: str, p
     with capture_logs() as logs:
         client.open(path, method=method)
     [line] = logs
-    is_normal = line.get("outcome") == "left_to_registry"
+    is_normal = line.get("outcome") == "bypass"
     assert is_normal is ("registry" in problem or "filter" in problem)
     assert ("problem" in line) is not is_normal
     assert problem in line["reason" if is_normal else "problem"]
@@ -756,16 +756,16 @@ def test_the_exporters_families_are_bounded() -> None:
     assert labels == {"GET", "OTHER"}
 
 
-def test_an_examination(registry: Registry) -> None:
-    """Only requests of the doctor can start an examination. containerd's credential is not enough."""
-    examined: list[str] = []
+def test_a_check(registry: Registry) -> None:
+    """Only requests of the doctor can start a check. containerd's credential is not enough."""
+    checked: list[str] = []
 
-    def examine() -> Mapping[str, Any]:
-        examined.append("once")
+    def check_node() -> Mapping[str, Any]:
+        checked.append("once")
         return {"findings": []}
 
-    client = registry.client(examine=examine)
-    assert client.get(EXAMINATION).status_code == 404
-    assert examined == []
-    assert client.get(EXAMINATION, headers=FORWARDED).json == {"findings": []}
-    assert examined == ["once"]
+    client = registry.client(check_node=check_node)
+    assert client.get(DOCTOR_PATH).status_code == 404
+    assert checked == []
+    assert client.get(DOCTOR_PATH, headers=FORWARDED).json == {"findings": []}
+    assert checked == ["once"]

@@ -86,7 +86,7 @@ def test_the_tag_is_checked_in_an_outage(upstream: FakeUpstream, result: CheckRe
     ],
 )
 def test_can_deliver(upstream: FakeUpstream, result: CheckResult, last_pull: bool | None, can_deliver: bool) -> None:
-    """A pull is handed back only after one check of its manifest. If that can't tell, the pull's own tag decides."""
+    """A pull falls back only after one check of its manifest. If that can't tell, the pull's own tag decides."""
     upstream.result = result
     if last_pull is not None:
         pull(upstream, gets_digest=last_pull)

@@ -1,4 +1,4 @@
-// The frame of the page: it chooses the view from the URL, gets the view's data, and renders it again after each change.
+// The frame of the web UI: it chooses the view from the URL, gets the view's data, and renders it again after each change.
 //
 // A view has a `title`, says in `needs(route)` which responses of the API it shows, and returns a template from
 // `render(data, route)`. Templates escape all values, so no name from another machine can become markup.
@@ -68,7 +68,7 @@ function draw() {
   const page = html`
     <header class="top">
       <div>
-        <a class="brand" href="#/"><img src="page/icon.svg" alt="" width="24" height="24">Rykte</a>
+        <a class="brand" href="#/"><img src="static/icon.svg" alt="" width="24" height="24">Rykte</a>
         <nav aria-label="Views">${Object.entries(TABS).map(tab)}</nav>
         <p class="connection ${api.isLost ? "bad" : "good"}">
           <i class="dot"></i>${api.isLost ? "Offline" : "Live"}
@@ -96,7 +96,7 @@ function lost() {
       <span>
         <strong>The mirror does not respond.</strong>
         ${api.heardAt ? `This is the state of ${clock(api.heardAt)}.` : nothing}
-        The page keeps trying. Check that <code>rykte ui</code> or your port forwarding still runs.
+        The web UI keeps trying. Check that <code>rykte ui</code> or your port forwarding still runs.
       </span>
     </p>
   `;

@@ -1,4 +1,4 @@
-"""One examination of a node: all checks in order. Some of them depend on what earlier ones found."""
+"""One check of a node: all checks in order. Some of them depend on what earlier ones found."""
 
 import os
 import random
@@ -19,7 +19,7 @@ from app.doctor.diagnosis import Diagnosis, Finding, Result, Topic, Unchecked
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsCheck
 from app.doctor.network import Network, attempt
-from app.doctor.node import ExaminedNode
+from app.doctor.node import CheckedNode
 from app.hosts.plan import later_directories
 from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
 from app.registry.probes import PROBE_REPOSITORY
@@ -44,10 +44,10 @@ class NodePaths:
 
 
 @dataclass(slots=True)
-class Examination:
-    """One examination of this machine.
+class NodeCheck:
+    """One check of this machine.
 
-    `node` is the node's description of itself. Without it, only containerd and its files are examined.
+    `node` is the node's description of itself. Without it, only containerd and its files are checked.
 
     `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
     process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.works`, or
@@ -59,7 +59,7 @@ class Examination:
     docker: DockerApi
     network: Network
     rng: random.Random
-    node: ExaminedNode | None
+    node: CheckedNode | None
     noted: Callable[[], Collection[str]]
     in_pod: bool
     try_check: Callable[[float], bool] | None = None
@@ -70,36 +70,36 @@ class Examination:
 
     def run(self) -> Diagnosis:
         """Run all checks. This takes some hundred ms, or seconds if nothing responds."""
-        return Diagnosis.of(self._examine())
+        return Diagnosis.of(self._check_node())
 
-    def _examine(self) -> Iterator[Result]:
+    def _check_node(self) -> Iterator[Result]:
         if self.node is None:
-            yield from self._examine_containerd()
+            yield from self._check_containerd()
             return
         yield from self.node.judge()
         agent = self.node.status["addresses"].get("agent")  # only with `--engine serf`
         if agent and (problem := attempt(self.network.connect, peer(agent))):
             yield Finding("agent-silent", f"{agent}: {problem}")
         if self.node.status["store"]["kind"] == "containerd":
-            yield from self._examine_containerd()
+            yield from self._check_containerd()
         else:
             yield from self.node.judge_store()
         yield from peers.judge(peers.check(self.node, self.network, self.rng), self.node)
 
-    def _examine_containerd(self) -> Iterator[Result]:
+    def _check_containerd(self) -> Iterator[Result]:
         try:
             self._version = parse_version(self.containerd.version(_VERSION_TIMEOUT_S))
         except StoreError as error:
             yield self._silence(error)
         else:
-            yield from self._examine_snapshotter()
+            yield from self._check_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
         is_docker = self.places.containerd_namespace == DOCKER_NAMESPACE
-        yield from self._examine_docker() if is_docker else self._examine_cri()
+        yield from self._check_docker() if is_docker else self._check_cri()
 
-    def _examine_docker(self) -> Iterator[Result]:
-        """Examine Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
+    def _check_docker(self) -> Iterator[Result]:
+        """Check Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
         certs_dir = self.places.certs_dir or DOCKER_CERTS_DIR
         try:
             settings = self.docker.settings()
@@ -111,9 +111,9 @@ class Examination:
                 yield from self._pull_test_image(self.node, self.docker.pull)
         if self.node is not None and self.node.needs_check:
             yield Finding("docker-outages-unnoticed", "--fallback-tags is not set")
-        yield from self._examine_hosts(certs_dir, ())
+        yield from self._check_hosts(certs_dir, ())
 
-    def _examine_cri(self) -> Iterator[Result]:
+    def _check_cri(self) -> Iterator[Result]:
         if self.node is not None and self._version > (0, 0):
             yield from self._pull_test_image(self.node, self.containerd.pull)
         certs_dir, config_path, discards_layers = self.places.certs_dir or DEFAULT_CERTS_DIR, None, None
@@ -128,7 +128,7 @@ class Examination:
             yield from settings.judge(self._version, certs_dir, was_asked=self._was_asked)
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
-        yield from self._examine_hosts(certs_dir, later_directories(config_path, certs_dir))
+        yield from self._check_hosts(certs_dir, later_directories(config_path, certs_dir))
         if self.node is not None and self.node.needs_check and (problem := self._check_problem(certs_dir)):
             yield Finding(CANNOT_CHECK, problem)
 
@@ -146,7 +146,7 @@ class Examination:
             f" mirror may not read all of {certs_dir}, and has not got its hosts from `rykte mirror add`"
         )
 
-    def _examine_snapshotter(self) -> Iterator[Finding]:
+    def _check_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):
             if name := self.containerd.remote_snapshotter():
                 yield Finding("snapshotter-remote", f"containerd uses the snapshotter {name}")
@@ -158,7 +158,7 @@ class Examination:
             return Finding("socket-refused", f"{error} ({_owner(self.places.containerd_socket)})")
         return Finding("containerd-silent", str(error))
 
-    def _pull_test_image(self, node: ExaminedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
+    def _pull_test_image(self, node: CheckedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
         """Let containerd pull an image that does not exist, and check whether it asked this node's mirror.
 
         No other test works with every version and configuration of containerd. The pull is by digest, so that a mirror
@@ -194,7 +194,7 @@ class Examination:
                     return settings
         return ContainerdSettings.from_exports(exports, self.places.containerd_config)
 
-    def _examine_hosts(self, certs_dir: Path, later: Sequence[Path]) -> Iterator[Result]:
+    def _check_hosts(self, certs_dir: Path, later: Sequence[Path]) -> Iterator[Result]:
         try:
             files = HostsCheck(certs_dir, self.node, self.network, in_pod=self.in_pod)
         except OSError as error:
@@ -211,18 +211,18 @@ class Examination:
         yield from files.judge_layout(later)
 
 
-def examine(
+def check_node(
     places: NodePaths,
     access: Access,
     rng: random.Random,
-    node: ExaminedNode | None = None,
+    node: CheckedNode | None = None,
     noted: Callable[[], Collection[str]] = tuple,
     try_check: Callable[[float], bool] | None = None,
 ) -> Diagnosis:
-    """Run an `Examination` of this machine. `access` signs the requests to other mirrors."""
+    """Run an `NodeCheck` of this machine. `access` signs the requests to other mirrors."""
     in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)
     with closing(Containerd(places.containerd_socket, places.containerd_namespace)) as containerd:
-        return Examination(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
+        return NodeCheck(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
 
 
 def _cause(error: StoreError, digest: str) -> str:

@@ -319,8 +319,8 @@ function events(pull) {
     pull.state !== "done" && `${bytes(pull.received)} of ${bytes(pull.size)} have arrived.`,
     pull.from_peers && `${percent(savedShare(pull))} of the bytes came from peers${peers.length ? `: ${some(peers, peers.length, 5)}` : ""}.`,
     !pull.parts.length && "The node's report had no room for the parts of this pull.",
-    present && `${count(present, "layer was", "layers were")} on the node already.`,
-    ...[...new Set(reasons)].map((why) => `${count(reasons.filter((each) => each === why).length, "layer was", "layers were")} left to the registry: ${why}.`),
+    present && `${count(present, "layer", "layers")} on the node already.`,
+    ...[...new Set(reasons)].map((why) => `${count(reasons.filter((each) => each === why).length, "layer", "layers")} fell back to the registry: ${why}.`),
     failovers && `There ${failovers === 1 ? "was" : "were"} ${count(failovers, "failover")}.`,
   ].filter(Boolean);
 }

@@ -5,7 +5,7 @@
 import { bytes, number, shortDigest, sum } from "./format.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
-/** Long lists grow in steps of this many rows, so that the page stays fast in large clusters. */
+/** Long lists grow in steps of this many rows, so that the web UI stays fast in large clusters. */
 const ROWS = 100;
 
 const RING = "M14.25 8a6.25 6.25 0 1 1-12.5 0 6.25 6.25 0 0 1 12.5 0";
@@ -115,14 +115,14 @@ export function unknownNodes(nodes, missing) {
 }
 
 /** A fault that the doctor has found. `places` says where. */
-export function finding({ check, severity, meaning, remedy }, places) {
+export function finding({ check, severity, meaning, fix }, places) {
   const kind = ["warning", "notice"].includes(severity) ? severity : "error";
   return html`
     <li class="finding">
       <span class=${kind}>${icon(kind)}</span>
       <div>
         <div><h3>${check} <span class="tag ${kind}">${severity}</span></h3><p>${prose(meaning)}</p>${places}</div>
-        <div><h4>Remedy</h4><p>${prose(remedy)}</p></div>
+        <div><h4>Fix</h4><p>${prose(fix)}</p></div>
       </div>
     </li>
   `;

@@ -189,11 +189,11 @@ def test_nodes_that_copy_from_each_other(page: Page) -> None:
 def test_an_attempt_without_a_digest(page: Page) -> None:
     """The list and the pull's own view give the reason, and no figures of a download."""
     fleet = fake_cluster(nodes=2)
-    problem, mirror = "left to the registry, which limits the rate", fleet.mirrors[0]
+    problem, mirror = "fell back to the registry, but the registry limits the rate", fleet.mirrors[0]
     failed = replace(fake_pull(mirror.name, IMAGE, 0.0, "node-1"), state="failed", parts=[], problem=problem)
     mirror.state = replace(mirror.state, running=[], finished=[failed])
     page.serve(fleet)
-    page.open("pulls", "Left to the registry, which limits the rate")
+    page.open("pulls", "Fell back to the registry, but the registry limits the rate")
     page.open(f"pulls/{failed.id}", f"The name was {problem}.")
     assert page.browser.texts("article .facts") == []
 
@@ -233,7 +233,7 @@ def test_a_hostile_name_runs_no_script(page: Page) -> None:
     mirror.state = replace(mirror.state, version=hostile, running=[running], findings=[finding], outages=[hostile])
     mirror.images.append(held_image(hostile))
     page.serve(FakeFleet([fake_mirror(0), mirror]))
-    views = {"": "Pulling now", "nodes": "Remedy", "images": "Last copy", f"pulls/{running.id}": "Parts"}
+    views = {"": "Pulling now", "nodes": "Fix", "images": "Last copy", f"pulls/{running.id}": "Parts"}
     for path, text in views.items():
         page.open(path, text)
         page.wait_for(hostile)
