@@ -1,14 +1,15 @@
-"""Says in a few sentences where most of a pull's time has gone. Pure.
+"""Finds the cause of a slow or failed pull, as a headline with evidence. Pure.
 
-The sentences state only what was seen:
+Each line of evidence is a whole sentence about something that a mirror has recorded. Guesses and advice go into the
+hint. These rules keep a healthy node from being blamed:
 
-- A transfer that stalls or is slow is named by both its ends. The cause can be either of them, or the network.
-- A mirror that stands still measures only itself. So its speeds and failovers say nothing about its peers.
-- A peer can't send what it still lacks. So the sentence follows such *suppliers* back to where their bytes came from.
-- The registry is compared with earlier pulls, and never with the deadline's estimate.
+- A slow or stalled transfer is named by both its ends. The limit can be at either of them, or in the network.
+- A mirror that lacks CPU time sees every peer as slow. So its speeds and failovers say nothing about its peers.
+- A peer can't send what it has not received yet. Such peers are the pull's *suppliers*, and the cause is found by
+  following them back to where their bytes came from.
+- The registry is compared with earlier pulls. The deadline's expected rate is only an estimate, and so no evidence.
 """
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
@@ -16,278 +17,404 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from app.admin.documents import Failover, PartInfo, PullInfo, SegmentInfo
+from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo, SegmentInfo
 from app.admin.units import duration, rate, size, span
 from app.doctor.diagnosis import join_names
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: A failover or a stall is the main cause if it may have cost this share of the download.
 _MIN_CAUSE_SHARE = 0.25
-#: A mirror is starved if its timers were late by this share of a pull. They show only a part of its waits.
+#: A mirror lacks CPU time if its timers were late by this share of a pull. The share is low, because late timers show
+#: only a part of the time that the mirror has waited for a CPU.
 _MIN_STARVED_SHARE = 0.2
-#: The second longest step is named too if it has taken this share of the longest.
+#: The second longest step is explained too if it took this share of the longest.
 _MIN_SECOND_SHARE = 0.5
-#: A sender is the main one if it has sent for this share of the time in which any peer has.
+#: A peer is the main sender if it accounts for this share of the time that all peers spent sending.
 _MAIN_SHARE = 0.6
-#: The speed of a smaller download shows the round trips rather than the sender.
+#: A supplier explains a period only if it was pulling for this share of it.
+_MIN_SUPPLIER_SHARE = 0.5
+#: The speed of a smaller download depends on the round trips rather than on the sender, so it is not compared.
 _MIN_COMPARED_BYTES = 4_000_000
 #: A download that takes this long is compared even if it is smaller.
 _MIN_COMPARED_S = 5.0
-#: A new root that is replaced within this time has had no chance to send bytes.
+#: A new root that is replaced within this time had no chance to receive bytes, so it is not blamed.
 _MAX_TAKEOVER_S = 2.0
-#: Two speeds are compared only if one is at most this share of the other.
+#: A speed counts as slower than another if it is at most this share of it.
 _MAX_SLOW_SHARE = 0.5
-#: A shorter gap, or a shorter transfer from one sender, may only show how the mirror samples the bytes.
+#: Shorter gaps and transfers are ignored. The mirror polls containerd's progress, so they may not be real.
 _MIN_SAMPLE_S = 1.0
-#: What a node has seen of a peer, by the reason of the failover. For other reasons, the peer has "failed".
-_FAILURES = {
-    "closed": "The transfer from {peer} broke off",
-    "corrupt": "{peer} sent wrong bytes",
-    "denied": "{node} and {peer} could not authenticate each other",
-    "refused": "{node} could not connect to {peer}",
-    "replaced": "{node} stopped waiting for {peer} to download the image",
-    "stalled": "The transfer from {peer} to {node} stalled",
-    "timeout": "{node} got no response from {peer}",
+
+#: The evidence for a failover, by its reason.
+_FAILOVERS = {
+    "closed": "The transfer from {peer} to {node} broke off after {time}.",
+    "corrupt": "{node} received wrong bytes from {peer} after {time}.",
+    "denied": "{node} and {peer} could not authenticate each other after {time}.",
+    "refused": "{node} could not connect to {peer} after {time}.",
+    "replaced": "After {time}, {node} stopped waiting for the download from the registry to {peer}.",
+    "stalled": "The transfer from {peer} to {node} stalled after {time}.",
+    "timeout": "{node} received no response from {peer} after {time}.",
 }
-_EITHER_END = " (the limit can be at either end, or in the network)"
+_OTHER_FAILOVER = "The request from {node} to {peer} failed after {time}."
 #: Why the cluster has resolved a tag that may move, by `PullInfo.resolver`.
-_NO_DIGEST = {"outage": "was down for this node", "fallback": "gave no digest (--fallback-tags)"}
+_RESOLVERS = {
+    "outage": "{registry} was down for this node, so the cluster resolved the tag.",
+    "fallback": "{registry} gave no digest, so the cluster resolved the tag (--fallback-tags).",
+}
+_FAILED = "The pull failed or was cancelled"
+_EITHER_END = "The limit can be at either end, or in the network."
 
 #: A beginning and an end, in seconds from the beginning of the pull that is explained.
 _Period = tuple[float, float]
 
 
-def cause(pull: PullInfo, others: Sequence[PullInfo]) -> str | None:
-    """Return the sentences, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
+def cause(pull: PullInfo, others: Sequence[PullInfo]) -> Cause | None:
+    """Return the cause, or None if the mirror has seen too little. `others` are the pulls of all nodes."""
     if pull.problem:
-        return f"The name was {pull.problem}."
+        return Cause(CauseKind.NO_MANIFEST, "The pull failed before its first layer", [f"The pull {pull.problem}."])
     if pull.took_s is None or not pull.parts:
         return None
     if pull.state == "done" and all(part.requested_s is None for part in pull.parts):
-        return "Other pulls on this node have downloaded its parts, so the bytes count for them."
-    why = failure(pull) or (
-        f"containerd stopped at {size(pull.received)} of {size(pull.size)}, as after a broken transfer, a timeout"
-        " or a restart, or with a full disk"
-    )
-    failed = f"The pull failed or was cancelled: {why}. See the pod's events."
-    is_brief = pull.state == "failed" and pull.took_s < _MIN_COMPARED_S
+        evidence = ["The mirror saw no request of this pull.", "The bytes count for the other pulls."]
+        return Cause(CauseKind.OTHER_PULLS, "Other pulls on this node downloaded the image's parts", evidence)
     inquiry = _Inquiry(pull, others)
-    times = [inquiry.failover()[1]] if is_brief else inquiry.sentences()  # speeds would distract from a brief failure
-    said = [_outage(pull), failed * (pull.state == "failed"), *times]
-    # Two steps can have the same origin.
-    return " ".join(dict.fromkeys(re.split(r"(?<=\.) ", " ".join(filter(None, said)))))
+    if pull.state != "failed":
+        return _extended(inquiry.delay(), _resolution(pull))
+    # The speeds of a pull that failed within seconds would only distract from the failure.
+    delay = inquiry.failover()[1] if pull.took_s < _MIN_COMPARED_S else inquiry.delay()
+    return _extended(failure(pull) or _stopped(pull), [*_evidence(delay), *_resolution(pull)])
 
 
-def failure(pull: PullInfo) -> str:
-    """Return at which step a failed pull has ended, and the possible reasons. Or nothing."""
+def failure(pull: PullInfo) -> Cause | None:
+    """Return the step at which a failed pull ended, or None if its record does not show one."""
     if pull.unpacking_s is not None:
-        return (
-            "all bytes arrived, but containerd did not finish unpacking; the node's disk may lack space or inodes,"
-            " or a layer may be invalid"
-        )
+        hint = "The node's disk may lack space or inodes, or a layer may be invalid."
+        return _failed("All bytes arrived, but containerd did not finish unpacking.", hint)
     if _starved(pull):
-        return ""
+        return None
     if any(each.state == "failed" and 0 < each.size == each.received for each in pull.parts):
-        return "containerd got all bytes of a blob, but did not store it; they may be wrong, or the node's disk full"
+        hint = "The bytes may be wrong, or the node's disk may be full."
+        return _failed("containerd received all bytes of a blob, but did not store it.", hint)
     blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
-    # A request that waits for peers until the pull is cancelled also ends as one for the registry.
-    late_s = pull.seconds - _MIN_SAMPLE_S
-    asked = [it for it in blobs if (it.left_s or 0) < max(late_s, (it.requested_s or 0) + _MIN_SAMPLE_S)]
-    kinds = [each.kind for each in asked if each.state == "failed" and not each.from_registry]
-    if not kinds or sum(each.state == "failed" and each.received > 0 for each in pull.parts) >= DOWNLOAD_SLOTS:
-        return ""  # the others have only waited for a download slot
-    why = "the registry may lack it, or its storage may be down or blocked by a firewall"
+    missing = [each for each in blobs if each.state == "failed" and not each.from_registry and _was_asked(pull, each)]
+    # If all download slots were taken, containerd has not asked the registry for the missing blobs yet.
+    used_slots = sum(each.state == "failed" and each.received > 0 for each in pull.parts)
+    if not missing or used_slots >= DOWNLOAD_SLOTS:
+        return None
+    evidence = f"The mirror saw no byte of a {missing[-1].kind} that fell back to the registry."
+    hint = "The registry may lack the blob, or its storage may be down or blocked by a firewall."
     if any(each.from_registry for each in blobs):
-        why = "the registry sent other blobs, and may lack or refuse that, or the network may drop it (firewall, MTU)"
-    if pull.seconds >= _MIN_COMPARED_S:
-        return f"a {kinds[-1]} did not arrive; {why}"
-    # containerd may have written and deleted a download between two looks of the mirror.
-    return f"a {kinds[-1]} was not stored; {why}. Or containerd rejected it (wrong bytes, full disk)"
+        evidence += " The registry sent other blobs."
+        hint = "The registry may lack or refuse the blob, or the network may drop it (firewall, MTU)."
+    if pull.seconds < _MIN_COMPARED_S:
+        # containerd may have written and deleted a short download between two polls of the mirror.
+        hint += " Or containerd rejected it (wrong bytes, full disk)."
+    return _failed(evidence, hint)
 
 
-def _starved(pull: PullInfo) -> str:
+def _was_asked(pull: PullInfo, part: PartInfo) -> bool:
+    """Return whether the registry had time to send a part that fell back to it.
+
+    If a pull is cancelled while a request waits for peers, that request is recorded as a fallback too. Without this
+    test, the registry would be blamed for a request that it never received.
+    """
+    fell_back_s = part.fell_back_s or 0
+    is_at_once = fell_back_s < (part.requested_s or 0) + _MIN_SAMPLE_S
+    return is_at_once or fell_back_s < pull.seconds - _MIN_SAMPLE_S
+
+
+def _stopped(pull: PullInfo) -> Cause:
+    hint = "Possible reasons are a broken transfer, a timeout, a restart or a full disk."
+    return _failed(f"containerd stopped at {size(pull.received)} of {size(pull.size)}.", hint)
+
+
+def _failed(evidence: str, hint: str) -> Cause:
+    return Cause(CauseKind.FAILED, _FAILED, [evidence], f"{hint} See the pod's events.")
+
+
+def _starved(pull: PullInfo) -> Cause | None:
+    """Return a cause if the pull's mirror lacked CPU time, or was frozen."""
     if pull.starved_s < max(_MIN_SAMPLE_S, _MIN_STARVED_SHARE * (pull.took_s or pull.seconds)):
-        return ""
-    return (
-        f"The mirror on {join_names([pull.node])} was too busy or stood still for at least {duration(pull.starved_s)}:"
-        " check its CPU limit, and the load of that node."
+        return None
+    node = _name(pull.node)
+    return Cause(
+        CauseKind.BUSY_MIRROR,
+        f"The mirror on {node} was too busy or stood still",
+        [f"The mirror on {node} could not run for at least {duration(pull.starved_s)}."],
+        f"Check the mirror's CPU limit, and the load of {node}.",
     )
 
 
-def _outage(pull: PullInfo) -> str:
-    if pull.resolver not in _NO_DIGEST:
-        return ""
-    age = "No node knew when the registry had last confirmed this digest"
+def _resolution(pull: PullInfo) -> list[str]:
+    """Return evidence if the cluster has resolved a tag that may have moved."""
+    if pull.resolver not in _RESOLVERS:
+        return []
+    age = "No node knew when the registry had last confirmed the digest."
     if pull.digest_age_s is not None:
-        age = f"The registry had last confirmed this digest {span(pull.digest_age_s)} earlier"
-    return f"{_registry(pull)} {_NO_DIGEST[pull.resolver]}, so the cluster resolved the tag. {age}."
+        age = f"The registry had last confirmed the digest {span(pull.digest_age_s)} earlier."
+    return [_RESOLVERS[pull.resolver].format(registry=_registry(pull)), age]
 
 
 class _Inquiry:
     """Explains the time of one pull, with the help of the others."""
 
     def __init__(self, pull: PullInfo, others: Sequence[PullInfo]) -> None:
-        self._pull, self._others = pull, others
+        self._pull = pull
+        self._others = others
+        self._node = _name(pull.node)
+        self._whole: _Period = (0, pull.seconds)
         #: The pulls of the same image that ran at the same time, by node.
         self._herd: defaultdict[str, list[PullInfo]] = defaultdict(list)
         for each in others:
-            if each.digest == pull.digest and each.node != pull.node and self._overlap_s(each, (0, pull.seconds)) > 0:
+            if each.digest == pull.digest and each.node != pull.node and self._overlap_s(each, self._whole) > 0:
                 self._herd[each.node].append(each)
 
-    def sentences(self) -> list[str]:
+    def delay(self) -> Cause:
+        """Return what cost the pull most time."""
         pull = self._pull
         if starved := _starved(pull):
-            return [starved]
+            return starved
         failover_s, failover = self.failover()
+        # Trouble during the download is the cause only if the download was the longest phase.
         if pull.seconds - pull.unread_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s):
-            if receiver := self._slow_receiver():
-                return [receiver]
+            if slow_node := self._slow_node():
+                return slow_node
             if fallback := self._fallback():
-                return [failover, fallback]
-            if failover_s > _MIN_CAUSE_SHARE * pull.seconds:
-                return [failover]
+                # The failover comes first, since it usually is what made the pull late.
+                return _extended(fallback, before=_evidence(failover))
+            if failover and failover_s > _MIN_CAUSE_SHARE * pull.seconds:
+                return failover
+        return _extended(self._longest_step(), _evidence(failover))
+
+    # -- the steps of a pull. Each method gets the step's time as a text: "9.0s of 13.0s" --
+
+    def _longest_step(self) -> Cause:
+        pull = self._pull
         open_s = _covered_s((it.requested_s, _end_s(pull, it)) for it in pull.parts if it.requested_s is not None)
-        moving_s, registry_s = _moving_s(_segments(pull)), _moving_s(_segments(pull, "registry"))
-        by_registry = ", which the registry resolves (including DNS, the network and its token service)"
-        tag = "the tag" + by_registry * (pull.resolver == "registry")
-        pauses = "pauses in which the mirror saw no request of this pull"
-        steps: list[tuple[float, Callable[[], str]]] = [
-            (pull.resolving_s, lambda: self._queued((-pull.resolving_s, 0), "the tag") or tag),
-            (
-                pull.unpacking_s or 0.0,
-                lambda: "unpacking, after the last byte had arrived (see docs/how-to/large-images.md)",
-            ),
-            (pull.seconds - max(open_s, moving_s), lambda: self._queued((0, pull.seconds), "pauses") or pauses),
+        moving_s = _moving_s(_segments(pull))
+        registry_s = _moving_s(_segments(pull, "registry"))
+        steps: list[tuple[float, Callable[[str], Cause]]] = [
+            (pull.resolving_s, self._tag),
+            (pull.unpacking_s or 0.0, self._unpacking),
+            (pull.seconds - max(open_s, moving_s), self._pauses),
             (open_s - moving_s, self._waiting),
             (registry_s, self._from_registry),
             (moving_s - registry_s - pull.unread_s, self._from_peers),
-            (
-                pull.unread_s,
-                lambda: f"containerd on {join_names([pull.node])}, which read nothing: check it, and the node's disk",
-            ),
+            (pull.unread_s, self._unread),
         ]
-        (seconds, text), (more_s, more) = sorted(steps, key=lambda step: -step[0])[:2]
-        said = [f"{duration(seconds)} of {duration(pull.took_s or 0)} went to {text()}."]
-        if more_s >= max(_MIN_SAMPLE_S, _MIN_SECOND_SHARE * seconds):
-            said.append(f"Another {duration(more_s)} went to {more()}.")
-        return [*said, failover]
+        (longest_s, explain_longest), (second_s, explain_second) = sorted(steps, key=lambda step: -step[0])[:2]
+        total = duration(pull.took_s or 0)
+        found = explain_longest(f"{duration(longest_s)} of {total}")
+        if second_s >= max(_MIN_SAMPLE_S, _MIN_SECOND_SHARE * longest_s):
+            return _extended(found, explain_second(f"{duration(second_s)} of {total}").evidence)
+        return found
 
-    # -- the steps --
+    def _tag(self, time: str) -> Cause:
+        if queued := self._queued((-self._pull.resolving_s, 0)):
+            return _extended(queued, before=[f"{time} passed before containerd requested the manifest."])
+        hint = None
+        if self._pull.resolver == "registry":
+            hint = "The registry resolves the tag. The time includes DNS, the network and its token service."
+        return Cause(CauseKind.TAG, "Resolving the tag took the most time", [f"Resolving the tag took {time}."], hint)
 
-    def _queued(self, period: _Period, step: str) -> str:
-        """Name the node's other pulls if they had all download slots. The mirror can't see the wait for a slot."""
-        pull, at = self._pull, self._pull.began_at + sum(period) / 2
-        parts = ((it, part) for it in self._others if it.node == pull.node and it.id != pull.id for part in it.parts)
-        busy = [it.image for it, part in parts if 0 < (part.requested_s or 0) < at - it.began_at < _end_s(it, part)]
-        slots = f"containerd's download slots, which were busy with {join_names(list(set(busy)))}"
-        return f"{step}, or to the wait for {slots}" if pull.shares_slots and len(busy) >= DOWNLOAD_SLOTS else ""
+    def _unpacking(self, time: str) -> Cause:
+        evidence = [f"Unpacking took {time}, after the last byte had arrived."]
+        return Cause(CauseKind.UNPACKING, "Unpacking took the most time", evidence, "See docs/how-to/large-images.md")
 
-    def _slow_receiver(self) -> str:
-        """Return a sentence if several senders had the image, and all were much slower than for other nodes."""
-        pull, segments = self._pull, _layer_segments(self._pull)
+    def _pauses(self, time: str) -> Cause:
+        evidence = [f"For {time}, the mirror saw no request of this pull."]
+        if queued := self._queued(self._whole):
+            return _extended(queued, before=evidence)
+        return Cause(CauseKind.PAUSES, "Pauses between containerd's requests took the most time", evidence)
+
+    def _queued(self, period: _Period) -> Cause | None:
+        """Return a cause if the node's other pulls had all download slots in the middle of the period.
+
+        The mirror can't see containerd's wait for a slot. Without this test, the registry would be blamed for it.
+        """
+        pull = self._pull
+        middle_at = pull.began_at + sum(period) / 2
+        busy = [
+            other.image
+            for other in self._others
+            if other.node == pull.node and other.id != pull.id
+            for part in other.parts
+            if 0 < (part.requested_s or 0) < middle_at - other.began_at < _end_s(other, part)
+        ]
+        if not pull.shares_slots or len(busy) < DOWNLOAD_SLOTS:
+            return None
+        evidence = [f"Meanwhile, {self._node} was downloading {join_names(list(set(busy)))}."]
+        return Cause(CauseKind.DOWNLOAD_SLOTS, "Other pulls were using all of containerd's download slots", evidence)
+
+    def _unread(self, time: str) -> Cause:
+        return Cause(
+            CauseKind.CONTAINERD,
+            f"containerd on {self._node} stopped reading",
+            [f"For {time}, containerd read nothing although the mirror had bytes for it."],
+            f"Check containerd and the disk of {self._node}.",
+        )
+
+    def _waiting(self, time: str) -> Cause:
+        pull = self._pull
+        requested = [each for each in pull.parts if each.requested_s is not None] or pull.parts
+        part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.segments))
+        found = Cause(CauseKind.WAITING, "Waiting for data took the most time", [f"No data arrived for {time}."])
+        # Each wait of the part, with the source that had been sending before it.
+        waits = [(after.began_s - before.ended_s, before.source) for before, after in pairwise(part.segments)]
+        _, source_before = max([(part.wait_s or 0.0, ""), *waits])
+        if source_before == "registry":
+            found = _extended(found, ["The longest wait began when containerd's download from the registry stopped."])
+            return replace(found, hint=f"See containerd's log on {self._node}.")
+        if part.source == "registry":
+            evidence = [f"The longest wait was for a {part.kind} that fell back to the registry.", *_reason(part)]
+        elif part.segments:
+            evidence = [f"The longest wait was for a {part.kind} from {_senders(part.segments)}."]
+        else:
+            evidence = [f"The longest wait was for a {part.kind}."]
+        found = _extended(found, evidence)
+        origin = self._origin((part.requested_s or 0.0, _end_s(pull, part)))
+        return found if origin is None else _extended(origin, before=found.evidence)
+
+    def _from_registry(self, time: str) -> Cause:
+        largest = max(self._pull.parts, key=lambda part: part.from_registry)
+        found = self._registry_download(_segments(self._pull, "registry"), [self._pull.node])
+        return _extended(found, _reason(largest), before=[f"The download from the registry took {time}."])
+
+    def _from_peers(self, time: str) -> Cause:
+        # Only layers count. Otherwise a peer that has sent only a manifest would look like one of the causes.
+        segments = [each for each in _layer_segments(self._pull) if each.source == "peers"]
+        segments = segments or _segments(self._pull, "peers")
+        took = f"The download from peers took {time}."
+        senders = _senders(segments)
+        evidence = [took, f"{self._node} received {_amount(segments)} from {senders}."]
+        found = Cause(CauseKind.PEERS, "The download from peers took the most time", evidence)
+        if origin := self._origin(_period_of(segments)):
+            return _extended(origin, before=evidence)
+        if (stalled_s := _stalled_s(segments)) > _MIN_CAUSE_SHARE * _moving_s(segments):
+            # The mean speed is left out, since it would make the senders look slow.
+            return Cause(
+                CauseKind.PEERS,
+                "The download from peers stalled",
+                [took, f"The download from {senders} stood still for {duration(stalled_s)}."],
+                "containerd may have restarted or retried, or either end or the network may have stalled.",
+            )
+        if slow_sender := _slow_sender(segments):
+            return _extended(found, [slow_sender])
+        return replace(found, hint=_EITHER_END) if _moving_s(segments) >= _MIN_SAMPLE_S else found
+
+    # -- causes that explain the whole download --
+
+    def _slow_node(self) -> Cause | None:
+        """Return a cause if several senders had the image, and each was much slower for this node than for others."""
+        pull = self._pull
+        segments = _layer_segments(pull)
         by_sender: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
         for each in segments:
             if each.source == "registry" or len(each.peers) == 1:
                 by_sender[_senders([each])].append(each)
         sampled = [its for its in by_sender.values() if _moving_s(its) >= _MIN_SAMPLE_S]
-        if len(sampled) < 2 or _stalled_s(segments) or self._suppliers((0, pull.seconds), 0.5):
-            return ""
-        # A node that pulls alone is compared with other times, but only if it has tried the registry too.
-        more = [it for it in self._others if it.digest == pull.digest] if pull.fell_back and not self._herd else []
-        if any(_total_speed(segments, it) > _MAX_SLOW_SHARE * self._fastest(it[0].source, more)[0] for it in sampled):
-            return ""
-        (best, other), node = self._fastest(None, more), join_names([pull.node])
-        return (
-            f"{node} got only {rate(_speed(segments))} from all its senders ({_senders(segments)}), while"
-            f" {join_names([other])} got {rate(best)}: check the network and the load of {node}."
-        )
+        if len(sampled) < 2 or _stalled_s(segments) or self._suppliers(self._whole, _MIN_SUPPLIER_SHARE):
+            return None
+        compared = list(chain([pull], *self._herd.values()))
+        # If no other node pulled at the same time, compare with other times. That is fair only after a fallback: the
+        # node was then slow with the registry too, and not only with peers that happened to be busy.
+        if pull.fell_back and not self._herd:
+            compared += [each for each in self._others if each.digest == pull.digest]
+        for its in sampled:
+            best, _ = _fastest(compared, its[0].source)
+            if _total_speed(segments, _period_of(its)) > _MAX_SLOW_SHARE * best:
+                return None
+        best, other = _fastest(compared, None)
+        evidence = [
+            f"{self._node} received {_amount(segments)} from {_senders(segments)}.",
+            f"{_name(other)} received the same image at {rate(best)}.",
+        ]
+        hint = f"Check the network and the load of {self._node}."
+        return Cause(CauseKind.SLOW_NODE, f"All senders were slow for {self._node}", evidence, hint)
 
-    def _fallback(self) -> str:
-        parts = [part for part in self._pull.parts if part.fallback_reason == "deadline"]
-        if not (rest := [each for part in parts for each in part.segments[-1:] if each.source == "registry"]):
-            return ""
-        first_s = min(each.began_s for each in rest)
-        at_s = min((part.left_s for part in parts if part.left_s is not None), default=first_s)
-        waiting = f", after {duration(first_s - at_s)} of waiting" if first_s - at_s >= _MIN_SAMPLE_S else ""
-        rest = [each for each in _segments(self._pull, "registry") if each.ended_s >= at_s]
-        sent = [each for each in _segments(self._pull, "peers") if each.began_s < at_s]
-        got = f"only {size(_bytes(sent))} from {_senders(sent)}" if sent else "nothing from its peers"
-        if (silent_s := at_s - max((each.ended_s for each in sent), default=at_s)) > _MIN_CAUSE_SHARE * at_s:
-            got += f", and nothing in the last {duration(silent_s)}"
-        why = self._origin((0, at_s)) or _EITHER_END
-        return (
-            f"After {duration(at_s)}, {join_names([self._pull.node])} had got {got}{why}."
-            f" So the mirror left the rest to the registry, which sent {self._amount(rest)}{waiting}."
-        )
-
-    def _waiting(self) -> str:
+    def _fallback(self) -> Cause | None:
+        """Return a cause if the pull reached its deadline, and the registry sent the rest."""
         pull = self._pull
-        requested = [each for each in pull.parts if each.requested_s is not None] or pull.parts
-        part = max(requested, key=lambda it: _end_s(pull, it) - (it.requested_s or 0.0) - _moving_s(it.segments))
-        gaps = [(after.began_s - before.ended_s, before.source) for before, after in pairwise(part.segments)]
-        if max([(part.wait_s or 0.0, ""), *gaps])[1] == "registry":
-            return f"waiting, after containerd's own download had broken off: see its log on {join_names([pull.node])}"
-        source = f" from {_senders(part.segments)}" if part.segments else ""
-        if part.source == "registry":
-            source = f" that was left to the registry{_reason(part)}"
-        origin = self._origin((part.requested_s or 0.0, _end_s(pull, part)))
-        return f"waiting, longest for a {part.kind}{source}{origin}"
+        parts = [part for part in pull.parts if part.fallback_reason == "deadline"]
+        last_segments = [each for part in parts for each in part.segments[-1:] if each.source == "registry"]
+        if not last_segments:
+            return None
+        first_byte_s = min(each.began_s for each in last_segments)
+        at_s = min((part.fell_back_s for part in parts if part.fell_back_s is not None), default=first_byte_s)
+        before = [each for each in _segments(pull, "peers") if each.began_s < at_s]
+        evidence = [f"{self._node} fell back to the registry after {duration(at_s)} (--max-slowdown)."]
+        if before:
+            evidence.append(f"Until then, it had received {size(_bytes(before))} from {_senders(before)}.")
+            silent_s = at_s - max(each.ended_s for each in before)
+            if silent_s > _MIN_CAUSE_SHARE * at_s:
+                evidence.append(f"No data had arrived for the last {duration(silent_s)}.")
+        else:
+            evidence.append("Until then, it had received nothing from its peers.")
+        found = Cause(CauseKind.DEADLINE, "The pull reached its deadline and fell back to the registry", evidence)
+        origin = self._origin((0, at_s))
+        found = _extended(found, _evidence(origin))
+        if first_byte_s - at_s >= _MIN_SAMPLE_S:
+            wait = duration(first_byte_s - at_s)
+            found = _extended(found, [f"The registry's first bytes arrived {wait} after the fallback."])
+        after = [each for each in _segments(pull, "registry") if each.ended_s >= at_s]
+        rest = self._registry_download(after, [pull.node])
+        found = _extended(found, rest.evidence)
+        if origin is None:
+            return replace(found, hint=_EITHER_END)
+        # If the registry was slow for the suppliers and then for this node too, the peers were not what made it late.
+        if origin.kind is rest.kind is CauseKind.SLOW_REGISTRY:
+            return replace(rest, evidence=found.evidence)
+        return replace(found, hint=origin.hint)
 
-    def _from_registry(self) -> str:
-        largest = max(self._pull.parts, key=lambda part: part.from_registry)
-        return f"the download: the registry sent {self._amount(_segments(self._pull, 'registry'))}{_reason(largest)}"
+    # -- the registry --
 
-    def _from_peers(self) -> str:
-        segments = _segments(self._pull, "peers")
-        # The sender of a manifest or config would look like one of the causes.
-        segments = [each for each in _layer_segments(self._pull) if each.source == "peers"] or segments
-        times: Counter[str] = Counter()
-        for each in segments:
-            times.update(dict.fromkeys(each.peers, round(1000 * (each.ended_s - each.began_s))))
-        main = [name for name, ms in times.most_common(1) if ms >= _MAIN_SHARE * times.total()]
-        alone, rest = [it for it in segments if it.peers == main], [it for it in segments if it.peers != main]
-        is_slow = main and 0 < _speed(alone) <= _MAX_SLOW_SHARE * _solid_speed(rest)
-        longest = f"; {main[0]} took longest, with {self._amount(alone)}" if is_slow else ""
-        period = min((it.began_s for it in segments), default=0), max((it.ended_s for it in segments), default=0)
-        origin, stalled_s = self._origin(period), _stalled_s(segments)
-        if not origin and stalled_s > _MIN_CAUSE_SHARE * _moving_s(segments):
-            return (
-                f"the download from {_senders(segments)}, which stood still for {duration(stalled_s)}:"
-                " containerd may have restarted or retried, or either end or the network may have stalled"
-            )
-        ends = _EITHER_END * (_moving_s(segments) >= _MIN_SAMPLE_S)
-        return f"the download: {_senders(segments)} sent {self._amount(segments)}{origin or longest or ends}"
-
-    def _amount(self, segments: Sequence[SegmentInfo]) -> str:
-        """Return the bytes of the segments, and their speed together. A slow registry is compared with other pulls."""
-        count, speed = _bytes(segments), _speed(segments)
-        text = f"{size(count)} at {rate(speed)}" if speed else size(count)
-        is_measured = _solid_speed(segments) and _moving_s(segments) >= _MIN_SAMPLE_S
-        if not is_measured or any(each.source == "peers" for each in segments):
-            return text
-        (best, node), usual = self._fastest("registry"), self._usual_speed()
-        if stalled_s := _stalled_s(segments):  # another node may have been fast only before or after it
-            text = f"{text} (it stalled for {duration(stalled_s)})"
-        elif max(speed / _MAX_SLOW_SHARE, usual * _MAX_SLOW_SHARE) <= best:
-            return f"{text}, although {join_names([node])} got {rate(best)} from it"
+    def _registry_download(self, segments: Sequence[SegmentInfo], nodes: Sequence[str]) -> Cause:
+        """Describe what the registry sent to these nodes, and compare its speed with that of other downloads."""
+        evidence = [f"The registry sent {_amount(segments)} to {join_names(nodes)}."]
+        found = Cause(CauseKind.REGISTRY, "The download from the registry took the most time", evidence)
+        if not _solid_speed(segments) or _moving_s(segments) < _MIN_SAMPLE_S:
+            return found
+        speed = _speed(segments)
+        usual = self._usual_speed()
+        meanwhile = self._registry_segments(_period_of(segments))
+        best, fastest = max(((_solid_speed(its), node) for node, its in meanwhile.items()), default=(0.0, ""))
+        if stalled_s := _stalled_s(segments):
+            # A faster node proves nothing here: it may have been fast only before or after the stall.
+            found = _extended(found, [f"That download stalled for {duration(stalled_s)}."])
+        elif speed <= _MAX_SLOW_SHARE * best and best >= _MAX_SLOW_SHARE * usual:
+            return _extended(found, [f"Meanwhile, the registry sent {rate(best)} to {_name(fastest)}."])
         if speed > _MAX_SLOW_SHARE * usual:
-            return text
-        why = self._rivals(count) or "; it, or the way from it, has become slower"
-        return f"{text}, down from {rate(usual)} in earlier pulls{why}"
+            return found
+        # Nodes that download at the same time share the uplink. Each is then slow, although the registry is not.
+        total = _total_speed(list(chain(*meanwhile.values())), _period_of(segments))
+        if total > _MAX_SLOW_SHARE * usual:
+            return _extended(found, [f"Meanwhile, it sent {rate(total)} to {len(meanwhile)} nodes together."])
+        evidence = [*found.evidence, f"In earlier pulls, the registry sent {rate(usual)}."]
+        if rivals := self._rivals(_bytes(segments)):
+            evidence.append(f"Meanwhile, nodes also downloaded {join_names(rivals)} from a registry.")
+        return Cause(
+            CauseKind.SLOW_REGISTRY,
+            "The download from the registry was slower than in earlier pulls",
+            evidence,
+            "Check the registry, and the network between it and the nodes.",
+        )
 
-    def _rivals(self, count: int) -> str:
-        """Name the other images that got over half as many bytes from registries meanwhile. They may share a link."""
-        whole, others = (0, self._pull.seconds), (each for each in self._others if each.digest != self._pull.digest)
-        images = {it.image for it in others if it.from_registry * self._overlap_s(it, whole) > it.seconds * count / 2}
-        return f", during the download of {join_names(list(images))}" if images else ""
+    def _registry_segments(self, period: _Period) -> dict[str, list[SegmentInfo]]:
+        """Return by node what the registry was sending of this image during the period."""
+        found: defaultdict[str, list[SegmentInfo]] = defaultdict(list)
+        for pull in chain([self._pull], *self._herd.values()):
+            for each in self._during(pull, _segments(pull, "registry"), period):
+                found[pull.node].append(each)
+        return found
 
-    def _fastest(self, source: str | None, more: Sequence[PullInfo] = ()) -> tuple[float, str]:
-        """Return the highest speed at which a node has got the image from this source, and that node."""
-        herd = chain([self._pull], more, *self._herd.values())
-        return max((_solid_speed(_segments(each, source)), each.node) for each in herd)
+    def _rivals(self, count: int) -> list[str]:
+        """Return the other images of which registries sent over half as many bytes meanwhile. They may share a link."""
+        others = (each for each in self._others if each.digest != self._pull.digest)
+        return list(
+            {it.image for it in others if it.from_registry * self._overlap_s(it, self._whole) > it.seconds * count / 2}
+        )
 
     def _usual_speed(self) -> float:
-        """Return the median of what earlier pulls have got from the same registry, or 0."""
+        """Return the median speed at which the same registry sent earlier pulls, or 0."""
         earlier = (each for each in self._others if each.began_at + each.seconds < self._pull.began_at)
         timed = (each for each in earlier if each.took_s and _registry(each) == _registry(self._pull))
         return median([speed for each in timed if (speed := _solid_speed(_segments(each, "registry")))] or [0.0])
@@ -298,73 +425,93 @@ class _Inquiry:
         began_s = other.began_at - self._pull.began_at
         return min(period[1], began_s + other.seconds) - max(period[0], began_s)
 
+    def _during(self, other: PullInfo, segments: Iterable[SegmentInfo], period: _Period) -> Iterator[SegmentInfo]:
+        """Yield those segments of another pull that overlap the period, with their times counted from this pull."""
+        shift_s = other.began_at - self._pull.began_at
+        for each in segments:
+            shifted = replace(each, began_s=each.began_s + shift_s, ended_s=each.ended_s + shift_s)
+            if shifted.began_s < period[1] and shifted.ended_s > period[0]:
+                yield shifted
+
     def _suppliers(self, period: _Period, min_share: float) -> list[PullInfo]:
         """Return the pulls that this one depends on, also through others, and that ran for this share of the period.
 
         A root counts even if it has sent nothing, since the others wait for it.
         """
-        min_s, found = min_share * (period[1] - period[0]), []
-        left = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
+        min_s = min_share * (period[1] - period[0])
+        unseen = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
         wanted = {part.digest for part in self._pull.parts if not _is_root(part) and part.state != "present"}
-        parts = ((node, part) for node, its in left.items() for each in its for part in each.parts)
-        names = [*_peers(self._pull), *(node for node, part in parts if _is_root(part) and part.digest in wanted)]
+        parts = ((node, part) for node, its in unseen.items() for each in its for part in each.parts)
+        roots = [node for node, part in parts if _is_root(part) and part.digest in wanted]
+        names = [*_peers(self._pull), *roots]
+        found = []
         while names:
-            for each in left.pop(names.pop(), ()):
+            for each in unseen.pop(names.pop(), ()):
                 found.append(each)
                 names += _peers(each)
         return found
 
-    def _origin(self, period: _Period) -> str:
-        """Return how the image reached the suppliers that were pulling for most of the period. Empty without any."""
-        if not (suppliers := self._suppliers(period, 0.5)):
-            return ""
-        if starved := max(map(_starved, suppliers)):
-            return f". {starved.removesuffix('.')}"
+    def _origin(self, period: _Period) -> Cause | None:
+        """Return how the image reached the suppliers that were pulling for most of the period. None without any."""
+        suppliers = self._suppliers(period, _MIN_SUPPLIER_SHARE)
+        if not suppliers:
+            return None
+        if starved := next(filter(None, map(_starved, suppliers)), None):
+            return starved
         nodes = {each.node for each in suppliers}
-        inside = nodes | {self._pull.node}
-        inflows = {each.node: list(self._inflow(each, period, inside)) for each in suppliers}
-        min_s = max(map(_moving_s, inflows.values())) / 2  # a node that has only taken over at the end is no cause
+        inflows = {each.node: list(self._inflow(each, period, nodes | {self._pull.node})) for each in suppliers}
+        # A node that took over only at the end of the period does not explain it.
+        min_s = max(map(_moving_s, inflows.values())) / 2
         receivers = [node for node, its in inflows.items() if _moving_s(its) > min_s]
-        if inflow := [each for node in receivers for each in inflows[node]]:
-            sent = f"{_senders(inflow)} sent {join_names(receivers)} {self._amount(inflow)}"
-            return f". The image was still on its way: {sent}"
-        roots = {each.node for each in suppliers if any(_is_root(part) for part in each.parts)}
-        return (
-            f". Meanwhile, no layer{' from the registry' * bool(roots)} arrived on {join_names(list(roots or nodes))}"
+        inflow = [each for node in receivers for each in inflows[node]]
+        waited = Cause(CauseKind.SHARED_DOWNLOAD, "The pull waited for peers that were still downloading the image", [])
+        if not inflow:
+            if roots := {each.node for each in suppliers if any(_is_root(part) for part in each.parts)}:
+                return _extended(waited, [f"Meanwhile, the registry sent no layer to {join_names(list(roots))}."])
+            return _extended(waited, [f"Meanwhile, no layer arrived on {join_names(list(nodes))}."])
+        if any(each.source == "peers" for each in inflow):
+            return _extended(waited, [f"{join_names(receivers)} received {_amount(inflow)} from {_senders(inflow)}."])
+        download = self._registry_download(inflow, receivers)
+        if download.kind is CauseKind.SLOW_REGISTRY:
+            return download
+        return replace(
+            waited, headline="The pull waited for a shared download from the registry", evidence=download.evidence
         )
 
     def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[SegmentInfo]:
-        """Yield what a supplier was getting in the period, but not from the nodes `inside`."""
-        shift_s = supplier.began_at - self._pull.began_at
-        for each in _layer_segments(supplier):
-            peers, began_s, ended_s = sorted(set(each.peers) - inside), each.began_s + shift_s, each.ended_s + shift_s
-            if (peers or each.source == "registry") and began_s < period[1] and ended_s > period[0]:
-                yield replace(each, peers=peers, began_s=began_s, ended_s=ended_s)
+        """Yield what a supplier was receiving during the period, but not from the nodes `inside`."""
+        for each in self._during(supplier, _layer_segments(supplier), period):
+            peers = sorted(set(each.peers) - inside)
+            if peers or each.source == "registry":
+                yield replace(each, peers=peers)
 
     # -- failovers --
 
-    def failover(self) -> tuple[float, str]:
-        """Return the seconds that the worst failover may have cost, and its sentence. It may be that of a supplier."""
+    def failover(self) -> tuple[float, Cause | None]:
+        """Return the seconds that the worst failover may have cost, and its cause. It may be that of a supplier."""
         pull = self._pull
         if own := list(self._failovers(pull)):
             cost_s, peer = max((_cost_s(pull, part, each), each.node) for part, each in own)
             its = [(part, each) for part, each in own if each.node == peer]
-            # The first one is the cause. Of several layers at that time, the slowest one is told.
+            # Later failovers from this peer follow from the first. If several layers failed at once, take the slowest.
             part, first = min(its, key=lambda it: (round(it[1].at_s, 1), -_cost_s(pull, *it)))
-            return cost_s, f"{_seen(pull, first)} after {duration(first.at_s)}{_sequel(part, first)}."
-        theirs = (
-            (other.began_at + each.at_s - pull.began_at, _seen(other, each), other.node)
-            for other in self._suppliers((0, pull.seconds), 0)
+            return cost_s, _extended(_failover(pull, first, first.at_s), _sequel(part, first))
+        theirs = [
+            (other.began_at + each.at_s - pull.began_at, other, each)
+            for other in self._suppliers(self._whole, 0)
             for _, each in self._failovers(other)
-        )
-        if earliest := min((each for each in theirs if 0 <= each[0] <= pull.seconds), default=None):
-            at_s, seen, node = earliest
-            return 0.0, f"{seen} after {duration(at_s)}; this pull depended on {join_names([node])}."
-        return 0.0, ""
+        ]
+        theirs = [each for each in theirs if 0 <= each[0] <= pull.seconds]
+        if not theirs:
+            return 0.0, None
+        at_s, other, first = min(theirs, key=lambda each: (each[0], each[1].node))
+        return 0.0, _extended(_failover(other, first, at_s), [f"This pull depended on {_name(other.node)}."])
 
     def _failovers(self, pull: PullInfo) -> Iterator[tuple[PartInfo, Failover]]:
-        """Yield the failovers of a pull, except where its own mirror or the peer was held up."""
-        for part in () if _starved(pull) else pull.parts:
+        """Yield the failovers of a pull, except those that are not the peer's fault."""
+        if _starved(pull):
+            return
+        for part in pull.parts:
             for each in part.latest_failovers:
                 theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
                 at = pull.began_at + each.at_s
@@ -382,9 +529,11 @@ def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
     return lacked and pull.took_s is not None and reason in ("stalled", "closed")
 
 
-def _seen(pull: PullInfo, failover: Failover) -> str:
-    text = _FAILURES.get(failover.reason, "{peer} failed")
-    return text.format(peer=join_names([failover.node]), node=join_names([pull.node]))
+def _failover(pull: PullInfo, failover: Failover, at_s: float) -> Cause:
+    node = _name(pull.node)
+    peer = _name(failover.node)
+    seen = _FAILOVERS.get(failover.reason, _OTHER_FAILOVER).format(node=node, peer=peer, time=duration(at_s))
+    return Cause(CauseKind.FAILOVER, f"{node} had to fail over from {peer}", [seen])
 
 
 def _cost_s(pull: PullInfo, part: PartInfo, failover: Failover) -> float:
@@ -393,15 +542,68 @@ def _cost_s(pull: PullInfo, part: PartInfo, failover: Failover) -> float:
     return _end_s(pull, part) - before[-1].ended_s if before else failover.at_s - (part.requested_s or 0.0)
 
 
-def _sequel(part: PartInfo, failover: Failover) -> str:
-    """Return who has sent the rest. It has no speed, since the first bytes after a pause are seen in one piece."""
-    if not (rest := [each for each in part.segments if each.ended_s > failover.at_s]):
-        return ""
-    seconds, other = rest[-1].ended_s - failover.at_s, "other " * (len(rest) < len(part.segments))
-    which = f"the {part.kind}'s {other}" if part.state == "complete" else "another "
-    pause_s = seconds - _moving_s(rest)
-    waiting = f", with {duration(pause_s)} of waiting" if pause_s >= 1 else ""
-    return f"; {_senders(rest)} sent {which}{size(_bytes(rest))} in {duration(seconds)}{waiting}"
+def _sequel(part: PartInfo, failover: Failover) -> list[str]:
+    """Return evidence of who sent the part after a failover.
+
+    It names no speed. The mirror sees the first bytes after a pause in one piece, so the speed would be too high.
+    """
+    rest = [each for each in part.segments if each.ended_s > failover.at_s]
+    if not rest:
+        return []
+    seconds = rest[-1].ended_s - failover.at_s
+    evidence = [f"Then {_senders(rest)} sent {size(_bytes(rest))} of that {part.kind} in {duration(seconds)}."]
+    if (pause_s := seconds - _moving_s(rest)) >= _MIN_SAMPLE_S:
+        evidence.append(f"For {duration(pause_s)} of that time, no data arrived.")
+    return evidence
+
+
+def _slow_sender(segments: Sequence[SegmentInfo]) -> str | None:
+    """Return evidence if one peer took most of the time, and was much slower than the others."""
+    sending_ms: Counter[str] = Counter()
+    for each in segments:
+        sending_ms.update(dict.fromkeys(each.peers, round(1000 * (each.ended_s - each.began_s))))
+    for name, ms in sending_ms.most_common(1):
+        alone = [each for each in segments if each.peers == [name]]
+        rest = [each for each in segments if each.peers != [name]]
+        if ms >= _MAIN_SHARE * sending_ms.total() and 0 < _speed(alone) <= _MAX_SLOW_SHARE * _solid_speed(rest):
+            return f"The slowest sender was {_name(name)}, with {_amount(alone)}."
+    return None
+
+
+def _fastest(pulls: Iterable[PullInfo], source: str | None) -> tuple[float, str]:
+    """Return the highest speed at which one of the pulls received bytes from this source, and its node."""
+    return max((_solid_speed(_segments(each, source)), each.node) for each in pulls)
+
+
+# -- evidence --
+
+
+def _extended(found: Cause, after: Iterable[str] = (), *, before: Iterable[str] = ()) -> Cause:
+    """Return the cause with more evidence. No line is repeated, although two steps can have the same origin."""
+    return replace(found, evidence=list(dict.fromkeys([*before, *found.evidence, *after])))
+
+
+def _evidence(found: Cause | None) -> list[str]:
+    return [] if found is None else found.evidence
+
+
+def _reason(part: PartInfo) -> list[str]:
+    return [f"Reason for the fallback: {part.fallback_text}."] if part.fallback_text else []
+
+
+def _amount(segments: Sequence[SegmentInfo]) -> str:
+    """Return the bytes of the segments and their speed together: `8.0 MB at 2.0 MB/s`."""
+    count = size(_bytes(segments))
+    speed = rate(_speed(segments))
+    return f"{count} at {speed}" if speed else count
+
+
+def _name(node: str) -> str:
+    """Return a node's name without control characters, and cut if it is too long."""
+    return join_names([node])
+
+
+# -- reading the record --
 
 
 def _registry(pull: PullInfo) -> str:
@@ -412,11 +614,8 @@ def _is_root(part: PartInfo) -> bool:
     return part.fallback_reason == "first"
 
 
-def _reason(part: PartInfo) -> str:
-    return f" ({part.fallback_text})" if part.fallback_text else ""
-
-
 def _end_s(pull: PullInfo, part: PartInfo) -> float:
+    """Return when the part was complete, or the end of the pull if it never was."""
     if part.state not in ("complete", "present"):
         return pull.seconds
     return part.segments[-1].ended_s if part.segments else part.requested_s or 0.0
@@ -454,29 +653,42 @@ def _solid_speed(segments: Sequence[SegmentInfo]) -> float:
     return _speed(segments) if is_solid else 0.0
 
 
-def _total_speed(segments: Sequence[SegmentInfo], during: Sequence[SegmentInfo]) -> float:
-    """Return the speed of all segments together, from the first to the last byte of those in `during`."""
-    began_s, ended_s = min(each.began_s for each in during), max(each.ended_s for each in during)
+def _period_of(segments: Sequence[SegmentInfo]) -> _Period:
+    """Return the period from the first byte of the segments to the last."""
+    return min((each.began_s for each in segments), default=0), max((each.ended_s for each in segments), default=0)
+
+
+def _total_speed(segments: Sequence[SegmentInfo], period: _Period) -> float:
+    """Return the speed of all segments together during a period that is not empty."""
+    began_s, ended_s = period
     shares = (_speed([it]) * max(0.0, min(ended_s, it.ended_s) - max(began_s, it.began_s)) for it in segments)
     return sum(shares) / (ended_s - began_s)
 
 
 def _stalled_s(segments: Sequence[SegmentInfo]) -> float:
-    """Return for how long all segments stood still at once. 0 if that may only be because bytes are seen in pieces."""
-    before = ((each.began_s, each.began_s + each.gap[1]) for each in segments)
-    after = ((each.began_s + sum(each.gap), each.ended_s) for each in segments)
-    seconds = _moving_s(segments) - _covered_s(chain(before, after))
-    unseen = PIECE_BYTES * sum(each.gap[0] > 0 for each in segments)
-    return seconds if seconds >= _MIN_SAMPLE_S and unseen < _MAX_SLOW_SHARE * seconds * _speed(segments) else 0.0
+    """Return for how long all segments stood still at once, or 0.
+
+    containerd writes whole pieces, so a slow download has gaps although its bytes keep arriving. A gap counts only if
+    far more than these pieces should have arrived in it.
+    """
+    before_gap = ((each.began_s, each.began_s + each.gap[1]) for each in segments)
+    after_gap = ((each.began_s + sum(each.gap), each.ended_s) for each in segments)
+    seconds = _moving_s(segments) - _covered_s(chain(before_gap, after_gap))
+    unseen_bytes = PIECE_BYTES * sum(each.gap[0] > 0 for each in segments)
+    is_real = seconds >= _MIN_SAMPLE_S and unseen_bytes < _MAX_SLOW_SHARE * seconds * _speed(segments)
+    return seconds if is_real else 0.0
 
 
 def _moving_s(segments: Iterable[SegmentInfo]) -> float:
+    """Return for how long at least one of the segments was receiving bytes."""
     return _covered_s((each.began_s, each.ended_s) for each in segments)
 
 
 def _covered_s(periods: Iterable[_Period]) -> float:
     """Return for how long at least one of the periods has run."""
-    total, until = 0.0, float("-inf")
+    total_s = 0.0
+    until_s = float("-inf")
     for began_s, ended_s in sorted(periods):
-        total, until = total + max(0.0, ended_s - max(began_s, until)), max(until, ended_s)
-    return total
+        total_s += max(0.0, ended_s - max(began_s, until_s))
+        until_s = max(until_s, ended_s)
+    return total_s

@@ -49,7 +49,7 @@ class Failure(Document, frozen=True):
 class Traffic(Document, frozen=True):
     """Numbers of bytes. In `Status` they count since the start of the mirror, and in `NodeList` since its `since_at`.
 
-    `from_peers` and `from_registries` are what containerd has got. `saved_share` is the part of that, from 0 to 1,
+    `from_peers` and `from_registries` are what containerd has received. `saved_share` is the part of that, from 0 to 1,
     which did not come from a registry; null before the first byte. `across_zones` is a part of `from_peers`. So is
     `zone_unknown`: the sender or the receiver had no zone, so these bytes may have crossed zones too.
     """
@@ -63,7 +63,9 @@ class Traffic(Document, frozen=True):
 
     @classmethod
     def of(cls, from_peers: int, from_registries: int, to_peers: int, across_zones: int, zone_unknown: int = 0) -> Self:
-        share = from_peers / (from_peers + from_registries) if from_peers or from_registries else None
+        """Return the traffic with these numbers, each cut at `MAX_NUMBER`, and with its `saved_share`."""
+        pulled = from_peers + from_registries
+        share = from_peers / pulled if pulled else None
         counts = [min(each, MAX_NUMBER) for each in (from_peers, from_registries, to_peers, across_zones, zone_unknown)]
         return cls(counts[0], counts[1], counts[2], counts[3], counts[4], share)
 
@@ -117,10 +119,10 @@ class Gossip(Document, frozen=True):
 class Status(Document, frozen=True):
     """The state of one node.
 
-    `reason` says why it is not ready. `from_peers_at` is when containerd last got a body from a peer. `findings` is
-    null before the doctor's first check. `sharing` names the nodes with which it shares running downloads.
+    `reason` says why it is not ready. `from_peers_at` is when containerd last received a body from a peer. `findings`
+    is null before the doctor's first check. `sharing` names the nodes with which it shares running downloads.
     `registries` has the state of each, and `members` a count by state. `registry_errors` has the error of the latest
-    check for the registries that are down.
+    registry check for those that are down.
     """
 
     node: str
@@ -272,7 +274,7 @@ class Outage(Document, frozen=True):
 
 
 class Sample(Document, frozen=True):
-    """The bytes that containerd has got in the `step_s` seconds before `at`."""
+    """The bytes that containerd received in the `step_s` seconds before `at`."""
 
     at: Count
     from_peers: Count
@@ -324,9 +326,10 @@ class SegmentInfo(Document, frozen=True):
 
 
 class Failover(Document, frozen=True):
-    """A peer that was given up, at this time from the pull's `began_at`.
+    """A peer that the node gave up, at this time from the pull's `began_at`.
 
-    `reason` is that of the metric `rykte_relay_failovers_total`, or `replaced` for a root that has stopped.
+    `reason` is that of the metric `rykte_relay_failovers_total`, or `replaced` for a root whose download from the
+    registry was too slow or has stopped.
     """
 
     node: str
@@ -345,7 +348,7 @@ class PartInfo(Document, frozen=True):
     - `fallback_reason` says why it came from the registry, if it did: as a name, and in `fallback_text` as a sentence.
     - `wait_s` is the time from containerd's request to the first byte. `bytes_per_s` is the mean speed, with the wait.
     - `requested_s` is the time of that request, from the pull's `began_at`. `segments` are in the order of time.
-    - `left_s` is the time at which the mirror left the part to the registry, if it has.
+    - `fell_back_s` is the time at which the part fell back to the registry, if it did.
     - `failovers` counts how often a peer was given up. `latest_failovers` has the details.
     """
 
@@ -366,7 +369,54 @@ class PartInfo(Document, frozen=True):
     requested_s: Amount | None = None
     segments: Annotated[list[SegmentInfo], msgspec.Meta(max_length=16)] = []
     latest_failovers: Annotated[list[Failover], msgspec.Meta(max_length=16)] = []
-    left_s: Amount | None = None
+    fell_back_s: Amount | None = None
+
+
+class CauseKind(StrEnum):
+    """What a cause is about. Scripts can rely on these names, but not on the texts of a cause.
+
+    - `no_manifest`: the pull failed before its first layer. `failed`: it failed later, or was cancelled.
+    - `other_pulls`: other pulls on the node downloaded its parts.
+    - `tag`, `waiting`, `pauses`, `registry`, `peers`, `unpacking`: this step took the most time. While `waiting`,
+      requests are open but receive nothing. In `pauses`, containerd has no open request.
+    - `shared_download`: the pull waited for peers that were still downloading the image.
+    - `slow_registry`: the download from the registry was slower than in earlier pulls.
+    - `slow_node`: all senders were slow for this node, but not for others.
+    - `failover`: the node gave up a peer. `deadline`: the pull was too slow, and fell back to the registry.
+    - `download_slots`: the node's other pulls were using all of containerd's download slots.
+    - `containerd`: containerd stopped reading. `busy_mirror`: a mirror lacked CPU time, or was frozen.
+    """
+
+    NO_MANIFEST = "no_manifest"
+    FAILED = "failed"
+    OTHER_PULLS = "other_pulls"
+    TAG = "tag"
+    WAITING = "waiting"
+    PAUSES = "pauses"
+    REGISTRY = "registry"
+    PEERS = "peers"
+    UNPACKING = "unpacking"
+    SHARED_DOWNLOAD = "shared_download"
+    SLOW_REGISTRY = "slow_registry"
+    SLOW_NODE = "slow_node"
+    FAILOVER = "failover"
+    DEADLINE = "deadline"
+    DOWNLOAD_SLOTS = "download_slots"
+    CONTAINERD = "containerd"
+    BUSY_MIRROR = "busy_mirror"
+
+
+class Cause(Document, frozen=True):
+    """Why a pull failed, or where most of its time went.
+
+    `evidence` has a few sentences about what the mirrors have recorded. `hint` is not recorded: it names possible
+    reasons, or what to check.
+    """
+
+    kind: CauseKind
+    headline: str
+    evidence: list[str]
+    hint: str | None = None
 
 
 class PullInfo(Document, frozen=True):
@@ -376,7 +426,7 @@ class PullInfo(Document, frozen=True):
     - `size` is what containerd has to download, as far as that is known, and `received` how much of it has arrived.
     - `state` is `done` when containerd has stored the image, and `failed` if it has given up or was cancelled. For
       other clients and other namespaces of containerd, it tells only about the download.
-    - `fell_back`: it was too slow, so the rest went to the registry.
+    - `fell_back`: it reached its deadline, so the rest came from the registry.
     - `seconds` is the time of the download, from `began_at`. Before it, the tag was resolved in
       `resolving_s`. After it, containerd has unpacked for `unpacking_s`; null if the mirror has not seen that.
     - `resolver` is `registry`, or says why the cluster has resolved the tag. Then `digest_age_s` is the time since the
@@ -385,9 +435,9 @@ class PullInfo(Document, frozen=True):
     - `starved_s` is the part of `seconds` by which the mirror's timers were late, as when it lacks CPU time.
     - `shares_slots`: the pull shares containerd's download slots with the node's other pulls, as from version 2.1 on.
     - `took_s` is the whole time. It is null if the mirror has seen only a part of the pull.
-    - `cause` says in a sentence where most of the time has gone. Lists of pulls don't have it.
+    - `cause` says why it failed, or where most of the time went. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
-    - `problem` says why containerd got no digest or no manifest. Such a pull has failed, and has no layers.
+    - `problem` says why containerd received no digest or no manifest. Such a pull has failed, and has no layers.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 
@@ -411,7 +461,7 @@ class PullInfo(Document, frozen=True):
     unpacking_s: Amount | None = None
     took_s: Amount | None = None
     problem: str | None = None
-    cause: str | None = None
+    cause: Cause | None = None
     resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
     digest_age_s: Amount | None = None
     unread_s: Amount = 0
@@ -427,12 +477,14 @@ class RolloutInfo(Document, frozen=True):
     """The pulls of one image at about the same time, the slowest first. `summary` says how they went.
 
     `copies` is how often the registry has sent the image. It may lack bytes of the nodes in `incomplete`.
+    `cause` is that of a failed pull, or else of the slowest one. `summary` names its node.
     """
 
     summary: str
     copies: float
     incomplete: list[str]
     pulls: list[PullInfo]
+    cause: Cause | None = None
 
 
 class PullList(Document, frozen=True):

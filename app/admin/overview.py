@@ -39,15 +39,17 @@ from app.oci.key import InvalidName, parse_typed_name
 from app.peers.tags import node_name, zone
 
 _RANKS = {state: rank for rank, state in enumerate(NodeState)}
+#: Maximum number of holders that the list of images names for each image.
 _NAMED_NODES = 8
-#: Maximum number of reasons in an explanation. Each is a text of another node.
+#: Maximum number of failed pulls in an explanation. Other nodes write these texts, and could make it huge.
 _MAX_PROBLEMS = 8
-#: One report adds at most this many findings to other nodes, since each is a copy. A doctor checks only 16 peers.
+#: Maximum number of findings that one report can add to other nodes. Each is copied, so a forged report could otherwise
+#: fill the memory. A real doctor checks only 16 peers.
 _MAX_BLAMES = 100
 
 
 def nodes_of(collected: Sequence[NodeReport[StateReport]], now: float, *, is_cluster: bool) -> NodeList:
-    """`is_cluster`: the sums include the nodes that are gone."""
+    """Return the list of nodes. With `is_cluster`, its sums include the nodes that are gone."""
     reports = [each.report for each in collected if each.report is not None]
     ended = _ended_runs(collected, is_cluster)
     earlier: defaultdict[str, list[Traffic]] = defaultdict(list)
@@ -78,21 +80,31 @@ def outages_of(collected: Sequence[NodeReport[StateReport]]) -> list[Outage]:
 
 
 def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_at: float) -> Iterator[str]:
-    """Yield a sentence for each reason why the last pull of this image has failed on a node."""
+    """Yield a text for each reason why the last pull of this image has failed on a node."""
     pulls = (pull for pull in _pulls(collected) if pull.image == image and pull.began_at + pull.seconds >= since_at)
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for node, pull in {each.node: each for each in sorted(pulls, key=lambda each: each.began_at)}.items():
-        if pull.problem:
-            nodes[pull.problem].append(node)
-        elif pull.state == "failed":
-            nodes[failure(pull) or "it broke off or was cancelled, see `rykte pulls`"].append(node)
-    for problem, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
-        yield f"The last pull on {diagnosis.join_names(names)} failed: {problem}."
+        if pull.problem or pull.state == "failed":
+            nodes[_why_failed(pull)].append(node)
+    for why, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
+        yield f"The last pull on {diagnosis.join_names(names)} failed. {why}"
+
+
+def _why_failed(pull: PullInfo) -> str:
+    if pull.problem:
+        return f"It {pull.problem}."
+    if found := failure(pull):
+        return " ".join([*found.evidence, found.hint or ""])
+    return "It broke off or was cancelled, see `rykte pulls`."
 
 
 def _ended_runs(collected: Sequence[NodeReport[StateReport]], is_cluster: bool) -> dict[str, Totals]:
-    """Return the latest sums of each run that does not report them itself, by its name in the gossip."""
-    own, reporting = node_name(collected[0].member), {each.member.name for each in collected if each.report}
+    """Return the latest sums of the mirrors that have ended, by their names in the gossip.
+
+    A mirror that still sends a report is left out, or its bytes would count twice.
+    """
+    own = node_name(collected[0].member)
+    reporting = {each.member.name for each in collected if each.report}
     found: dict[str, Totals] = {}
     for run in in_turns((run for each in collected if each.report for run in each.report.earlier), 1000):
         if run.member not in reporting and (is_cluster or run.node == own):
@@ -112,6 +124,7 @@ def _incomplete(collected: Sequence[NodeReport[StateReport]], ended: Iterable[To
         runs[run.node].append(run)
         if run.was_pulling or (run.is_listed and run.node not in reports):
             found.add(run.node)
+    # If a run found a pull that is newer than the last history of the run before it, no mirror has seen that pull.
     for node, its_runs in runs.items():
         next_runs = [*its_runs[1:], reports.get(node)]
         if any(after and after.found_pull_at > run.saved_at for run, after in zip(its_runs, next_runs, strict=True)):
@@ -122,8 +135,9 @@ def _incomplete(collected: Sequence[NodeReport[StateReport]], ended: Iterable[To
 def _findings_by_node(collected: Sequence[NodeReport[StateReport]]) -> dict[NodeReport[StateReport], list[FindingInfo]]:
     """Give each finding to the nodes that it is about. A node gets a fault once, however many others report it.
 
-    A finding about no listed node stays with its reporter. A notice about others is dropped, since their state says
-    the same, and is more recent.
+    Without this, a healthy node would be shown as unhealthy because its doctor found a broken peer. A finding about
+    no listed node stays with its reporter. A notice about other nodes is dropped: their own state says the same, and
+    is more recent.
     """
     named = {node_name(entry.member): entry for entry in collected}
     reported = [(entry, each) for entry in collected if entry.report for each in entry.report.findings]
@@ -144,17 +158,23 @@ def _findings_by_node(collected: Sequence[NodeReport[StateReport]]) -> dict[Node
 
 
 def _node(entry: NodeReport[StateReport], findings: list[FindingInfo], earlier: list[Traffic]) -> NodeInfo:
-    member, report = entry.member, entry.report
+    member = entry.member
+    report = entry.report
     if report is None:
         traffic = Traffic.sum(earlier) if earlier else None
         return NodeInfo(node_name(member), member.host, zone(member), entry.state, entry.problem, traffic=traffic)
     severities = {each.severity for each in findings if not each.about}
-    state = NodeState.WARNING if Severity.WARNING in severities else NodeState.HEALTHY
+    if report.not_ready or Severity.ERROR in severities:
+        state = NodeState.UNHEALTHY
+    elif Severity.WARNING in severities:
+        state = NodeState.WARNING
+    else:
+        state = NodeState.HEALTHY
     return NodeInfo(
         node=node_name(member),
         host=member.host,
         zone=zone(member),
-        state=NodeState.UNHEALTHY if report.not_ready or Severity.ERROR in severities else state,
+        state=state,
         problem=report.not_ready and f"not ready: {report.not_ready}",
         version=report.version,
         started_at=report.started_at,
@@ -177,14 +197,14 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
 
 
 def node_checks_of(collected: Sequence[NodeReport[NodeCheckInfo]]) -> NodeCheckList:
-    def check(entry: NodeReport[NodeCheckInfo]) -> NodeCheckInfo:
+    def result(entry: NodeReport[NodeCheckInfo]) -> NodeCheckInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
         found = entry.report or NodeCheckInfo([], [UncheckedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
             found = NodeCheckInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
-    return NodeCheckList(sorted(map(check, collected), key=lambda each: each.node or ""))
+    return NodeCheckList(sorted(map(result, collected), key=lambda each: each.node or ""))
 
 
 def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
@@ -209,7 +229,8 @@ def find_rollout(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> 
     began_at = min(map(start_of, found))
     watching = {node_name(each.member) for each in collected if each.report and each.report.started_at < began_at}
     unwatched = _incomplete(collected, _ended_runs(collected, True).values()) - watching
-    # A report has only the latest pulls. So a sender that has only later ones may have been the root.
+    # A report has only a node's latest pulls. If a sender reports only later ones, its pull of this image may have been
+    # cut off. It may have been the root, and the rollout would then seem to have cost the registry nothing.
     senders = {name for each in found for part in each.parts for name in part.peers} - {each.node for each in found}
     only_later = {each.node for each in pulls} - {each.node for each in pulls if each.began_at < began_at}
     return describe_rollout(found, pulls, unwatched | (senders & only_later))
@@ -218,7 +239,7 @@ def find_rollout(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> 
 def _pulls(collected: Sequence[NodeReport[StateReport]]) -> Iterator[PullInfo]:
     for entry in collected:
         if entry.report is not None:
-            node = node_name(entry.member)  # no node speaks for another
+            node = node_name(entry.member)  # ignore the name in the pull, or a node could forge another's pulls
             for pull in (*entry.report.running, *entry.report.finished):
                 yield pull if pull.node == node else replace(pull, node=node)
 
@@ -237,21 +258,28 @@ class _Copies:
 
 
 def images_of(collected: Sequence[NodeReport[ImagesReport]], search: str, only_last: bool, limit: int) -> ImageList:
-    """`search` is a part of a name or digest, or a name as people type it. `only_last`: those with one copy."""
+    """Return the list of images. With `only_last`, it has only those with one copy.
+
+    `search` is a part of a name or digest, or a name as people type it.
+    """
     texts = {search.strip().lower()}
     with suppress(InvalidName):
         texts.add(parse_typed_name(search.strip()).image_name.lower())
     images = []
     for (digest, _), each in in_turns(_count_copies(collected).items(), 1000):
         if any(text in name.lower() for name in (digest, *each.names) for text in texts):
-            nodes, zones, names = sorted(each.nodes)[:_NAMED_NODES], sorted(each.zones - {""}), sorted(each.names)
-            platforms = sorted(each.platforms)
-            stored_at = min(each.stored_at, default=None)
-            images.append(
-                ImageInfo(
-                    names, digest, platforms, each.size, len(each.nodes), each.incomplete, nodes, zones, stored_at
-                )
+            image = ImageInfo(
+                names=sorted(each.names),
+                digest=digest,
+                platforms=sorted(each.platforms),
+                size=each.size,
+                copies=len(each.nodes),
+                incomplete=each.incomplete,
+                nodes=sorted(each.nodes)[:_NAMED_NODES],
+                zones=sorted(each.zones - {""}),
+                stored_at=min(each.stored_at, default=None),
             )
+            images.append(image)
     last = [image for image in images if image.copies == 1]
     shown = sorted(last if only_last else images, key=lambda image: (image.names, image.digest, image.platforms))
     return ImageList(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
@@ -263,7 +291,8 @@ def _count_copies(collected: Sequence[NodeReport[ImagesReport]]) -> dict[tuple[s
     for entry in in_turns(collected, 20):
         if entry.report is None:
             continue
-        node, its_zone = node_name(entry.member), zone(entry.member)
+        node = node_name(entry.member)
+        its_zone = zone(entry.member)
         for key, held in {(each.digest, each.manifest): each for each in entry.report.images}.items():
             copies = found[key]
             copies.names.update(held.names)

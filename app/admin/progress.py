@@ -18,7 +18,7 @@ _FALLBACK_TEXTS = {
     FallbackReason.SNAPSHOTTER: "the snapshotter gets it without the mirror; a lazy one may read only a part of it",
 }
 _SOURCES: dict[Origin | None, Literal["peers", "registry"]] = {Origin.PEERS: "peers", Origin.REGISTRY: "registry"}
-#: A speed over a shorter time says more about the clock than about the source.
+#: Speeds are computed over at least this time. Otherwise a tiny blob would show an absurd speed.
 _MIN_DURATION_S = 0.01
 
 
@@ -27,12 +27,12 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     seconds = max(0.0, pull.seconds(now))
     parts = [_describe_part(pull, digest, part, pull.began_at + seconds) for digest, part in pull.parts.items()]
     wanted = [part for part in parts if part.state != "present"]
-    size, received = sum(part.size for part in wanted), sum(part.received for part in wanted)
+    size = sum(part.size for part in wanted)
+    received = sum(part.received for part in wanted)
     speed = _speed(pull, seconds)
-    until = pull.ready_at
-    if until is None and pull.is_whole:
-        until = {PullState.RUNNING: now, PullState.FAILED: pull.seen_at}.get(pull.state)
-    unpacking_s = None if until is None else round(max(0.0, until - pull.began_at - seconds), 3)
+    unpacked_at = _unpacked_at(pull, now)
+    unpacking_s = None if unpacked_at is None else round(max(0.0, unpacked_at - pull.began_at - seconds), 3)
+    # A mirror that started during the pull has missed its beginning, and so can't tell how long it took.
     is_seen = pull.manifest is not None and (_is_timed(pull) or not pull.received)
     is_unpacking = pull.is_whole and not pull.state.is_over
     return documents.PullInfo(
@@ -64,8 +64,17 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
     )
 
 
+def _unpacked_at(pull: Pull, now: float) -> float | None:
+    """Return until when containerd has been unpacking, or None if the mirror has not seen it unpack."""
+    if pull.ready_at is not None:
+        return pull.ready_at
+    if not pull.is_whole or pull.state is PullState.DONE:
+        return None
+    return now if pull.state is PullState.RUNNING else pull.seen_at
+
+
 def _is_timed(pull: Pull) -> bool:
-    """Of a pull without requests, only the ends of its downloads are known."""
+    """Return whether the mirror has seen a request of the pull. If not, it knows only when the downloads ended."""
     return any(part.requested_at is not None for part in pull.parts.values())
 
 
@@ -83,15 +92,17 @@ def _remaining_s(pull: Pull, parts: list[documents.PartInfo], missing: int, spee
 
 
 def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> documents.PartInfo:
-    size, moved = _count(max(part.size, part.offset)), part.from_peers + part.from_registry
+    size = _count(max(part.size, part.offset))
+    moved = part.from_peers + part.from_registry
     wait_s = speed = None
     if part.requested_at is not None:
         wait_s = round(max(0.0, (part.first_byte_at or part.complete_at or until) - part.requested_at), 3)
-        # The first bytes are seen in one piece of up to 4 MiB, so the time since then would give too high a speed.
+        # The speed counts from the request, not from the first byte. The mirror sees the first bytes in one piece of up
+        # to 4 MiB, so a speed that counted from then would be too high.
         speed = _count(moved / max((part.complete_at or until) - part.requested_at, _MIN_DURATION_S)) or None
     return documents.PartInfo(
         digest=documents.cut_digests(str(digest)),
-        kind="layer" if part.is_layer else "config" if digest == pull.config else "manifest",
+        kind=_kind(pull, digest, part),
         size=size,
         received=size if part.is_complete else min(part.offset, size),
         state=_state(pull, part),
@@ -105,7 +116,7 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         wait_s=wait_s,
         bytes_per_s=speed,
         requested_s=None if part.requested_at is None else _since(pull, part.requested_at),
-        left_s=_since(pull, part.left_at) if part.origin is Origin.REGISTRY else None,
+        fell_back_s=_since(pull, part.left_at) if part.origin is Origin.REGISTRY else None,
         segments=[
             documents.SegmentInfo(
                 source=_SOURCES[each.origin],
@@ -119,6 +130,12 @@ def _describe_part(pull: Pull, digest: Digest, part: Part, until: float) -> docu
         ],
         latest_failovers=[documents.Failover(it.node, _since(pull, it.at), it.reason) for it in part.losses],
     )
+
+
+def _kind(pull: Pull, digest: Digest, part: Part) -> Literal["manifest", "config", "layer"]:
+    if part.is_layer:
+        return "layer"
+    return "config" if digest == pull.config else "manifest"
 
 
 def _fallback_text(part: Part) -> str | None:

@@ -13,10 +13,12 @@ _REFERENCE = re.compile(r"[:@][^/]*$")
 
 
 def start_of(pull: PullInfo) -> float:
+    """Return the Unix time at which containerd began to resolve the tag."""
     return pull.began_at - pull.resolving_s
 
 
 def end_of(pull: PullInfo) -> float:
+    """Return the Unix time at which the pull ended, including its unpacking."""
     return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
 
 
@@ -26,15 +28,18 @@ def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
     A node that pulls the image again begins another rollout, unless its pull has failed. The web UI has the same rules.
     """
     images = {each.image for each in pulls if each.id == pull_id}
-    # A mirror that has started during a pull knows only the repository.
+    # A mirror that started during a pull has missed the tag, and names the pull only by its repository.
     images |= {_REFERENCE.sub("", image) for image in images}
     found: list[PullInfo] = []
-    ended_at, pulled = 0.0, set[str]()
+    pulled: set[str] = set()  # the nodes in `found` that have the image, or are getting it
+    ended_at = 0.0
     for each in sorted((each for each in pulls if each.image in images), key=start_of):
         if start_of(each) > ended_at + _MAX_ROLLOUT_GAP_S or each.node in pulled:
             if any(it.id == pull_id for it in found):
                 break
-            found, pulled, ended_at = [], set(), 0.0
+            found = []
+            pulled = set()
+            ended_at = 0.0
         found.append(each)
         if each.state != "failed":
             pulled.add(each.node)
@@ -46,26 +51,37 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
     """Return the document for a result of `rollout_of`. The `unknown` nodes may have pulls that nobody reports."""
     incomplete = sorted({*unknown, *(each.node for each in pulls if each.took_s is None and not each.problem)})
     copies = sum(each.from_registry for each in pulls) / max(1, *(each.size for each in pulls))
-    total = f"The registry sent {copies:.1f} copies." * any(each.state != "failed" for each in pulls)
+    summary = []
     if incomplete:
-        total = f"The registry sent at least {copies:.1f} copies: the records of {join_names(incomplete)} have a gap."
-    return RolloutInfo(f"{_worst(pulls, others)} {total}".strip(), copies, incomplete, pulls)
+        gaps = join_names(incomplete)
+        summary.append(f"The registry sent at least {copies:.1f} copies: the records of {gaps} have a gap.")
+    elif any(each.state != "failed" for each in pulls):
+        summary.append(f"The registry sent {copies:.1f} copies.")
+    worst, sentences = _worst(pulls)
+    return RolloutInfo(" ".join(summary + sentences), copies, incomplete, pulls, cause(worst, others))
 
 
-def _worst(attempts: Sequence[PullInfo], others: Sequence[PullInfo]) -> str:
-    """Return the sentences about a failed pull, or else about the slowest one. Its failed attempts count too."""
+def _worst(attempts: Sequence[PullInfo]) -> tuple[PullInfo, list[str]]:
+    """Return a failed pull, or else the slowest one, and the sentences that name it.
+
+    Only the last attempt of each node can be chosen, but its time counts from the node's first attempt.
+    """
     attempts = sorted(attempts, key=start_of)
-    pulls = {each.node: each for each in attempts}.values()
+    last = {each.node: each for each in attempts}.values()
     first = {each.node: each for each in reversed(attempts)}
-    if failed := [each for each in pulls if each.state == "failed"]:
-        pull = failed[0]
-        why = cause(pull, others)
-        text = f"{join_names([each.node for each in failed])} did not get the image."
-        return f"{text} {f'On {join_names([pull.node])}: ' * (len(failed) > 1)}{why}" if why else text
-    pull = max(pulls, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))
-    if pull.took_s is None:
-        return ""
-    so_far = " so far" * any(not each.is_over for each in pulls)
-    again = ", after a failed attempt" * (first[pull.node] is not pull)
-    slowest = f"The slowest pull{so_far} is that of {join_names([pull.node])}{again}."
-    return f"{slowest * (len(pulls) > 1)} {cause(pull, others) or ''}".strip()
+    if failed := [each for each in last if each.state == "failed"]:
+        sentences = [f"{join_names([each.node for each in failed])} did not get the image."]
+        if len(failed) > 1:
+            sentences.append(f"The cause is that of the pull on {join_names([failed[0].node])}.")
+        return failed[0], sentences
+    pull = max(last, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))
+    if pull.took_s is None or len(last) == 1:
+        return pull, []
+    node = join_names([pull.node])
+    if all(each.is_over for each in last):
+        sentences = [f"The slowest pull is that of {node}."]
+    else:
+        sentences = [f"The slowest pull so far is that of {node}."]
+    if first[pull.node] is not pull:
+        sentences.append("Its first attempt failed.")
+    return pull, sentences

@@ -11,13 +11,14 @@ from typing import NoReturn
 import click
 from msgspec.structs import replace
 
-from app.admin.documents import ImageList, NodeList, PartInfo, PullInfo, PullList, RolloutInfo
+from app.admin.documents import Cause, ImageList, NodeList, PartInfo, PullInfo, PullList, RolloutInfo
 from app.admin.rollouts import end_of, start_of
 from app.admin.units import duration, rate, size, span
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, json_text
 from app.commands.terminal import (
     BLANK,
     Block,
+    Bullet,
     Cell,
     Column,
     Fields,
@@ -72,7 +73,7 @@ _FINISHED = (
 def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bool, what: str | None) -> None:
     """Show the running pulls of the node, and below them the latest finished ones.
 
-    With ID, show where the time of that pull has gone, and each layer on a time axis. The pull may be of any node.
+    With ID, show why that pull was slow or failed, and each layer on a time axis. The pull may be of any node.
 
     With IMAGE, such as `shop/web` or `redis:7`, show the pulls of that image on all nodes, or on --node.
 
@@ -226,7 +227,8 @@ def _printer(cluster: bool) -> Callable[[PullInfo | PullList], None]:
     def show(answer: PullInfo | PullList) -> None:
         nonlocal printed
         if isinstance(answer, PullList):
-            before, printed = printed, {each.id for each in answer.finished}
+            before = printed
+            printed = {each.id for each in answer.finished}
             answer = replace(answer, finished=[each for each in answer.finished if each.id not in (before or ())])
             if before is not None and not (answer.running or answer.finished):
                 return
@@ -244,7 +246,9 @@ def _text(answer: PullInfo | PullList, *, cluster: bool, latest: int | None) -> 
         return
     where = "in the cluster" if cluster else f"on {answer.node}"
     running = counted(answer.running_total, "pull") if answer.running_total else "No pull"
-    shown = f", of which the oldest {len(answer.running)} are shown" * (answer.running_total > len(answer.running))
+    shown = ""
+    if answer.running_total > len(answer.running):
+        shown = f", of which the oldest {len(answer.running)} are shown"
     yield Paragraph(f"{running} running {where}{shown}.{'' if cluster else ' --cluster shows all nodes.'}")
     yield from missing_reports(answer.unknown_nodes)
     if answer.running:
@@ -266,7 +270,8 @@ def _table(columns: Sequence[Column], rows: list[list[Cell]], cluster: bool) -> 
 
 
 def _running(pull: PullInfo) -> list[Cell]:
-    done, total = (percent(pull.received / pull.size), size(pull.size)) if pull.size else (None, None)
+    done = percent(pull.received / pull.size) if pull.size else None
+    total = size(pull.size) if pull.size else None
     moving = [each for each in pull.parts if each.state == "running"]
     peers = [name for each in moving if each.source == "peers" for name in each.peers[-1:] or ["peers"]]
     source = _sources(peers, registry=any(each.source == "registry" for each in moving), shown=1)
@@ -277,10 +282,11 @@ def _running(pull: PullInfo) -> list[Cell]:
 
 def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
     moved = pull.from_peers + pull.from_registry
-    saved = Styled(percent(pull.from_peers / moved), REGISTRY if pull.from_registry else PEERS) if moved else None
-    result, ago = _result(pull), span(now_at - pull.began_at - pull.seconds)
+    style = REGISTRY if pull.from_registry else PEERS
+    saved = Styled(percent(pull.from_peers / moved), style) if moved else None
+    ago = span(now_at - pull.began_at - pull.seconds)
     times = _optional(pull.took_s), _optional(pull.unpacking_s)
-    return [pull.id, pull.node, short_name(pull.image), result, size(pull.size), *times, saved, ago]
+    return [pull.id, pull.node, short_name(pull.image), _result(pull), size(pull.size), *times, saved, ago]
 
 
 def _result(pull: PullInfo) -> Styled:
@@ -297,7 +303,12 @@ def _bar(pull: PullInfo) -> Line:
 
 def _sources(peers: Sequence[str], *, registry: bool, shown: int) -> Line:
     names = some(list(dict.fromkeys(peers)), shown)
-    return [Styled(names, PEERS), Styled("," * bool(names and registry)), Styled("registry" * registry, REGISTRY)]
+    line = [Styled(names, PEERS)]
+    if names and registry:
+        line.append(Styled(","))
+    if registry:
+        line.append(Styled("registry", REGISTRY))
+    return line
 
 
 # -- one pull --
@@ -329,12 +340,19 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         ]
     )
     if pull.cause:
-        yield from (BLANK, Paragraph(pull.cause, "bold"))
+        yield from _cause(pull.cause)
     if pull.parts:
         yield from (BLANK, _waterfall(pull), legend([pull]))
     else:
         yield from (BLANK, Paragraph("The node's report had no room for the parts of this pull."))
     yield from _reasons(pull)
+
+
+def _cause(cause: Cause) -> Iterator[Block]:
+    yield from (BLANK, Paragraph(cause.headline, "bold"))
+    yield from map(Bullet, cause.evidence)
+    if cause.hint:
+        yield Paragraph(f"Hint: {cause.hint}", indent=2)
 
 
 def _reasons(pull: PullInfo) -> Iterator[Block]:
@@ -398,7 +416,10 @@ def _show_rollout(api: ApiClient, pull_id: str | None, *, watch: bool, as_json: 
         for it in found
     ]
     title = Paragraph(f"{counted(len(found), 'pull')} of {short_name(max(each.image for each in found))}.")
-    text: list[Block] = [title, BLANK, Paragraph(rollout.summary, "bold"), BLANK, Table(columns, rows), legend(found)]
+    text: list[Block] = [title, Paragraph(rollout.summary)]
+    if rollout.cause:
+        text += _cause(rollout.cause)
+    text += [BLANK, Table(columns, rows), legend(found)]
     finish(rollout, text, Exit.of(is_incomplete=len(rollout.incomplete)), as_json=as_json)
 
 

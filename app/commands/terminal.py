@@ -75,7 +75,14 @@ class Paragraph:
     indent: int = 0
 
 
-Block: TypeAlias = Table | Fields | Paragraph
+@dataclass(frozen=True, slots=True)
+class Bullet:
+    """An item of a list. If it is wrapped, the further lines are indented."""
+
+    text: str
+
+
+Block: TypeAlias = Table | Fields | Paragraph | Bullet
 BLANK = Paragraph("")
 
 
@@ -130,6 +137,8 @@ def lay_out(blocks: Iterable[Block], width: int | None) -> Iterator[Line]:
                 yield from _table(block, width)
             case Paragraph(text, style, indent):
                 yield from _wrapped(" " * indent, Styled(text, style), width)
+            case Bullet(text):
+                yield from _wrapped("  - ", Styled(text), width)
             case Fields(rows):
                 shown = [(printable(label), value) for label, value in rows if value]
                 indent = max(len(label) for label, _ in shown) + _GAP

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -125,25 +126,33 @@ def test_a_restart_during_a_pull(simulator: Simulator, mishap: Mishap) -> None:
     assert [each["took_s"] for each in seen["finished"]] == [None]
 
 
+def _text(cause: dict[str, Any]) -> str:
+    """Return the kind and all texts of a cause, in one line."""
+    return " ".join([f"{cause['kind']}: {cause['headline']}.", *cause["evidence"], cause["hint"] or ""])
+
+
 _PATIENT = Host(options=NO_DEADLINE)
 _SLOW = replace(_PATIENT, link=2 * MB)
 #: n0 has the image. Then n1 pulls it.
 _LATER = Scenario([_PATIENT] * 2, [Image("app", [20 * MB])], [Pull(0, "app"), Pull(1, "app", 15)], looks_s=[45])
 _TOGETHER = replace(_LATER, pulls=[Pull(0, "app"), Pull(1, "app", 0.05)], uplink=2 * MB)
 _CAUSES = {
-    "slow registry": (replace(_TOGETHER, pulls=[Pull(1, "app")]), r"the registry sent 20.0 MB at 2.\d MB/s \(no other"),
+    "slow registry": (
+        replace(_TOGETHER, pulls=[Pull(1, "app")]),
+        r"^registry: .* sent 20.0 MB at 2.\d MB/s to n1.* no other node",
+    ),
     "slow holder": (
         replace(_LATER, hosts=[_SLOW, _PATIENT]),
-        r"of 10.\ds went to the download: n0 sent 20.0 MB at 2.\d MB/s \(the limit",
+        r"^peers: .* of 10.\ds. n1 received 20.0 MB at 2.\d MB/s from n0. The limit can",
     ),
-    "wait for the root": (_TOGETHER, r"n0 sent .* still on its way: the registry sent n0 20.0 MB at 2.\d MB/s"),
+    "wait for the root": (_TOGETHER, r"^shared_download: .* from n0. The registry sent 20.0 MB at 2.\d MB/s to n0"),
     "killed holder": (
         replace(_LATER, hosts=[_SLOW, _PATIENT], faults=[Fault(Mishap.CRASH, 17, 60, host=0)], uplink=2 * MB),
-        r"n0 broke off after [23].\ds; the registry sent the layer's other 1[3-6].\d MB in ",
+        r"^failover: .* n0 to n1 broke off after [23].\ds. Then the registry sent 1[3-6].\d MB of that layer",
     ),
     "fallback": (
         replace(_LATER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, 14, 60, host=0)]),
-        r"n1 had got only .* from n0\b.* So the mirror left the rest to the registry, which sent",
+        r"^deadline: .* it had received .* from n0\b.* The registry sent .* to n1",
     ),
     "slower registry": (
         replace(
@@ -154,55 +163,57 @@ _CAUSES = {
             later_uplink=2 * MB,
             rollout_at_s=10,
         ),
-        r"the registry sent n0 20.0 MB at 2.\d MB/s, down from (9|10).\d MB/s in earlier pulls",
+        r"^slow_registry: .* 20.0 MB at 2.\d MB/s to n0. In earlier pulls, the registry sent (9|10).\d MB/s",
     ),
     "slow unpacking": (
         replace(_LATER, hosts=[_PATIENT, replace(_PATIENT, unpacks_s=13)]),
-        r"^1[23].\ds of 13.\ds went to unpacking",
+        r"^unpacking: .* took 1[23].\ds of 13.\ds",
     ),
 }
 
 
-@pytest.mark.parametrize(("scenario", "sentence"), _CAUSES.values(), ids=_CAUSES)
-def test_the_sentence_names_the_true_cause(simulator: Simulator, scenario: Scenario, sentence: str) -> None:
-    """The pull of n1 is slow for one reason. Its sentence names that, and its time is the one that containerd took."""
+@pytest.mark.parametrize(("scenario", "pattern"), _CAUSES.values(), ids=_CAUSES)
+def test_the_true_cause_is_named(simulator: Simulator, scenario: Scenario, pattern: str) -> None:
+    """The pull of n1 is slow for one reason. Its cause names that, and its time is the one that containerd took."""
     outcome = simulator.run(scenario)
     (pull,) = (each for each in outcome.seen[45, "n1"]["finished"] if each["node"] == "n1")
-    assert re.search(sentence, pull["cause"]), pull["cause"]
+    assert re.search(pattern, _text(pull["cause"])), pull["cause"]
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
 
 
-def test_the_sentence_in_an_outage(simulator: Simulator) -> None:
+def test_the_cause_in_an_outage(simulator: Simulator) -> None:
     """It says that the cluster has resolved the tag, and how old the digest is."""
     pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 15, by_tag=True)], RegistryFault(503, 10, 100)
     scenario = Scenario([Host(NEW)] * 2, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
-    said = simulator.run(scenario).seen[45, "n0"]["rollout"]["summary"]
-    assert said.startswith("The slowest pull is that of n1, after a failed attempt."), said
+    rollout = simulator.run(scenario).seen[45, "n0"]["rollout"]
+    assert rollout["summary"].endswith("The slowest pull is that of n1. Its first attempt failed.")
+    said = _text(rollout["cause"])
     assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", said), said
     assert "registry resolves" not in said
 
 
 @pytest.mark.parametrize("for_s", [1, 15, 100], ids=["back at once", "back later", "gone"])
 def test_a_rollout_whose_root_is_killed(simulator: Simulator, for_s: float) -> None:
-    """The summary names the root, and says that the sum lacks its bytes."""
+    """The cause names the root, and the summary says that the sum lacks its bytes."""
     pulls, fault = [Pull(host, "app", 0.05 * host, by_tag=True) for host in range(3)], Fault(Mishap.CRASH, 3, for_s, 0)
     scenario = Scenario([Host()] * 3, [Image("app", [8 * MB])], pulls, [fault], MB, looks_s=[35])
-    said = simulator.run(scenario).seen[35, "n1"]["rollout"]["summary"]
-    assert re.search(r"n0 broke off .* at least \S+ copies: the records of n0 have a gap", said), said
+    rollout = simulator.run(scenario).seen[35, "n1"]["rollout"]
+    assert re.search(r"at least \S+ copies: the records of n0 have a gap", rollout["summary"]), rollout["summary"]
+    assert re.search(r"from n0 to n\d broke off", _text(rollout["cause"])), rollout["cause"]
 
 
 #: None stands for a registry that gets ten times slower.
 _PLANTED = None, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.BLOCK, Mishap.SLOW, Mishap.REBOOT, Mishap.RESTART
 #: The words that blame a node, or the way between two nodes.
 _BLAME = re.compile(
-    r"n\d (?:broke off|failed|sent wrong|took longest|got only)|containerd on n\d"
-    r"|n\d (?:could not connect to|stopped waiting for|got no response from|to) n\d"
+    r"(?:fail over from|wrong bytes from|slowest sender was|slow for|containerd on|mirror on) n\d"
+    r"|n\d (?:could not connect to|stopped waiting for [a-z ]+|received no response from|to) ?n\d"
 )
 
 
 @pytest.mark.parametrize("seed", [*range(len(_PLANTED)), 20, 40])
 def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
-    """If one fault costs a pull of another node much time, its sentence names that fault. None blames a healthy node.
+    """If one fault costs a pull of another node much time, its cause names that fault. None blames a healthy node.
 
     Without the fault, each pull takes about 3 s. n0 is the root, or has the image already.
     """
@@ -223,6 +234,7 @@ def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
     print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {it['cause']}" for it in explained), sep="\n")
     assert len(explained) >= len(hosts) - 1
     for pull in explained:
-        assert all(culprit in words for words in _BLAME.findall(pull["cause"]))
+        said = _text(pull["cause"])
+        assert all(culprit in words for words in _BLAME.findall(said))
         if pull["took_s"] > 6 and pull["node"] != culprit:
-            assert (culprit if mishap else "in earlier pulls") in pull["cause"]
+            assert (culprit if mishap else "slow_registry: ") in said

@@ -1,4 +1,4 @@
-"""The page in Debian's Chromium. After each test, the console has no error, and no request has left the origin."""
+"""The web UI in Chromium. After each test, the console has no error, and no request has left the origin."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.waiting import eventually
 
 IMAGE = "registry.example/shop/web:2.0"
-#: Seconds for the page to show something, on an idle machine.
+#: Seconds for the web UI to show something, on an idle machine.
 _WAIT_S = 40
 
 
@@ -66,7 +66,7 @@ class Page:
         try:
             eventually(is_shown, _WAIT_S, f"{selector} shows {text!r}")
         except AssertionError as error:
-            raise AssertionError(f"{error}; the page shows {self.browser.texts('body')}") from None
+            raise AssertionError(f"{error}; the web UI shows {self.browser.texts('body')}") from None
 
     def complaints(self) -> list[str]:
         """Return the console's new errors that the test does not expect."""
@@ -79,7 +79,7 @@ class Page:
             self.browser.look(width, 800, scheme)
             found += self.browser.barriers()
             if self.browser.run("return document.documentElement.scrollWidth") > width:
-                found.append(f"the page is wider than {width} pixels")
+                found.append(f"the web UI is wider than {width} pixels")
         return found
 
 
@@ -103,7 +103,7 @@ def page(browser: Browser) -> Iterator[Page]:
 
 
 def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
-    """The progress of a pull between two real mirrors moves. Then the holder is killed, and the page shows that."""
+    """The progress of a pull between two real mirrors moves. Then the holder is killed, and the web UI shows that."""
     holder, puller = (LoopbackNode.make(number, tmp_path, host=fresh_host()) for number in (1, 2))
     write_layout(holder.layout, {IMAGE: build_image(layers=[random.Random(0).randbytes(MB) * 100])})
     write_layout(puller.layout, {})
@@ -147,7 +147,8 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     pulling.get()
     page.wait_for("Done on node-2")
     page.wait_for("100% of the bytes came from peers: node-1")
-    page.wait_for("went to", ".cause")
+    page.wait_for("took the most time", ".cause .headline")
+    page.wait_for("from node-1", ".cause ul")
     page.wait_for("Layer", ".waterfall li:has(.peers)")
 
     page.open("nodes", "node-1")
@@ -241,7 +242,7 @@ def test_a_hostile_name_runs_no_script(page: Page) -> None:
 
 
 def test_a_lost_connection_is_shown_and_repaired(page: Page) -> None:
-    """Without the mirror, the page says so and keeps its data. Then it continues by itself."""
+    """Without the mirror, the web UI says so and keeps its data. Then it continues by itself."""
     fleet = fake_cluster()
     page.serve(fleet)
     page.open("", "3 of 3 are healthy")

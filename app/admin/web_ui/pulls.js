@@ -38,7 +38,7 @@ export const rollout = {
   title: "Rollout",
   needs: (route) => ({ rollout: need(`rollouts/${encodeURIComponent(route.id)}`, { wait: 1 }, { everyS: 1 }) }),
   render({ rollout }) {
-    const found = { ...summarize(rollout.pulls), summary: rollout.summary };
+    const found = { ...summarize(rollout.pulls), summary: rollout.summary, cause: rollout.cause };
     return html`
       <div class="heading">${back("pulls", "Pulls")}<h1 class="hidden">Rollout</h1>${legend}</div>
       ${card(found, Infinity)}${rolloutWaterfall(found, pullUrl, MAX_ROWS)}
@@ -153,7 +153,7 @@ function card(rollout, most, dead = new Set()) {
           ${time}
         </dl>
       </header>
-      ${rollout.summary ? html`<p class="cause">${rollout.summary}</p>` : nothing}
+      ${rollout.summary || rollout.cause ? html`<div class="outcome"><p>${rollout.summary}</p>${cause(rollout.cause)}</div>` : nothing}
       <div class="body ${isMany ? "many" : ""}">
         ${graph(pulls, dead)}
         <div class="rows ${pulls.length > COLUMN ? "columns" : ""}" .style="--name:${Math.max(...pulls.map((pull) => nameOf(pull).length))}ch">
@@ -165,7 +165,19 @@ function card(rollout, most, dead = new Set()) {
   `;
 }
 
-/** Shows attempts that have got no digest. They have no bytes and no parts, only a reason. */
+/** Shows the cause of a slow or failed pull: the headline, the evidence and the hint. */
+function cause(found) {
+  if (!found) return nothing;
+  return html`
+    <div class="cause">
+      <p class="headline">${found.headline}</p>
+      <ul>${found.evidence.map((line) => html`<li>${line}</li>`)}</ul>
+      ${found.hint ? html`<p class="muted">Hint: ${found.hint}</p>` : nothing}
+    </div>
+  `;
+}
+
+/** Shows attempts that received no digest. They have no bytes and no parts, only a reason. */
 function unresolved(pulls, title) {
   const nodes = pulls.map((pull) => shortNode(pull.node));
   const reasons = [...new Set(pulls.map((pull) => pull.problem))];
@@ -289,7 +301,7 @@ function story(pull) {
         </dl>
       </header>
       <div class="body">
-        ${pull.cause ? html`<p class="cause">${pull.cause}</p>` : nothing}
+        ${cause(pull.cause)}
         ${bar(pull)}<ul>${events(pull).map((text) => html`<li>${prose(text)}</li>`)}</ul>
       </div>
     </article>

@@ -134,7 +134,9 @@ def test_one_pull(fleet_of: FleetOf) -> None:
     """A pull is found on any node, and has its cause."""
     fleet = fleet_of(2)
     own, other = (each.state.finished[0].id for each in fleet.mirrors)
-    assert "went to the download: the registry sent" in get(fleet, f"pulls/{own}")["cause"]
+    cause = get(fleet, f"pulls/{own}")["cause"]
+    assert (cause["kind"], cause["headline"]) == ("registry", "The download from the registry took the most time")
+    assert cause["evidence"][1].startswith("The registry sent")
     assert get(fleet, f"pulls/{other}")["node"] == "node-1"
     assert "no node reports a pull 'nope'" in get(fleet, "pulls/nope")["error"]
 
@@ -174,13 +176,13 @@ def test_search(with_images: FakeFleet, text: str, found: int) -> None:
 def test_explain_knows_what_any_node_has_seen(fleet_of: FleetOf, number: int) -> None:
     """It names a failure and an outage of any node, but no failure that is old, or that a later pull has followed."""
     fleet, done = fleet_of(4), fake_pull("any", WEB, 1)
-    failed = replace(done, state="failed", began_at=done.began_at - 1, problem="no secret")
+    failed = replace(done, state="failed", began_at=done.began_at - 1, problem="had no secret")
     change(fleet, number, finished=[failed], outages=["docker.io"])
     change(fleet, 1, finished=[done, failed])
     change(fleet, 3, finished=[replace(failed, began_at=5)])
     for scope in "node", "cluster":
         told = get(fleet, "explain", image="web:1", scope=scope)
-        assert told["summary"].startswith(f"The last pull on node-{number} failed: no secret. Its layers")
+        assert told["summary"].startswith(f"The last pull on node-{number} failed. It had no secret. Its layers")
     assert told["resolver_text"].startswith("docker.io is down")
     assert "failed" not in get(fleet, "explain", image="web:2")["summary"]
 
@@ -189,4 +191,4 @@ def test_explain_names_a_download_that_has_failed(fleet_of: FleetOf) -> None:
     """Such a pull has got a digest, and so has no `problem`."""
     fleet = fleet_of(2)
     change(fleet, 1, finished=[replace(fake_pull("any", WEB, 1), state="failed")])
-    assert "on node-1 failed: it broke off" in get(fleet, "explain", image="web:1")["summary"]
+    assert "on node-1 failed. It broke off" in get(fleet, "explain", image="web:1")["summary"]

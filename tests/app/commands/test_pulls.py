@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import Failover, PartInfo, PullInfo, PullList, SegmentInfo
+from app.admin.documents import Cause, CauseKind, Failover, PartInfo, PullInfo, PullList, SegmentInfo
 from app.admin.rollouts import describe_rollout, rollout_of
 from lab.fakes.admin import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
@@ -83,13 +83,16 @@ def test_one_pull(node: NodeApi) -> None:
     ]
 
 
+_CAUSE = Cause(CauseKind.PEERS, "That is why", ["It was seen. " * 7 + "Really."], "Check it.")
+
+
 def _timed(node: str, began_at: float, source: str, seconds: float) -> PullInfo:
     """Return a pull that has 2 s for the tag, waits for 3 s, gets a layer, and unpacks it in 10 s."""
     counts = {"from_peers": 0, "from_registry": 0, f"from_{source}": 120 * MB}
     segments = [SegmentInfo(source, 3, seconds, 120 * MB)]
     layer = replace(_PARTS[1], size=120 * MB, requested_s=0, segments=segments, **counts)
     times = {"began_at": began_at, "resolving_s": 2, "seconds": seconds, "unpacking_s": 10, "took_s": seconds + 12}
-    return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause="That is why.", **times, **counts)
+    return replace(_DONE, id=f"of-{node}", node=node, parts=[layer], cause=_CAUSE, **times, **counts)
 
 
 def test_the_time_axis(node: NodeApi) -> None:
@@ -100,7 +103,12 @@ def test_the_time_axis(node: NodeApi) -> None:
     start = next(each.index("0s") for each in lines if each.startswith("PART"))
     rows = [each[start : start + 30].rstrip() for each in lines if each.startswith(("tag", "layer", "unpacking"))]
     assert rows == ["▒▒", "  ···████x██████████", " " * 20 + "░" * 10]
-    assert "That is why." in lines
+    headline = lines.index("That is why")
+    assert [each[:20] for each in lines[headline + 1 : headline + 4]] == [
+        "  - It was seen. It ",
+        "    seen. It was see",
+        "  Hint: Check it.",
+    ]
     assert lines[-1].endswith("x failover")
     assert max(map(len, lines)) <= 80
 
@@ -112,13 +120,14 @@ def test_rollout(node: NodeApi) -> None:
     others.append(replace(_timed("other", 100, "peers", 8), image="nginx:1"))
     pulls = [_timed("n1", 100, "registry", 8), _timed("n2", 105, "peers", 13), *others]
     rollout = describe_rollout(rollout_of("of-n1", pulls), pulls, ())
-    assert rollout.summary.startswith("The slowest pull is that of n2. 10.0s of 25.0s went to")
-    assert rollout.summary.endswith("The registry sent 1.0 copies.")
-    node.answers(replace(rollout, summary="That is why."))
-    assert words(run(node.url, "pulls", "0123abcd", "--rollout"))[:7] == [
+    assert "10.0s of 25.0s" in rollout.cause.evidence[0]
+    node.answers(replace(rollout, cause=Cause(CauseKind.PEERS, "That is why", ["It was seen."])))
+    assert words(run(node.url, "pulls", "0123abcd", "--rollout"))[:9] == [
         "2 pulls of redis:7.",
+        "The registry sent 1.0 copies. The slowest pull is that of n2.",
         "",
-        "That is why.",
+        "That is why",
+        "- It was seen.",
         "",
         "ID NODE 0s 30.0s TOOK REGISTRY STATE",
         "of-n2 n2 ·····██████████░░░░░░░░░░ 25.0s 0 B done",
