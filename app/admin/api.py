@@ -34,7 +34,7 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
-#: Time limit for the check of a peer. It takes about 10 s if that peer can't reach others.
+#: Time limit for a peer's doctor to check its node. That takes about 10 s if the peer can't reach other nodes.
 _CHECK_TIMEOUT_S = 20.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
@@ -91,17 +91,17 @@ class Api:
     wall_clock: Callable[[], float] = time.time
 
     def __post_init__(self) -> None:
-        others = self.cluster, self.post, self.clock
+        shared = self.cluster, self.post, self.clock
         self._reports = Collector(
-            "state", StateReport, self.own.report, *others, 0.5, lambda report: bool(report.running)
+            "state", StateReport, self.own.report, *shared, fresh_s=0.5, is_busy=lambda report: bool(report.running)
         )
-        self._holdings = Collector("images", ImagesReport, self.own.holdings, *others, 2.0)
+        self._holdings = Collector("images", ImagesReport, self.own.holdings, *shared, fresh_s=2.0)
         self._node_checks = Collector(
             "doctor",
             NodeCheckInfo,
             lambda *_: self.doctor(Parameters()),
-            *others,
-            2.0,
+            *shared,
+            fresh_s=2.0,
             timeout_s=_CHECK_TIMEOUT_S,
         )
         self._collectors = self._reports, self._holdings, self._node_checks
@@ -159,7 +159,8 @@ class Api:
             image = parse_typed_name(asked.image).image_name
         except InvalidName as error:
             raise Refusal(400, str(error)) from error
-        # Only the node that has tried knows why a pull fails. A digest alone names no pull.
+        # Only the node on which a pull failed knows why, so collect the reports of all nodes. A bare digest needs none,
+        # since pulls are listed by the image's name.
         reports = [] if asked.image.partition(":")[0] in ALGORITHMS else self._reports.collect(asked.wait)
         explainer = self.explainer
         if asked.scope == "cluster":

@@ -33,7 +33,7 @@ def read_document(body: bytes, kind: type[T]) -> T:
 
 
 def _cut(value: Any) -> Any:
-    """Return the value without long texts. Changes documents in place, so nobody else may have them yet."""
+    """Return the value without long texts. Changes documents in place, so they must not be shared yet."""
     if isinstance(value, str):
         return value if len(value) <= MAX_CHARACTERS else f"{value[: MAX_CHARACTERS - 3]}..."
     if isinstance(value, msgspec.Struct):
@@ -52,23 +52,28 @@ def fit_entries(entries: Sequence[T], max_bytes: int, shorten: Callable[[T], T])
     The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
     goes first.
     """
-    value_bytes = max_bytes / (0.8 * MAX_VALUES)  # a fifth of the values is left for the rest of the document
+    # One budget enforces both limits: each value counts as at least this many bytes. The list may use four fifths of
+    # the values, so that the rest of the document fits too.
+    value_bytes = max_bytes / (0.8 * MAX_VALUES)
 
     def size(entry: T) -> float:
         text = to_json(entry) + b","
         return max(len(text), value_bytes * count_values(text))
 
-    kept, sizes = dict(enumerate(entries)), list(map(size, entries))
+    kept = dict(enumerate(entries))
+    sizes = list(map(size, entries))
     excess = sum(sizes) - max_bytes
     waiting = sorted(kept, key=sizes.__getitem__)
     while excess > 0 and waiting:
         at = waiting.pop()
         kept[at] = shorten(kept[at])
-        before, sizes[at] = sizes[at], size(kept[at])
-        excess -= before - sizes[at]
+        new_size = size(kept[at])
+        excess -= sizes[at] - new_size
+        sizes[at] = new_size
     waiting = sorted(kept, key=sizes.__getitem__)
     while excess > 0 and waiting:
-        del kept[at := waiting.pop()]
+        at = waiting.pop()
+        del kept[at]
         excess -= sizes[at]
     return list(kept.values())
 
@@ -85,12 +90,13 @@ def fit_response(response: T, max_bytes: int = MAX_RESPONSE_BYTES) -> tuple[T, i
     huge reports can't push out all others.
     """
     lists = {name: value for name in response.__struct_fields__ if isinstance(value := getattr(response, name), list)}
-    # One entry at a time, since entries can share texts, and so be much larger as JSON than in memory.
+    # Encode one entry at a time. Entries can share texts, so the whole response as JSON could fill the memory.
     sizes = [(len(to_json(each)) + 1, name, at) for name, entries in lists.items() for at, each in enumerate(entries)]
-    excess, dropped = sum(size for size, _, _ in sizes) - max_bytes, set()
+    excess = sum(size for size, _, _ in sizes) - max_bytes
     if excess <= 0:
         return response, 0
     sizes.sort()
+    dropped = set()
     while excess > 0:
         size, name, at = sizes.pop()
         excess -= size

@@ -1,8 +1,9 @@
-"""Collects one kind of report from all nodes, only while somebody looks.
+"""Collects one kind of report from all nodes, only while a client uses the API.
 
-Each request of the API asks again for the reports that are too old. A report may be older in a large cluster: however
-many people look, a collector sends about 200 requests a second to idle nodes, and as many to busy ones. With the
-collectors of the state and of the images, which has no busy nodes, that is 600 at most.
+Each request of the API asks again for the reports that are too old. In a large cluster, reports get older,
+because the rate is limited. However many clients there are, a collector sends about 200 requests a second to idle
+nodes, and as many to busy ones. Only the collector of the state has busy nodes. Together with that of the images, a
+node thus sends at most 600 requests a second.
 """
 
 import hashlib
@@ -37,11 +38,12 @@ MAX_REPORT_BYTES = 2 * 1024 * 1024
 _MAX_KEPT_BYTES = 100_000_000
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
 _DROPPED_TTL_S = 60.0
-#: A look does not wait for a node that was unreachable this recently. An older silence says nothing about the present.
+#: A request of the API does not wait for a node that was unreachable this recently, or one dead node would delay every
+#: response. After this time the node may be back, so it is `pending` again.
 _UNREACHABLE_TTL_S = 5.0
 #: All nodes together report this many finished pulls, but each at least one.
 _MAX_LISTED_PULLS = 500
-#: If nobody has looked for this long, the reports are dropped.
+#: If no client has used the API for this long, the reports are dropped to free their memory.
 _REPORT_TTL_S = 60.0
 
 T = TypeVar("T", bound=Document)
@@ -76,7 +78,8 @@ class Collector(Generic[T]):
     """Both sides of the exchange of one kind of report. Use it from one hub.
 
     `make` returns this node's report. It gets the number of finished pulls, and whether the report is for a peer. A
-    report is used for `fresh_s` at least. Those for which `is_busy` is true don't have to take turns with the others.
+    report is used for `fresh_s` at least. Nodes for whose report `is_busy` is true have a rate limit of their own, so
+    that running pulls stay up to date in a large cluster.
     """
 
     name: str
@@ -89,7 +92,7 @@ class Collector(Generic[T]):
     is_busy: Callable[[T], bool] = lambda _report: False
     max_kept_bytes: int = _MAX_KEPT_BYTES
     timeout_s: float = _REPORT_TIMEOUT_S
-    _kept_bytes: int = field(default=0, init=False)  # may be too high, but never too low
+    _kept_bytes: int = field(default=0, init=False)  # an upper bound; `_make_room` corrects it
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
     _peers: dict[str, NodeReport[T]] = field(default_factory=dict, init=False)
     _queue: deque[NodeReport[T]] = field(default_factory=deque, init=False)
@@ -99,7 +102,7 @@ class Collector(Generic[T]):
     def answer(self, body: bytes) -> bytes:
         """Respond to a peer's `ReportRequest`. Raises `BadMessage`."""
         ask: ReportRequest = parse_message(body, ReportRequest)
-        with self._answering:  # `make` may let other requests run, and each would hold a half-made report
+        with self._answering:  # one at a time: `make` yields, and many half-made reports would fill the memory
             report = to_json(self.make(ask.max_finished, True))
         return b"" if _hash(report) == ask.known else report
 
@@ -117,7 +120,7 @@ class Collector(Generic[T]):
         return [self.own(), *peers]
 
     def _ask_those_due(self, peers: list[NodeReport[T]], now: float) -> None:
-        """Queue a request for each peer whose turn has come. Busy ones come first, and more often."""
+        """Queue a request for each peer whose report is too old. Busy peers are asked first, and more often."""
         busy = {each for each in peers if each.report is not None and self.is_busy(each.report)}
         for each in peers:
             turn_s = len(busy if each in busy else peers) / _MAX_REPORTS_PER_S
@@ -126,7 +129,10 @@ class Collector(Generic[T]):
                 each.asking = Event()
                 if each.state is NodeState.UNREACHABLE and now - each.asked_at > max(_UNREACHABLE_TTL_S, 2 * turn_s):
                     _set_missing(each, NodeState.PENDING, None)
-                (self._queue.appendleft if each in busy else self._queue.append)(each)
+                if each in busy:
+                    self._queue.appendleft(each)
+                else:
+                    self._queue.append(each)
         working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
         for _ in range(min(len(self._queue), _MAX_PARALLEL_REPORTS - working)):
             self._workers.spawn(self._work)
@@ -161,17 +167,21 @@ class Collector(Generic[T]):
             try:
                 self._ask(entry)
             finally:
-                asking, entry.asking, entry.asked_at = entry.asking, None, self.clock()
-                if asking is not None:
-                    asking.set()
+                entry.asked_at = self.clock()
+                if entry.asking is not None:
+                    entry.asking.set()
+                entry.asking = None
 
     def _ask(self, entry: NodeReport[T]) -> None:
         ask = ReportRequest(entry.known, max(1, _MAX_LISTED_PULLS // (len(self._peers) + 1)))
         try:
             body = self.post(entry.member, f"{PREFIX}/{self.name}", ask.to_json(), MAX_REPORT_BYTES, self.timeout_s)
-            if body or not ask.known:
-                entry.report, entry.known = read_document(body, self.kind), _hash(body)
-                entry.state, entry.problem, entry.memory_bytes = NodeState.HEALTHY, None, _memory_bytes(body)
+            if body or not ask.known:  # an empty body means that the known report is unchanged
+                entry.report = read_document(body, self.kind)
+                entry.known = _hash(body)
+                entry.state = NodeState.HEALTHY
+                entry.problem = None
+                entry.memory_bytes = _memory_bytes(body)
                 self._make_room(entry.memory_bytes)
         except PeerError as error:
             if isinstance(error, Declined) and error.status < 500:
@@ -184,13 +194,15 @@ class Collector(Generic[T]):
             _set_missing(entry, NodeState.OTHER_VERSION, f"its report can't be read: {error!s:.200}")
 
     def _make_room(self, added_bytes: int) -> None:
+        """Drop the largest reports until all fit into `max_kept_bytes`."""
         self._kept_bytes += added_bytes
         if self._kept_bytes > self.max_kept_bytes:
             kept = [each for each in self._peers.values() if each.report is not None]
             kept.sort(key=lambda each: each.memory_bytes)
             self._kept_bytes = sum(each.memory_bytes for each in kept)
             while self._kept_bytes > self.max_kept_bytes:
-                self._kept_bytes -= (largest := kept.pop()).memory_bytes
+                largest = kept.pop()
+                self._kept_bytes -= largest.memory_bytes
                 self._drop_report(largest)
 
     def _drop_report(self, entry: NodeReport[T]) -> None:
@@ -200,11 +212,15 @@ class Collector(Generic[T]):
 
 def _memory_bytes(body: bytes) -> int:
     """Estimate the memory of a decoded report. Each value is an object, and a character can take four bytes."""
-    return len(body) * (1 if body.isascii() and b"\\u" not in body else 4) + 32 * count_values(body)
+    character_bytes = 1 if body.isascii() and b"\\u" not in body else 4
+    return len(body) * character_bytes + 32 * count_values(body)
 
 
 def _set_missing(entry: NodeReport[T], state: NodeState, problem: str | None) -> None:
-    entry.report, entry.known, entry.state, entry.problem = None, "", state, problem
+    entry.report = None
+    entry.known = ""
+    entry.state = state
+    entry.problem = problem
 
 
 def _hash(body: bytes) -> str:

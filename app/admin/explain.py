@@ -25,11 +25,11 @@ from app.source import Kind, Query
 from app.upstream.rule import TagRoute
 from gossip.membership import Member
 
-#: So many requests run at once, since a dead member takes a second.
+#: Number of requests that run at once. One by one, each dead member would add a second.
 _MAX_PARALLEL_PROBES = 16
-_MAX_IMAGE_PROBES = 64  # peers whose filters match, and that are asked for the image
-_MAX_PART_PROBES = 8  # the same for each of its parts
-#: Real images have at most 127 layers.
+_MAX_IMAGE_PROBES = 64  # maximum number of peers to ask for the image
+_MAX_PART_PROBES = 8  # maximum number of peers to ask for each of its parts
+#: Each part costs requests, so a forged manifest must not list thousands. Real images have at most 127 layers.
 _MAX_EXPLAINED_PARTS = 256
 _PROBE_TIMEOUT_S = 1.0
 _SOURCES = ("local", "peers", "registry")
@@ -42,7 +42,11 @@ _Parts: TypeAlias = Sequence[tuple[Digest, ExplainedPart]]
 
 @dataclass(eq=False)
 class Explainer:
-    """See `Resolver.confirm`, `TagRule.predict` and `doctor.regular.obstacles`. `obstacles` gets a registry."""
+    """Predicts where each part of an image would come from.
+
+    For the functions, see `Resolver.confirm`, `TagRule.predict` and `doctor.regular.obstacles`. `obstacles` gets the
+    name of a registry.
+    """
 
     node: NodeStatus
     peers: Peers
@@ -53,7 +57,9 @@ class Explainer:
     outages: Collection[str] = ()
 
     def __post_init__(self) -> None:
-        self._config, self._store, self._directory = self.node.config, self.node.store, self.node.directory
+        self._config = self.node.config
+        self._store = self.node.store
+        self._directory = self.node.directory
 
     def for_new_node(self, outages: Collection[str]) -> "Explainer":
         """Return an explainer for a node without images, which has this node as a peer, and these registries down."""
@@ -78,9 +84,8 @@ class Explainer:
         answers = self._ask_holders(key, is_image=True)
         told = self._from_answers(key, answers)
         if isinstance(key.reference, Tag):
-            choice, why = self.predict(
-                key, told.digest is not None and told.hidden is None, key.registry in self.outages
-            )
+            has_holder = told.digest is not None and told.hidden is None
+            choice, why = self.predict(key, has_holder, key.registry in self.outages)
             told = replace(told, resolver="registry" if choice is TagRoute.REGISTRY else "cluster", resolver_text=why)
         is_hidden = self.is_for_new_node and told.hidden
         found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
@@ -92,17 +97,17 @@ class Explainer:
             told = replace(told, parts=parts, local=local, from_peers=peers, from_registry=registry)
             sentences = [_summary(parts), *self._doubts(answers, found)]
         if reason := self._store.inventory.over_budget().get(key):
-            sentences = [f"This node has the image, but does not share it: {reason}.", *(sentences if found else ())]
+            not_shared = f"This node has the image, but does not share it: {reason}."
+            sentences = [not_shared, *sentences] if found else [not_shared]
         if obstacles := findings_of(self.obstacles(key.registry)):
-            where = f" on {told.node}" * self.is_for_new_node
+            where = f" on {told.node}" if self.is_for_new_node else ""
             sentences.append(f"But a fault{where} may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)
 
     def _from_answers(self, key: Key, answers: _Answers) -> Explanation:
         """Return an explanation that only says who has the key, and what it means to them."""
-        digest = (
-            key.reference if isinstance(key.reference, Digest) else next((said for _, said in answers if said), None)
-        )
+        confirmed = next((said for _, said in answers if said), None)
+        digest = key.reference if isinstance(key.reference, Digest) else confirmed
         is_shared = any(said and each.name != self.node.membership.local().name for each, said in answers)
         return Explanation(
             node=self._config.node_name,
@@ -134,7 +139,7 @@ class Explainer:
             yield f"But the snapshotter {self._store.remote_snapshotter} may get the layers from the registry instead."
 
     def _candidates(self, key: Key, is_manifest: bool) -> Sequence[Member]:
-        """Return the peers whose filters match. A request tells them the key, so there are none for an excluded one."""
+        """Return the peers whose filters match. An excluded key has none, since a request would reveal it to them."""
         admission = self._config.admission()
         known = self._store.inventory.repositories(key.reference) if isinstance(key.reference, Digest) else ()
         if admission.exclusion(key, is_manifest) or (known and not admission.admits_any(known)):
@@ -153,8 +158,9 @@ class Explainer:
         return sorted(answers, key=lambda each: node_name(each[0])) if self.is_for_new_node else answers
 
     def _exclusion(self, key: Key) -> str | None:
-        """See `Admission.exclusion`. A digest that this node does not have counts as that of a manifest."""
-        digest, admission = key.reference, self._config.admission()
+        """Return why peers don't serve the key, or None. A digest that this node lacks counts as a manifest's."""
+        digest = key.reference
+        admission = self._config.admission()
         if not isinstance(digest, Digest) or digest not in self._store.contents:
             return admission.exclusion(key, is_manifest=True)
         is_manifest = self._store.has_manifest(digest)
@@ -187,12 +193,14 @@ class Explainer:
         candidates = self._candidates(key, is_manifest=False)
         source: Literal["local", "peers", "registry"] = "local"
         if part.digest not in self._store.contents:
+            # A filter can match by chance. So drop the candidates before the first one that confirms the part.
             asked = enumerate(candidates[:_MAX_PART_PROBES])
             first = next((number for number, member in asked if self._has(member, key)), len(candidates))
             candidates = candidates[first:]
             source = "peers" if candidates else "registry"
         elif self.is_for_new_node:
-            source, candidates = "peers", sorted([self.node.membership.local(), *candidates], key=node_name)
+            source = "peers"
+            candidates = sorted([self.node.membership.local(), *candidates], key=node_name)
         holders = [node_name(member) for member in candidates[:_MAX_PART_PROBES]]
         kind: Literal["config", "layer"] = "config" if is_config else "layer"
         return ExplainedPart(

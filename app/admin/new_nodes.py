@@ -14,12 +14,15 @@ from app.oci.key import Digest
 NEW_NODE_TTL_S = 600
 #: Only this many nodes count, those that have joined last. So the notice ends soon after the operator has acted.
 _LATEST_NODES = 5
-#: With fewer nodes than this, it may be chance, such as one slow pull of the mirror's own image.
+#: The notice needs this many early nodes. Fewer may be chance, such as one slow pull of the mirror's own image.
 _MIN_EARLY_NODES = 3
 
 
 class Arrival(Document, frozen=True):
-    """A new node. `joined_at` is when it created its first pod. `has_pulled_early`: a workload did not wait."""
+    """A new node. `joined_at` is when it created its first pod.
+
+    `has_pulled_early`: it pulled a workload's image before the mirror started.
+    """
 
     joined_at: Amount
     has_pulled_early: bool

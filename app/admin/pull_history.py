@@ -1,8 +1,9 @@
 """Lets the figures and the latest pulls of a mirror outlive it, without a disk.
 
-Each run of a mirror writes a *pull history*. One rule keeps it alive: it is sent to the running mirror of its node, and
-to the node's two neighbours. A mirror does that for its own history, and for those of ended runs that it has. So it
-is lost only if three mirrors end at the same moment. It is never merged with another, so no byte can count twice.
+A *run* is the time from a mirror's start to its end. Each run writes a *pull history*. Every mirror sends the histories
+that it has, its own and those of ended runs, to three places: the running mirror of the history's node, and that node's
+two neighbours in a ring of all nodes. So a history is lost only if three mirrors end at the same moment. Histories are
+never merged, so no byte can count twice.
 """
 
 from bisect import bisect
@@ -34,7 +35,8 @@ _NEIGHBOURS = 2  # other nodes that keep a pull history
 _MAX_TRIED_NEIGHBOURS = 5  # nodes that are tried if some don't respond
 #: If a mirror has more pull histories, it drops the one with the fewest bytes.
 _MAX_KEPT = 64
-#: Number of earlier runs of this node whose pulls are read. Each pull history repeats the pulls of those before it.
+#: Number of earlier runs of this node whose pulls are read. A few are enough, since each pull history repeats the pulls
+#: of the runs before it.
 _READ = 3
 _SEND_TIMEOUT_S = 2.0  # in the background
 _LAST_SEND_TIMEOUT_S = 0.7  # when the mirror stops
@@ -115,15 +117,18 @@ class PullHistories:
         self, started_at: float, hours: Sequence[Hour], details: Details, *, is_pulling: bool, found_pull_at: float = 0
     ) -> None:
         """Update this run's pull history. The largest pulls lose their parts if it is too large."""
-        own, last = self.cluster.local(), self._own.history if self._own else None
+        own = self.cluster.local()
+        last = self._own.history if self._own else None
         # The rest of a pull history has less than 8 kB.
         room = MAX_HISTORY_BYTES - 8192 - len(to_json(details.history))
         encoded = to_json(Details(details.history, fit_pulls(details.finished, room)))
         content = is_pulling, list(hours[-_HOURS:]), msgspec.Raw(encoded), found_pull_at
-        # An idle run renews its history too, or that would be too old to count as soon as the run has ended.
+        # Renew an unchanged history every hour. Otherwise that of a mirror which was idle for a day would be dropped as
+        # too old as soon as the mirror ends.
         is_old = last is None or last.saved_at < self.wall_clock() - HOUR_S
         if is_old or (last and content != (last.was_pulling, last.hours, last.details, last.found_pull_at)):
-            saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)  # the clock may be set back
+            # Peers keep only the version with the latest time. So it must grow even if the clock is set back.
+            saved_at = max(self.wall_clock(), last.saved_at + 0.001 if last else 0)
             self._own = _Kept(PullHistory(own.name, node_name(own), started_at, saved_at, *content))
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
@@ -132,7 +137,7 @@ class PullHistories:
             history = read_document(body, PullHistory)
         except (ValueError, RecursionError) as error:
             raise BadMessage(f"{error!s:.200}") from error
-        if history.saved_at > self.wall_clock() + HOUR_S:  # it would not get old, and so be passed on forever
+        if history.saved_at > self.wall_clock() + HOUR_S:  # it would never expire, and be passed on forever
             raise BadMessage("the pull history is from the future: check the clocks")
         known = self._others.get(history.member)
         if known is None or known.history.saved_at < history.saved_at:
@@ -155,11 +160,15 @@ class PullHistories:
         return list(self._decoded.values())
 
     def send(self, *, is_stopping: bool = False) -> None:
-        """Send each history to the mirrors that should have it, and don't yet. One that is stopping does not count."""
+        """Send each history to the mirrors that should have it, but don't yet.
+
+        With `is_stopping`, this mirror does not count as a keeper, so it passes its copies on to the next nodes.
+        """
         own = self.cluster.local().name
         alive = (each for each in self.cluster.members() if each.state is MemberState.ALIVE and registry_port(each))
         ring = sorted((each for each in alive if each.name != own or not is_stopping), key=_place)
-        places, senders = list(map(_place, ring)), Group()
+        places = list(map(_place, ring))
+        senders = Group()
         try:
             for kept in filter(None, (self._own, *self._ended())):
                 node = kept.history.node
@@ -180,7 +189,8 @@ class PullHistories:
                 except PeerError:
                     continue
                 kept.sent_to.add(member.name)
-            if not (copies := copies - 1):
+            copies -= 1
+            if copies == 0:
                 return
 
     def _ended(self) -> list[_Kept]:
@@ -210,5 +220,8 @@ def _crc(node: str) -> int:
 
 
 def _place(member: Member) -> int:
-    """Return a member's place in the ring. Nodes with similar names often restart together, so it is a hash."""
+    """Return a member's place in the ring.
+
+    It is a hash, because nodes with similar names often restart together. As neighbours they would lose all copies.
+    """
     return _crc(node_name(member))

@@ -41,12 +41,12 @@ _ARRIVAL_INTERVAL_S = 10
 _SAVED_PULLS = 20
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
 _MAX_PULLS_BYTES = MAX_REPORT_BYTES // 2
-#: The room for each finished pull that the peer asks for: about 120 layers. In a large cluster it asks for few, so
-#: huge pulls on all nodes don't fill its memory.
+#: Room for each finished pull that the peer asks for: about 120 layers. In a large cluster, the peer asks each node for
+#: only a few pulls. Without this limit, huge pulls on all nodes would still fill its memory.
 _MAX_BYTES_PER_PULL = 50_000
 #: An image keeps this many names if the list of images is too large.
 _MIN_NAMES = 3
-#: No mirror reports that many entries. Far more would stall the node that merges them, and the web UI.
+#: Limits the lists of a report. No real mirror reaches it, but a forged report could stall the node that merges it.
 _FEW = msgspec.Meta(max_length=1000)
 
 
@@ -95,7 +95,7 @@ class ImagesReport(Document, frozen=True):
 
 @dataclass(eq=False)
 class Reports:
-    """Makes the reports of this node on demand. Only the traffic and pull histories are written while nobody looks."""
+    """Makes the reports of this node on demand. In the background, it only records the traffic and pull histories."""
 
     node: NodeStatus
     pulls: Pulls
@@ -108,12 +108,14 @@ class Reports:
 
     def __post_init__(self) -> None:
         self._started_at = round(self.wall_clock(), 1)
-        self._store, self._admission = self.node.store, self.node.config.admission()
+        self._store = self.node.store
+        self._admission = self.node.config.admission()
         self._is_running = False
         self._counting_since = self._started_at
         self._found_pull_at: float | None = None
         self._arrival: Arrival | None = None
-        self._counted = self._in_hours = Traffic()  # the bytes that the history and the hours have
+        self._in_history = Traffic()  # the node's counters when `_history` was last updated
+        self._in_hours = Traffic()  # the same for `_hours`
         self._hours: dict[int, Traffic] = {}
         self._finished: WeakKeyDictionary[record.Pull, PullInfo] = WeakKeyDictionary()
         #: For each image of the last listing: its manifest for this platform, and what that lists.
@@ -134,13 +136,14 @@ class Reports:
         self._task.stop()
         self._saving.stop()
         self._arriving.stop()
-        was_running, self._is_running = self._is_running, False
+        was_running = self._is_running
+        self._is_running = False
         if was_running and self.histories.cluster.alive:
             self.save(is_stopping=True)
 
     def save(self, *, is_stopping: bool = False) -> float:
         """Write the pull history, and send it if it has changed. Return the seconds until the next call."""
-        # The mirror may end before it sees an image unpacked. Later runs then know only about the download.
+        # Save pulls that are still unpacking as done. If the mirror ends now, no later run would learn of them.
         whole = (each for each in reversed(self._open_pulls(for_peer=True)) if each.is_whole)
         pulls = map(self._describe, whole)
         ended = [replace(it, state="done", unpacking_s=None) for it in pulls if it.received]
@@ -149,11 +152,11 @@ class Reports:
         is_pulling = any(each.missing for each in self.pulls.running)
         self.histories.write(self._started_at, hours, details, is_pulling=is_pulling, found_pull_at=self._found_pull())
         self.histories.send(is_stopping=is_stopping)
-        # The same moment as in `sample`, which saves a wake-up.
+        # Run at the same moment as `sample`; this saves a wake-up.
         return TRAFFIC_INTERVAL_S - self.wall_clock() % TRAFFIC_INTERVAL_S
 
     def note_arrival(self) -> float | None:
-        """Look at the node's first pods. Return the seconds until the next call, or None if the result is final."""
+        """Check the node's first pods. Return the seconds until the next call, or None if the result is final."""
         with suppress(StoreError):
             self._arrival = arrival_of(self._store.sandboxes(), self._store.contents, self._counting_since)
             if self._arrival is None or self._arrival.has_pulled_early:
@@ -168,22 +171,27 @@ class Reports:
         return self._found_pull_at or 0
 
     def _count(self) -> dict[int, Traffic]:
-        """Return the bytes of each hour that counts, up to now."""
-        now, before, self._in_hours = self.wall_clock(), self._in_hours, self.node.traffic()
-        if self._in_hours != before:
-            at, more = int(now) // HOUR_S * HOUR_S, Traffic.of(*map(sub, self._in_hours.counts, before.counts))
-            self._hours[at] = Traffic.sum([self._hours.get(at, Traffic()), more])
+        """Add the new bytes to the current hour, and return the bytes of each hour of the last day."""
+        now = self.wall_clock()
+        counted = self.node.traffic()
+        if counted != self._in_hours:
+            hour_at = int(now) // HOUR_S * HOUR_S
+            more = Traffic.of(*map(sub, counted.counts, self._in_hours.counts))
+            self._hours[hour_at] = Traffic.sum([self._hours.get(hour_at, Traffic()), more])
+            self._in_hours = counted
         self._hours = {at: each for at, each in self._hours.items() if at >= counted_since(now)}
         return self._hours
 
     def sample(self) -> float:
         """Add the bytes since the last call to the history. Return the seconds until the end of the current step."""
-        now, before, counted = self.wall_clock(), self._counted, self.node.traffic()
+        now = self.wall_clock()
+        before = self._in_history
+        counted = self.node.traffic()
         at = round(now / TRAFFIC_INTERVAL_S) * TRAFFIC_INTERVAL_S
         more = counted.from_peers - before.from_peers, counted.from_registries - before.from_registries
         if any(more):
             self._history.append(Sample(at, *more))
-        self._counted = counted
+        self._in_history = counted
         return at + TRAFFIC_INTERVAL_S - now
 
     def report(self, max_finished: int, for_peer: bool) -> StateReport:
@@ -216,7 +224,7 @@ class Reports:
 
     def _open_pulls(self, for_peer: bool) -> list[record.Pull]:
         """Return the pulls whose records can still change."""
-        # A request for an image that does not exist leaves a record too.
+        # Leave out empty records. A request for an image that does not exist creates one, and would look like a pull.
         pulls = [pull for pull in self.pulls.running if pull.received or pull.missing or pull.held]
         return [pull for pull in pulls if self._is_told(pull.key, for_peer)]
 
@@ -246,7 +254,7 @@ class Reports:
         images = []
         for digest, all_keys in in_turns(keys.items(), 20):
             if told := [key for key in all_keys if self._is_told(key, for_peer)]:
-                # Beside a tag, containerd stores the name with the digest, which tells nothing new.
+                # containerd stores each tagged image under its digest too. That name would only repeat the digest.
                 named = [key for key in told if isinstance(key.reference, Tag)] or told
                 images.append(self._held(digest, sorted({key.image_name for key in named})))
         if for_peer:
@@ -255,6 +263,7 @@ class Reports:
         return ImagesReport(own_platform(), images)
 
     def _is_told(self, key: Key, for_peer: bool) -> bool:
+        """Return whether a report may name this image. Peers must not learn of excluded ones."""
         return not for_peer or self._admission.admits(key.registry, key.repository)
 
     def _held(self, digest: Digest, names: list[str]) -> HeldImage:
@@ -265,7 +274,8 @@ class Reports:
         if digest not in self._parts:
             return HeldImage(names, str(digest), "", 0, is_complete=False)
         manifest_digest, parts = self._parts[digest]
-        sizes, contents = {part.digest: part.size for part in parts}, self._store.contents
+        sizes = {part.digest: part.size for part in parts}
+        contents = self._store.contents
         is_complete = all(each in contents for each in (manifest_digest, *sizes))
         size = min(sum(sizes.values()), MAX_NUMBER)
         stored_at = contents[manifest_digest].committed_at if manifest_digest in contents else None

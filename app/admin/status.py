@@ -59,8 +59,16 @@ class NodeStatus:
     started: float = field(default_factory=time.monotonic)
 
     def status(self) -> Status:
-        reason, config, keys, diagnosis = self.not_ready(), self.config, self.keys(), self.diagnosis()
-        is_serf = config.engine == "serf"  # the agent has the keys and the gossip address
+        reason = self.not_ready()
+        config = self.config
+        keys = self.keys()
+        diagnosis = self.diagnosis()
+        addresses = {"registry": host_port(*config.registry_addr), "metrics": host_port(*config.metrics_addr)}
+        is_serf = config.engine == "serf"  # then only the agent knows the keys and the gossip address
+        if is_serf:
+            addresses["agent"] = host_port(*config.serf_rpc_addr)
+        else:
+            addresses["gossip"] = host_port(*config.gossip_addr)
         return Status(
             node=config.node_name,
             version=__version__,
@@ -92,11 +100,7 @@ class NodeStatus:
             members=dict(self.members_by_state()),
             engine=config.engine,
             gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys),
-            addresses={
-                "registry": host_port(*config.registry_addr),
-                "metrics": host_port(*config.metrics_addr),
-                "agent" if is_serf else "gossip": host_port(*(config.serf_rpc_addr if is_serf else config.gossip_addr)),
-            },
+            addresses=addresses,
         )
 
     def traffic(self) -> Traffic:
@@ -120,12 +124,13 @@ class NodeStatus:
     def members_by_state(self) -> Iterable[tuple[str, int]]:
         """Count the members, without the earlier starts of each node."""
         members = self.membership.members()
-        # the metrics port is open before the gossip has started
+        # The metrics port opens before the gossip starts. Until then there are no members, and `local` would fail.
         counted = latest_starts(members, self.membership.local()) if members else ()
         return sorted(Counter(each.state.value for each in counted).items())
 
     def _member(self, member: Member) -> GossipMember:
-        known, port = self.directory.filter_row(member), registry_port(member)
+        known = self.directory.filter_row(member)
+        port = registry_port(member)
         return GossipMember(
             name=member.name,
             node=node_name(member),

@@ -60,7 +60,7 @@ def create_admin(
     api: Api,
     clock: Callable[[], float] = time.monotonic,
 ) -> Flask:
-    """`alive` and `ready` return what is wrong, or None."""
+    """Create the Flask app. `alive` and `ready` return what is wrong, or None."""
     app = Flask("rykte.admin", static_folder=None)
     add = partial(app.add_url_rule, methods=["GET", "HEAD"], provide_automatic_options=False)
     add("/metrics", "metrics", _metrics_view(registry, clock))
@@ -96,7 +96,7 @@ def _call(api: Api, operation: Callable[[Api, Any], Document], **in_path: str) -
 def _file(name: str) -> Response:
     response = send_from_directory(_WEB_UI, name, conditional=False)
     response.direct_passthrough = False
-    response.make_sequence()  # the server sends only blobs from files
+    response.make_sequence()  # read the file now: our server streams only blobs
     response.close()  # closes the file, and keeps the bytes
     return response
 
@@ -125,8 +125,8 @@ def _metrics_view(registry: CollectorRegistry, clock: Callable[[], float]) -> Ca
 def _refuse_strangers() -> Response | None:
     """Refuse requests for the JSON API and the web UI from other machines, and those that another site has caused.
 
-    A client on this machine has a loopback address, or the address that it connects to. So has the sidecar of a service
-    mesh, which forwards the requests of all pods. It is refused if it can be recognised.
+    A client on this machine has a loopback address, or the address that it connects to. The sidecar of a service
+    mesh has such an address too, but forwards the requests of all pods. So it is refused if it can be recognised.
     """
     if request.path in _FOR_ALL:
         return None
@@ -155,7 +155,8 @@ def _has_domain(host: str) -> bool:
 
 
 def _verdict(problem: str | None) -> Response:
-    status, text = (200, "ok") if problem is None else (503, problem)
+    status = 200 if problem is None else 503
+    text = "ok" if problem is None else problem
     return Response(f"{text}\n", status, content_type="text/plain; charset=utf-8")
 
 
