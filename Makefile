@@ -58,7 +58,7 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 help: ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  \1\t\2/p' Makefile | expand -t 18
 
-run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls on the web UI; ARGS=--once stops after the first pull
+run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls in the web UI; ARGS=--once stops after the first pull
 	@$(BIN)/python -m demo.loopback $(ARGS)
 
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'

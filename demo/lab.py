@@ -84,7 +84,7 @@ def play(lab: Lab, number: int) -> None:
     before = lab.upstream.namespace.sent_bytes()
     finish(roll_out(lab, name, nodes))
     sent = (lab.upstream.namespace.sent_bytes() - before) / 1e6
-    say(f"proof    the nodes have got {len(nodes) * sum(LAYERS)} MB, and the registry's link has carried {sent:.0f} MB")
+    say(f"proof    the nodes received {len(nodes) * sum(LAYERS)} MB, and the registry's link carried {sent:.0f} MB")
     time.sleep(2 * PAUSE_S)
     holder = fail_over(lab, name)
     time.sleep(2 * PAUSE_S)

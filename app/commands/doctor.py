@@ -123,7 +123,7 @@ def doctor(
 
 
 def _with_pods(all_seen: Sequence[NodeCheckInfo], listed: NodeList) -> list[NodeCheckInfo]:
-    """Return the checks. For a node without a working mirror, the status of its pod takes their place."""
+    """Return the results. For a node without a working mirror, the status of its pod takes their place."""
     by_pod = {
         each.node: NodeCheckInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
         for each in listed.nodes
@@ -208,7 +208,7 @@ def _check_node(api: ApiClient, places: dict[str, Any]) -> tuple[NodeCheckInfo, 
 
 
 def _unreachable(error: ApiError, found: Diagnosis) -> NodeCheckInfo:
-    """Return the check of a node that does not respond, with what was found without it."""
+    """Return the result for a node that does not respond, with what was found without it."""
     diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.unchecked)
     return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), NodeCheckInfo)
 
@@ -263,7 +263,7 @@ def _taken_port(host: str, port: int | None) -> Diagnosis:
 
 
 def _each_node_once(responses: list[tuple[Address, NodeCheckInfo]]) -> list[NodeCheckInfo]:
-    """Return one check for each mirror, although a pod can have an IPv4 and an IPv6 address.
+    """Return one result for each mirror, although a pod can have an IPv4 and an IPv6 address.
 
     If mirrors respond only at addresses of one family, unreachable addresses of the other family are ignored.
     """

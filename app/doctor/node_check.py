@@ -143,7 +143,7 @@ class NodeCheck:
             return None
         return (
             f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end; or the"
-            f" mirror may not read all of {certs_dir}, and has not got its hosts from `rykte mirror add`"
+            f" mirror may not read all of {certs_dir}, and has not received its hosts from `rykte mirror add`"
         )
 
     def _check_snapshotter(self) -> Iterator[Finding]:

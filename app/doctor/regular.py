@@ -34,7 +34,7 @@ log = structlog.get_logger()
 #: Seconds until the first check. By then the registry port is open, and the first members are known.
 _FIRST_CHECK_DELAY_S = 3.0
 _CHECK_INTERVAL_S = 600.0
-#: After the first check, which can't check much yet, and while there are errors or problems with peers.
+#: After the first check, which is still incomplete, and while there are errors or problems with peers.
 _SHORT_INTERVAL_S = 60.0
 _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them last only for seconds
 #: Maximum number of requests that wait for a check. More could leave no connection for the kubelet's probes.
@@ -59,7 +59,7 @@ class NodeApi(Protocol):
 class NodeDoctor:
     """Checks the node regularly and on request, and reports the result in the log and the metrics."""
 
-    #: Gets the number of recent packets of other clusters, and whether it may try a check of a registry.
+    #: Gets the number of recent packets of other clusters, and whether it may try a registry check.
     check_node: Callable[[int, bool], Diagnosis]
     refused: Callable[[], Mapping[str, int]]  # counts refused gossip by reason
     metrics: Metrics
@@ -113,7 +113,7 @@ class NodeDoctor:
     def run(self, *, is_requested: bool = False) -> float:
         """Check the node once. Returns the seconds until the next time.
 
-        Each check leaves an error in containerd's log. So one is tried only on request, or to see a fault end.
+        Each registry check leaves an error in containerd's log. So one is tried only on request, or to see a fault end.
         """
         with self._turn:
             began_at = self.clock()

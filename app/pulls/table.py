@@ -119,7 +119,7 @@ class Pulls:
         if self.start_of(name).leases == []:
             del self._starts[name]  # no lease would show that it has ended
         pull = Pull(name, name.image_name, None, began_at, id=self._new_id(), active_at=began_at, problem=problem)
-        log.info("pull has got no digest", image=pull.name, problem=problem)
+        log.info("pull received no digest", image=pull.name, problem=problem)
         self._end(pull, PullState.FAILED)
 
     def requested(self, query: Query) -> None:

@@ -36,8 +36,8 @@ _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
 #: With this range, a snapshotter that pulls lazily (stargz, SOCI) chooses the host of a layer. It then reads the layer
 #: from that host alone, for as long as containers use it. They get I/O errors once the last holder removes the image.
 _LAZY_RANGE = "bytes=0-1"
-_TAG_IS_LEFT = "the tag is left to its registry (--fixed-tags)"
-_MANIFEST_IS_LEFT = "the manifest is left to its registry while that is up (--policy-registry)"
+_TAG_BYPASSES = "the registry resolves this tag (--fixed-tags)"
+_MANIFEST_BYPASSES = "the manifest comes from its registry while that is up (--policy-registry)"
 
 log = structlog.get_logger()
 
@@ -122,7 +122,7 @@ class ContentHandler:
         choice = self.tag_rule.choose(query.key) if resolves else TagRoute.FIRST
         is_tag = isinstance(query.key.reference, Tag)
         if choice is TagRoute.REGISTRY or (is_own and not resolves and self.tag_rule.withholds(query)):
-            record.refusal, record.is_left = _TAG_IS_LEFT if is_tag else _MANIFEST_IS_LEFT, True
+            record.refusal, record.is_left = _TAG_BYPASSES if is_tag else _MANIFEST_BYPASSES, True
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
         query = replace(query, latest=True) if choice is TagRoute.LATEST and is_tag else query
         for source, content in self._found(query):

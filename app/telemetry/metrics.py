@@ -132,7 +132,7 @@ class Metrics:
         )
         self.pulls = counter(
             "pulls",
-            "Pulls of this node's containerd, by how they ended and by whether the deadline left them to the registry.",
+            "Pulls of this node's containerd, by outcome and by whether they fell back at their deadline.",
             outcome=("done", "failed"),
             fell_back=("yes", "no"),
         )
@@ -214,7 +214,7 @@ class Metrics:
 
         def collect() -> Iterable[Metric]:
             down = ((name, state == "down") for name, state in states().items() if state != "unreachable")
-            text = "1 while the checks show an outage of a registry that is known to have worked."
+            text = "1 while registry checks show an outage of a registry that is known to have worked."
             yield _family(GaugeMetricFamily, "registry_down", text, registry=down)
 
         self.registry.register(_AtScrape(collect))

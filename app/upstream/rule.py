@@ -115,7 +115,7 @@ class TagRule:
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
         elif is_held and self._matches(self.fixed, tag):
-            why = "the tag matches --fixed-tags, but it has lately led to content that no node has"
+            why = "the tag matches --fixed-tags, but it recently led to content that no node has"
         else:
             why = f"{tag.registry} checks the credential, and says which image the tag means now"
         return TagRoute.REGISTRY, why

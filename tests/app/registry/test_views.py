@@ -718,7 +718,7 @@ def test_log_line_has_peer_and_speed(registry: Registry) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "problem"),
     [
-        ("GET", "/v2/library/nginx/manifests/latest", "the tag is left to its registry"),
+        ("GET", "/v2/library/nginx/manifests/latest", "the registry resolves this tag"),
         ("HEAD", "/v2/a/secret/manifests/1", "the filter 'secret' excludes it"),
         ("GET", "/v2/a/manifests/1?ns=quay.io", "the registry quay.io is not mirrored"),
         ("GET", "/v2/a/blobs/sha256:12", "'sha256:12' is not a valid digest"),
