@@ -1,7 +1,7 @@
-"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the page. It serves no content.
+"""The WSGI app of the metrics port: metrics, health checks, the JSON API and the web UI. It serves no content.
 
 Every pod can usually reach this port. So the text of `/metrics` is cached for a second, and many requests cost little.
-The JSON API, which names images, and the page serve only clients on this machine.
+The JSON API, which names images, and the web UI serve only clients on this machine.
 """
 
 import time
@@ -26,7 +26,7 @@ from app.admin.documents import LEFT_OUT, Document, Failure, to_json
 from app.net.address import client_address
 
 _OPEN_METRICS = "application/openmetrics-text"
-_PAGE = Path(__file__).with_name("page")
+_WEB_UI = Path(__file__).with_name("web_ui")
 _FOR_ALL = ("/metrics", "/livez", "/readyz")
 #: Istio's sidecar connects from this address.
 _ISTIO = ip_address("127.0.0.6")
@@ -43,10 +43,10 @@ _HEADERS = {
 }
 
 _LOCAL_ONLY = (
-    "the JSON API and the page serve only clients on the node itself: run the command there, or use"
+    "the JSON API and the web UI serve only clients on the node itself: run the command there, or use"
     " `kubectl rykte`, kubectl port-forward or ssh -L"
 )
-_NO_DOMAIN = "the JSON API and the page are not served under a domain name: write the node's address, or localhost"
+_NO_DOMAIN = "the JSON API and the web UI are not served under a domain name: write the node's address, or localhost"
 _NO_OTHER_SITE = "other sites may not use the JSON API: type its address into the browser"
 
 log = structlog.get_logger()
@@ -60,14 +60,14 @@ def create_admin(
     api: Api,
     clock: Callable[[], float] = time.monotonic,
 ) -> Flask:
-    """`alive` and `ready` return what is wrong, or None."""
+    """Create the Flask app. `alive` and `ready` return what is wrong, or None."""
     app = Flask("rykte.admin", static_folder=None)
     add = partial(app.add_url_rule, methods=["GET", "HEAD"], provide_automatic_options=False)
     add("/metrics", "metrics", _metrics_view(registry, clock))
     add("/livez", "livez", lambda: _verdict(alive()))
     add("/readyz", "readyz", lambda: _verdict(ready()))
     add("/", "index", partial(_file, "index.html"))
-    add("/page/<path:name>", "page", _file)
+    add("/static/<path:name>", "web_ui", _file)
     add("/api/v1/openapi.json", "openapi", lambda: _json(openapi.document()))
     for path, operation in OPERATIONS.items():
         add(f"/api/v1/{path}".replace("{", "<").replace("}", ">"), path, partial(_call, api, operation))
@@ -94,9 +94,9 @@ def _call(api: Api, operation: Callable[[Api, Any], Document], **in_path: str) -
 
 
 def _file(name: str) -> Response:
-    response = send_from_directory(_PAGE, name, conditional=False)
+    response = send_from_directory(_WEB_UI, name, conditional=False)
     response.direct_passthrough = False
-    response.make_sequence()  # the server sends only blobs from files
+    response.make_sequence()  # read the file now: our server streams only blobs
     response.close()  # closes the file, and keeps the bytes
     return response
 
@@ -123,10 +123,10 @@ def _metrics_view(registry: CollectorRegistry, clock: Callable[[], float]) -> Ca
 
 
 def _refuse_strangers() -> Response | None:
-    """Refuse requests for the JSON API and the page from other machines, and those that another site has caused.
+    """Refuse requests for the JSON API and the web UI from other machines, and those that another site has caused.
 
-    A client on this machine has a loopback address, or the address that it connects to. So has the sidecar of a service
-    mesh, which forwards the requests of all pods. It is refused if it can be recognised.
+    A client on this machine has a loopback address, or the address that it connects to. The sidecar of a service
+    mesh has such an address too, but forwards the requests of all pods. So it is refused if it can be recognised.
     """
     if request.path in _FOR_ALL:
         return None
@@ -155,7 +155,8 @@ def _has_domain(host: str) -> bool:
 
 
 def _verdict(problem: str | None) -> Response:
-    status, text = (200, "ok") if problem is None else (503, problem)
+    status = 200 if problem is None else 503
+    text = "ok" if problem is None else problem
     return Response(f"{text}\n", status, content_type="text/plain; charset=utf-8")
 
 

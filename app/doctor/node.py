@@ -57,7 +57,7 @@ def failed_nodes(members: Iterable[Member], own: Member) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class ExaminedNode:
+class CheckedNode:
     """The node as it describes itself.
 
     `status` is the document of `/api/v1/status`. `address` is the address of the node's registry port. `foreign` is the
@@ -100,7 +100,7 @@ class ExaminedNode:
             yield Finding("mirror-open", f"{self.name} serves every client")
         if self.foreign:
             about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
-            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were refused lately", about)
+            yield Finding("gossip-foreign", f"{self.foreign} recent packets and streams of others were refused", about)
         if self.throttled_s >= _MIN_THROTTLED_S:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:

@@ -31,7 +31,7 @@ _ACCESS_REASONS = ("no_credential", "wrong_credential", "clock", "address", "con
 _RESULTS = (
     *product(_KINDS, ["hit"], _STORES),
     *product(_KINDS, ["miss"], ["local"]),
-    *product(_KINDS, ["miss", "left_to_registry", "refused"], ["none"]),
+    *product(_KINDS, ["miss", "bypass", "refused"], ["none"]),
     *product(["blob"], ["refused"], _FROM),
     ("blob", "hit", "growing"),
 )
@@ -97,7 +97,7 @@ class Metrics:
             "Requests for content, by result and by the source of the content.",
             registry=_ANY,
             kind=_KINDS,
-            outcome=("hit", "miss", "left_to_registry", "refused"),
+            outcome=("hit", "miss", "bypass", "refused"),
             source=(*_FROM, "none"),
         )
         self.request_latency = histogram(
@@ -132,9 +132,9 @@ class Metrics:
         )
         self.pulls = counter(
             "pulls",
-            "Pulls of this node's containerd, by how they ended and by whether the deadline left them to the registry.",
+            "Pulls of this node's containerd, by outcome and by whether they fell back at their deadline.",
             outcome=("done", "failed"),
-            handed_back=("yes", "no"),
+            fell_back=("yes", "no"),
         )
         for result in product(("done", "failed"), ("yes", "no")):
             self.pulls.labels(*result)
@@ -214,7 +214,7 @@ class Metrics:
 
         def collect() -> Iterable[Metric]:
             down = ((name, state == "down") for name, state in states().items() if state != "unreachable")
-            text = "1 while the checks show an outage of a registry that is known to have worked."
+            text = "1 while registry checks show an outage of a registry that is known to have worked."
             yield _family(GaugeMetricFamily, "registry_down", text, registry=down)
 
         self.registry.register(_AtScrape(collect))
