@@ -4,6 +4,10 @@
 the parent's file is growing. The *coordinator* of a digest tells each node which of these it is. Each node can have all
 roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 
+**Shapes.** A large blob passes through a *chain*, in which each node has one child, and so gets the full speed of its
+link. A smaller one passes through a *tree*, which has fewer hops. A zone's *gate* is the one node that copies the blob
+from outside the zone, so that it crosses each border only once.
+
 | File | What it does |
 | --- | --- |
 | `herd.py` | builds and runs the parts |
@@ -20,7 +24,7 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 
 1. A parent has strictly more bytes than its child, so no node waits for itself.
 2. A coordinator's state can be lost at any time, since the next reports restore it.
-3. Each wait ends before containerd gives up: after five minutes without a byte, or four responses without one.
+3. Each wait ends before containerd gives up, which it does after five minutes without a byte, or four empty responses.
 4. The herd replaces parents and roots that are dead or slow. Only the deadline of `app/pulls` asks whether the registry
    would be faster than the peers.
 """

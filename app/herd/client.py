@@ -44,11 +44,12 @@ class CoordinatorClient:
         return reply
 
     def _send(self, message: ToCoordinator, expected: Any, hold_s: float = 0.0) -> Any:
-        now, sharers = self._clock(), self._sharers
-        if now < self._alone_until:
+        """Send the message to the first coordinator of its digest that responds, and return the reply or None."""
+        sharers = self._sharers
+        if self._clock() < self._alone_until:
             return None
-        able = list(filter(self._peers.health.responds, sharers.coordinators(message.digest)))
-        for member in able[:MAX_COORDINATORS_TRIED]:
+        coordinators = list(filter(self._peers.health.responds, sharers.coordinators(message.digest)))
+        for member in coordinators[:MAX_COORDINATORS_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if hold_s:

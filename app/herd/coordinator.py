@@ -4,9 +4,10 @@ This module does no I/O. The *coordinator* of a digest is one of the live nodes,
 how many bytes each node has. If a node asks where to get the content, the first of these rules that matches applies:
 
 1. Another node has more bytes, and capacity for a child: that node becomes the parent.
-2. Two downloads from the registry have just ended without a byte: the node tries the registry itself.
-3. Another node downloads from the registry, or has more bytes: wait. Case: `test_one_holder_on_slow_links`.
-4. The image's root will download it later: wait. Case: `test_one_root_for_all_layers`.
+2. Two downloads from the registry have just failed without a byte: the node tries the registry itself.
+3. Another node is downloading from the registry, or has more bytes: wait. A second download would cost another copy,
+   and share the uplink with the first. Case: `test_one_holder_on_slow_links`.
+4. The image's root will download the content later: wait. Case: `test_one_root_for_all_layers`.
 5. Otherwise the node downloads from the registry. If it asks for a manifest or index, it becomes the image's root.
 
 Each node is in one state for each digest, and only `_HerdTable.move` changes it:
@@ -22,8 +23,8 @@ A report can skip steps, since a node may find a source itself, and the coordina
 Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
-`_ParentSearch` chooses the parent, as ARCHITECTURE.md describes, and `_HerdTable.judge` finds nodes that delay others.
-The size of the tables is limited, whatever other nodes send. `__init__.py` has the other invariants.
+`_ParentSearch` chooses the parent, and `_HerdTable.judge` finds the nodes that delay others. The size of the tables is
+limited, whatever other nodes send. `__init__.py` explains chain, tree and gate, and has the other invariants.
 """
 
 from collections import OrderedDict, defaultdict
@@ -59,16 +60,16 @@ class _NodeState(Enum):
 
 
 class _SpeedVerdict(Enum):
-    """Whether a node delays its children. It starts anew with each source."""
+    """Whether a node delays its children. The verdict is reset when the node is assigned a new source."""
 
     KEEPS_UP = auto()
-    SEEMS_SLOW = auto()  # at its last report
-    SLOW = auto()  # its children must leave, and it gets no others
+    SEEMS_SLOW = auto()  # it was slow at its last report, but one measurement is not enough
+    SLOW = auto()  # its children must find another parent, and it gets no new ones
 
 
 @dataclass(slots=True)
 class _NodeProgress:
-    """What a node has of a digest."""
+    """One node's download of one digest, as the coordinator knows it."""
 
     heard_at: float
     zone: str
@@ -81,17 +82,18 @@ class _NodeProgress:
     parent: str = ""
     children: list[str] = field(default_factory=list)
     depth: int = 0
-    #: When the node last refused a child, and when it last got a source or bytes.
+    #: When the node last refused a child.
     refused_at: float = -inf
+    #: When the node last received bytes, or was assigned a source.
     grew_at: float = 0.0
     #: The root that the node waits for. Only used while `WAITING`.
     root: str = ""
     #: The latest speeds in bytes per second: of this download, and of all downloads of the node.
     speed: float | None = None
     speed_in_all: float = 0.0
-    #: The time at which the next measurement began, the offset at that time, and `Report.received`.
+    #: The start of the running measurement: the time, the offset, and `Report.received`.
     measured: tuple[float, int, int] | None = None
-    #: `Report.received` in the node's first report.
+    #: `Report.received` in the node's first report. If it grows, the node has received bytes of some content.
     received: float = inf
     #: The speed of the last child that was found too slow.
     slow_child_speed: float = inf
@@ -102,8 +104,13 @@ class _NodeProgress:
         return self.state in (_NodeState.WAITING, _NodeState.ASSIGNED)
 
     def measure(self, now: float, received: int) -> None:
-        """Update the speeds after a report. They include one piece that containerd may not have written yet."""
+        """Update the speeds after a report.
+
+        containerd writes whole pieces, so a file may show up to one piece less than has arrived. The speeds include
+        that piece, in the node's favour.
+        """
         since, offset, received_before = self.measured or (now, self.offset, received)
+        # A download that completes within its first interval would otherwise have no speed at all.
         is_only_sample = self.state is _NodeState.COMPLETE and self.speed is None and now > since
         is_over = is_only_sample or now - since >= settings.SPEED_INTERVAL_S
         if is_over:
@@ -113,32 +120,37 @@ class _NodeProgress:
             self.measured = (now, self.offset, received) if self.offset else None
 
     def lags(self, parent: "_NodeProgress", other: "_NodeProgress", share: float = 1.0) -> bool:
-        """Whether the node is far behind its parent, and gets much less than this share of another node's speed.
+        """Whether the node is far behind its parent, and much slower than `share` times the speed of `other`.
 
-        That must also be true of all their downloads together. TCP may divide a full link very unevenly, so one slow
-        download does not show that a node is slow. That needs real TCP: see the case `slow-links` of `make bench-herd`.
+        The sum of all its downloads must be that much slower too. TCP may divide a full link very unevenly, so one slow
+        download does not show that a node is slow. Only real TCP does that: see `slow-links` of `make bench-herd`.
         """
         if not (self.speed and other.speed) or parent.offset - self.offset < settings.MIN_BEHIND_BYTES:
             return False
         minimum = settings.MIN_SPEED_RATIO * share
         return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
 
-    def gives_way(self, parent: "_NodeProgress", sibling: "_NodeProgress") -> bool:
-        """Whether the node must leave its place in a chain to this sibling.
+    def must_yield_to(self, parent: "_NodeProgress", sibling: "_NodeProgress") -> bool:
+        """Whether the node must leave its parent, so that this sibling continues the chain alone.
 
-        A slow node must. So must a zone gate if the parent can't feed both, unless its zone would then wait for long.
-        Case: `test_a_chain`. Case: `test_a_gate_gives_way`. Case: `test_a_gate_is_far_ahead`.
+        Two children share their parent's link, which halves the speed of all nodes below them. So one has to move:
 
-        A holder has no speed to compare with. Its gate always gives way, or the holder would send each layer twice.
-        Case: `test_a_gate_below_a_holder`.
+        - A slow node gives its place to its sibling. Case: `test_a_chain`.
+        - A gate of another zone moves if the parent can't send to both at full speed. It then waits for the end of the
+          chain in its parent's zone. Case: `test_a_gate_gives_way`.
+        - But a gate that is far ahead of the sibling stays. Otherwise its whole zone would stand still until the
+          sibling has caught up. Case: `test_a_gate_is_far_ahead`.
+        - A parent that has the whole content has no download speed to compare with, so its link is assumed to be full.
+          Otherwise a holder with a thin link would send each layer twice. Case: `test_a_gate_below_a_holder`.
         """
-        is_near = self.offset - sibling.offset < settings.PROGRESS_TTL_S * (parent.speed or self.speed or 0.0)
-        is_starved = parent.state is _NodeState.COMPLETE or self.lags(parent, parent)
-        is_starved_gate = self.zone != parent.zone and is_near and is_starved
-        return self.verdict is _SpeedVerdict.SLOW or is_starved_gate
+        lead_bytes = self.offset - sibling.offset
+        is_sibling_near = lead_bytes < settings.PROGRESS_TTL_S * (parent.speed or self.speed or 0.0)
+        is_parent_overloaded = parent.state is _NodeState.COMPLETE or self.lags(parent, parent)
+        is_gate = self.zone != parent.zone
+        return self.verdict is _SpeedVerdict.SLOW or (is_gate and is_sibling_near and is_parent_overloaded)
 
     def is_fresh(self, now: float) -> bool:
-        """Whether the node has reported lately."""
+        """Whether the node has reported recently. A complete node stops reporting, so its last report counts longer."""
         return now - self.heard_at < (MAX_PAUSE_S if self.state is _NodeState.COMPLETE else settings.PROGRESS_TTL_S)
 
 
@@ -148,17 +160,17 @@ class _Zone:
 
     #: The nodes that have bytes, and fewer than `MAX_CHILDREN` children.
     parents: dict[str, None] = field(default_factory=dict)
-    #: The nodes that have bytes, and fewer than `MAX_OVERDUE_CHILDREN` children. Overdue nodes get one of these.
+    #: The same with the higher limit `MAX_OVERDUE_CHILDREN`. It is used for overdue nodes, and for the end of a chain.
     reserve: dict[str, None] = field(default_factory=dict)
     #: The node that brings the content into the zone, or has all of it.
     gate: str = ""
-    #: When a node last got a parent that delivered, or had to accept it.
+    #: When a node of this zone last received its first bytes, or was assigned a parent that may not refuse.
     grew_at: float = -inf
 
 
 @dataclass(slots=True)
 class _HerdTable:
-    """One row for each node that needs a digest."""
+    """The herd of one digest: one row for each node that needs the content, or has it."""
 
     rows: dict[str, _NodeProgress] = field(default_factory=dict)
     zones: defaultdict[str, _Zone] = field(default_factory=lambda: defaultdict(_Zone))
@@ -170,13 +182,16 @@ class _HerdTable:
     #: The root that has agreed to download the content, and when it must be asked again.
     confirmed: str = ""
     confirmed_until: float = 0.0
-    #: The longest pause so far in any download from the registry. Case: `test_a_registry_with_long_gaps`.
+    #: The longest pause so far in any download from the registry. Children are told of it, so that they don't take such
+    #: a pause for a failure of their parent. Case: `test_a_registry_with_long_gaps`.
     max_gap_s: float = 0.0
-    #: When a node last got its first bytes from a source, and the shortest time that a node waited for the very first.
+    #: When a node last received its first bytes from a source.
     started_at: float = 0.0
+    #: The shortest time that any node has waited for its very first bytes.
     start_s: float = inf
-    #: When downloads from the registry ended before the node got a byte of any content. If that happens twice, the
-    #: cause may be a credential or a rate limit, and all nodes go to the registry. Case: `test_all_are_refused`.
+    #: When the last two downloads from the registry failed before their node had received a byte of any content. The
+    #: cause may be a credential or a rate limit. All nodes then go to the registry at once. Otherwise they would find
+    #: that out one after another, each after a wait. Case: `test_all_are_refused`.
     refused_at: list[float] = field(default_factory=list)
     used_at: float = 0.0
 
@@ -193,12 +208,17 @@ class _HerdTable:
     def move(self, node: str, state: _NodeState, now: float, parent: str = "") -> None:
         """Change a node's state and its parent, and all that depends on them."""
         row = self.rows[node]
-        was_waiting, row.state = row.awaits_bytes, state
-        # A wait goes on after a refusal. But it only begins when some node has bytes.
-        if not (was_waiting and row.awaits_bytes and self.started_at):
-            row.since, row.start_offset = now, row.offset
+        was_waiting = row.awaits_bytes
+        row.state = state
+        # A refusal by a parent does not restart the wait's clock, or the node would never become overdue. But the clock
+        # only runs once some node has bytes: before that, there is no parent to wait for.
+        is_same_wait = was_waiting and row.awaits_bytes and self.started_at
+        if not is_same_wait:
+            row.since = now
+            row.start_offset = row.offset
         if state in (_NodeState.ASSIGNED, _NodeState.DOWNLOADING, _NodeState.COMPLETE):
-            row.verdict, row.grew_at = _SpeedVerdict.KEEPS_UP, now
+            row.verdict = _SpeedVerdict.KEEPS_UP
+            row.grew_at = now
         self.downloaders.discard(node)
         if state is _NodeState.DOWNLOADING:
             self.downloaders.add(node)
@@ -209,7 +229,9 @@ class _HerdTable:
         if parent and row.parent != parent:
             self.rows[parent].children.append(node)
             self.offer(parent)
-            row.depth, row.speed, row.measured = self.rows[parent].depth + 1, None, None
+            row.depth = self.rows[parent].depth + 1
+            row.speed = None
+            row.measured = None
         row.parent = parent
 
     def offer(self, node: str) -> None:
@@ -224,14 +246,23 @@ class _HerdTable:
                 table.pop(node, None)
 
     def is_end(self, row: _NodeProgress, zone: str, now: float) -> bool:
-        """Whether a node of this zone can continue the chain here, since all children are dead or will give way."""
-        children = (self.rows[name] for name in row.children)
-        return all(
-            not it.is_fresh(now) or it.verdict is _SpeedVerdict.SLOW or it.zone != zone == row.zone for it in children
-        )
+        """Whether a node of `zone` can continue the chain below `row` without a lasting fork.
+
+        That is so if each present child is dead, or will yield to the new one; see `_NodeProgress.must_yield_to`.
+        """
+        for name in row.children:
+            child = self.rows[name]
+            is_yielding_gate = zone == row.zone and child.zone != row.zone
+            will_yield = child.verdict is _SpeedVerdict.SLOW or is_yielding_gate
+            if child.is_fresh(now) and not will_yield:
+                return False
+        return True
 
     def feeds(self, row: _NodeProgress, zone: str) -> bool:
-        """Whether the node has a child in its own zone, if this is its zone. Else whether it has one in another."""
+        """Whether the node already has a child of the same kind as a new one from `zone`. Slow children don't count.
+
+        There are two kinds: children in the node's own zone, and children in any other zone.
+        """
         children = (self.rows[name] for name in row.children if self.rows[name].verdict is not _SpeedVerdict.SLOW)
         return any((each.zone == row.zone) == (zone == row.zone) for each in children)
 
@@ -240,24 +271,36 @@ class _HerdTable:
         return len(row.children) > 1 and all(self.rows[name].lags(row, other, share) for name in row.children)
 
     def judge(self, row: _NodeProgress, parent: _NodeProgress, siblings: list[_NodeProgress]) -> None:
-        """Decide after a node's report whether it delays its children.
+        """Update a node's verdict after its report. Without it, all nodes below a slow one would get only its speed.
 
-        - It does if it falls behind, and gets much less than its parent. Case: `test_a_slow_gate`.
-        - With a sibling, it does if it or all its children get much less than that. Case: `test_a_slow_sibling`.
-        - It does if all its children get much less than their share of its own speed. Case: `test_a_slow_sender`.
-        - That must be so twice in a row, since nodes are not measured at the same time. Case: `test_wavering_links`.
-        - If a slow child's successor is as slow, the cause is their parent. Case: `test_a_slow_sender_in_a_chain`.
+        A node seems slow in these cases:
+
+        - It is an only child, falls behind its parent, and receives much less than that parent does.
+          Case: `test_a_slow_gate`.
+        - It has a sibling, and it or all its children receive much less than that sibling. The parent is no measure
+          here, since the siblings share its link. Case: `test_a_slow_sibling`.
+        - It receives fast, but sends slowly: all its children get much less than their share of its speed.
+          Case: `test_a_slow_sender`.
+
+        It must seem slow at two reports in a row. Nodes are not measured at the same moment, so a link that only wavers
+        would otherwise reorder the chain. Case: `test_wavering_links`.
+
+        In a chain, a node that sends slowly makes its only child look slow. So if the child that replaces a slow one is
+        about as slow, the parent gets the verdict instead. Case: `test_a_slow_sender_in_a_chain`.
         """
-        is_outrun = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
-        share = 1 if self.is_chain else 1 / settings.MAX_CHILDREN
-        is_behind = is_outrun if siblings else row.lags(parent, parent, share)
-        sends_slowly, speed = self.children_lag(row, row, 1 / settings.MAX_CHILDREN), row.speed or 0.0
+        if siblings:
+            is_behind = any(row.lags(parent, each) or self.children_lag(row, each) for each in siblings)
+        else:
+            is_behind = row.lags(parent, parent, 1 if self.is_chain else 1 / settings.MAX_CHILDREN)
+        sends_slowly = self.children_lag(row, row, 1 / settings.MAX_CHILDREN)
+        speed = row.speed or 0.0
         if not (is_behind or sends_slowly):
             row.verdict = _SpeedVerdict.KEEPS_UP
         elif row.verdict is _SpeedVerdict.KEEPS_UP:
             row.verdict = _SpeedVerdict.SEEMS_SLOW
         elif sends_slowly or speed < settings.MIN_SPEED_RATIO * parent.slow_child_speed:
-            row.verdict, parent.slow_child_speed = _SpeedVerdict.SLOW, speed
+            row.verdict = _SpeedVerdict.SLOW
+            parent.slow_child_speed = speed
         elif parent.parent and not siblings:
             parent.verdict = _SpeedVerdict.SLOW
 
@@ -274,14 +317,20 @@ class _HerdTable:
         front = self.rows.get(self.front)
         if front is not None and front.offset > row.offset and now - front.heard_at < settings.PROGRESS_TTL_S:
             return True
-        source = self.rows.get(self.rows[self.zones[row.zone].gate].parent) if self.has_gate(row.zone, now) else None
+        if not self.has_gate(row.zone, now):
+            return False
+        gate = self.rows[self.zones[row.zone].gate]
+        source = self.rows.get(gate.parent)
         return source is not None and source.zone != row.zone and source.offset > row.offset
 
     def is_overdue(self, row: _NodeProgress, now: float) -> bool:
-        """Whether the node has long waited for a parent, and so have all others of its zone.
+        """Whether the node has waited too long for a parent, while no other node of its zone has made a start either.
 
-        Then a busy parent accepts it, also in another zone. Case: `test_a_stuck_zone`. If its own wait were enough,
-        parents on slow links would get more children than they can feed. Case: `test_one_holder_on_slow_links`.
+        An overdue node may get a busy parent, or one in another zone. Otherwise a stuck gate would hold up its whole
+        zone. Case: `test_a_stuck_zone`.
+
+        The node's own wait is not enough, because a tree on slow links needs seconds to grow. Its parents would get
+        more children than their links can serve. Case: `test_one_holder_on_slow_links`.
         """
         since = max(self.zones[row.zone].grew_at, row.since)
         slow_s = min(settings.OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
@@ -292,7 +341,9 @@ class _ParentSearch:
     """One search for a parent, for a node that is `WAITING`."""
 
     def __init__(self, herd: _HerdTable, ask: ParentRequest, now: float) -> None:
-        self._herd, self._ask, self._now = herd, ask, now
+        self._herd = herd
+        self._ask = ask
+        self._now = now
         self._zone = herd.rows[ask.node].zone
         self._is_overdue = herd.is_overdue(herd.rows[ask.node], now)
         #: For how long the node has waited while no other node began to get bytes.
@@ -302,25 +353,35 @@ class _ParentSearch:
     def find(self) -> str:
         """Return the best parent, or "". The node's own zone comes first."""
         own = self._herd.zones[self._zone]
-        if (parent := self._best([own])) or self._waits_for_gate():
+        parent = self._best([own])
+        if parent or self._waits_for_gate():
             return parent
         return self._best([zone for zone in self._herd.zones.values() if zone is not own])
 
     def _waits_for_gate(self) -> bool:
-        """Whether the node must stay in its zone, since the gate brings the content there. Case: `test_zones`."""
-        if not self._zone or self._herd.is_small or (self._is_overdue and not self._keeps_chain):
+        """Whether the node must wait for a parent in its own zone, because the zone's gate is bringing the content.
+
+        Otherwise the content would cross the border once more, and clouds charge for that. Case: `test_zones`.
+        """
+        has_waited_enough = self._is_overdue and not self._keeps_chain
+        if not self._zone or self._herd.is_small or has_waited_enough:
             return False
         return self._herd.has_gate(self._zone, self._now) and self._herd.zones[self._zone].gate != self._ask.node
 
     def _best(self, zones: list[_Zone]) -> str:
-        """Return the possible parent with the most bytes. But a chain forks near its end, to delay the fewest nodes."""
+        """Return the possible parent with the most bytes, or "".
+
+        If a stalled chain must fork, return that with the fewest bytes instead, which is near the chain's end. A fork
+        halves the speed of all nodes below it, and there it affects the fewest. Case: `test_a_chain_forks`.
+        """
         names = [name for zone in zones for name in islice(self._possible(zone), _MAX_COMPARED)]
-        choose = min if self._herd.is_chain and not self._keeps_chain else max  # Case: `test_a_chain_forks`.
+        choose = min if self._herd.is_chain and not self._keeps_chain else max
         return choose(names, key=lambda name: self._herd.rows[name].offset, default="")
 
     def _possible(self, zone: _Zone) -> Iterator[str]:
         """Yield the nodes of a zone that are alive, have more bytes, and should get a child."""
-        ask, names = self._ask, zone.reserve if self._is_overdue or self._keeps_chain else zone.parents
+        ask = self._ask
+        names = zone.reserve if self._is_overdue or self._keeps_chain else zone.parents
         for name in list(names):
             row = self._herd.rows[name]
             if not row.is_fresh(self._now):
@@ -329,19 +390,23 @@ class _ParentSearch:
                 yield name
 
     def _is_free(self, row: _NodeProgress) -> bool:
-        """Whether this parent is good enough. If not, it pays to wait for a better one."""
+        """Whether this node should get the new child. If not, the child is better off waiting for another parent."""
         herd = self._herd
         if herd.is_small:
             return True
+        # The node has just refused a child. Without a pause, all waiting nodes would ask it again and again.
+        # Case: `test_a_busy_parent_is_left_alone`.
         if self._now - row.refused_at < settings.FORK_DELAY_S and not self._is_overdue:
-            return False  # Case: `test_a_busy_parent_is_left_alone`.
+            return False
+        # A child that has just left a slow node would otherwise be sent straight back. Case: `test_a_slow_gate`.
         if row.verdict is _SpeedVerdict.SLOW:
-            return False  # Case: `test_a_slow_gate`.
+            return False
         if self._keeps_chain:
             return herd.is_end(row, self._zone, self._now)
         if self._stalled_s >= settings.FORK_DELAY_S or not herd.feeds(row, self._zone):
             return True
-        # A root's second child could halve the speed of all nodes. Case: `test_a_root_with_a_thin_link`.
+        # This would be the node's second child. A small herd is faster as a chain. And if a root has a thin link, a
+        # second child halves the speed of all nodes. Case: `test_a_root_with_a_thin_link`.
         return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.state is not _NodeState.DOWNLOADING
 
 
@@ -383,9 +448,11 @@ class Coordinator:
             herd.offer(ask.holder)
         own = self._update(herd, ask.node, now, ask.offset)
         own.root = ask.root
-        if own.state is _NodeState.ASSIGNED:  # the parent has sent no byte
+        if own.state is _NodeState.ASSIGNED:  # it asks again before it has received a byte, so its parent has refused
             herd.rows[own.parent].refused_at = now
-        elif own.parent == herd.zones[own.zone].gate:  # The gate has stopped sending. Case: `test_a_slow_gate`.
+        elif own.parent == herd.zones[own.zone].gate:
+            # The node has left its zone's gate, which is slow or has stopped sending. If that stayed the gate, the node
+            # would wait for it, and could not look for a parent in another zone. Case: `test_a_slow_gate`.
             herd.zones[own.zone].gate = ""
         herd.move(ask.node, _NodeState.WAITING, now)
         if parent := _ParentSearch(herd, ask, now).find():
@@ -393,10 +460,12 @@ class Coordinator:
         return self._without_parent(herd, ask, now)
 
     def _forget_dead(self, herd: _HerdTable, ask: ParentRequest, now: float) -> None:
-        """Forget the nodes that the asking one can't connect to. All others would wait until their reports are old.
+        """Forget the nodes that the asking node can't connect to.
 
-        A node that has just reported is alive, and only the way to it is blocked. A holder sends no reports, but comes
-        back as soon as another node names it. Case: `test_a_machine_vanishes`.
+        Otherwise all nodes would wait for a vanished machine until its reports expire. Case: `test_a_machine_vanishes`.
+
+        A node that has just reported stays: it is alive, and only the asking node can't reach it. A holder sends no
+        reports, so it is always forgotten. It is added again as soon as another node names it.
         """
         for name in filter(herd.rows.__contains__, ask.dead):
             row = herd.rows[name]
@@ -404,33 +473,41 @@ class Coordinator:
                 self._forget(herd, name)
 
     def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> UseRegistry | KeepWaiting:
-        """Decide by the rules 2 to 5."""
+        """Decide by the rules 2 to 5 in this module's description."""
         if len(herd.refused_at) == 2 and now - herd.refused_at[0] < settings.HERD_TTL_S:
             return self._grant(herd, ask, now)
         if herd.downloader(now) or herd.has_more(herd.rows[ask.node], now):
             return KeepWaiting()
-        # A mirror that has restarted reports its downloads without their registry. Case: `test_a_forgotten_root`.
+        # A mirror that has restarted no longer knows the registry of its running downloads, so they are in the herd of
+        # the plain digest. Look there too, or this node would download a second copy. Case: `test_a_forgotten_root`.
         expected = self._herds.get(ask.digest, herd).downloader(now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
-        return KeepWaiting("" if herd.confirmed == expected and herd.confirmed_until > now else expected)
+        is_confirmed = herd.confirmed == expected and herd.confirmed_until > now
+        return KeepWaiting("" if is_confirmed else expected)
 
     def _adopt(self, herd: _HerdTable, ask: ParentRequest, parent: str, now: float) -> UseParent:
-        """Record a new child.
+        """Record that the asking node becomes a child of `parent`, and return the advice for it.
 
-        Only a parent knows whether its link is full, so it may refuse. Case: `test_one_holder_on_slow_links`.
-        Even a busy parent must accept its first child in two cases. If the parent still downloads the content, it then
-        sends no more than it receives. And if no other node could be the parent, waiting would be useless.
-        The first child in another zone counts separately, since that zone waits. Case: `test_many_held_layers`.
+        Only the parent knows whether its link is full, so it may usually refuse. Case: `test_one_holder_on_slow_links`.
+
+        But even a busy parent must accept its first child in two cases. If it is still downloading the content, it then
+        sends no more than it receives. And if it is the only possible parent, the child has nothing else to wait for.
+        The first child from another zone counts separately, since a whole zone waits for it.
+        Case: `test_many_held_layers`.
         """
-        child, row = herd.rows[ask.node], herd.rows[parent]
-        zone, is_overdue = herd.zones[child.zone], herd.is_overdue(child, now)
+        child = herd.rows[ask.node]
+        row = herd.rows[parent]
+        zone = herd.zones[child.zone]
+        is_overdue = herd.is_overdue(child, now)
         is_only = len(herd.zones[row.zone].parents) == 1
         is_needed = not herd.feeds(row, child.zone) and (row.state is not _NodeState.COMPLETE or is_only)
         if is_needed or is_overdue:
             zone.grew_at = now
-        if row.zone != child.zone or not herd.has_gate(child.zone, now):
-            zone.gate = ask.node if row.zone != child.zone else parent
+        if row.zone != child.zone:
+            zone.gate = ask.node
+        elif not herd.has_gate(child.zone, now):
+            zone.gate = parent
         herd.move(ask.node, _NodeState.ASSIGNED, now, parent)
         may_refuse = not (is_needed or is_overdue or herd.is_small)
         return UseParent(parent, self._roots.get(ask.herd, ""), child.depth, may_refuse, int(1000 * herd.max_gap_s))
@@ -438,8 +515,10 @@ class Coordinator:
     def _is_useless(self, herd: _HerdTable, root: str, ask: ParentRequest, now: float) -> bool:
         """Return whether it is useless to wait for this root: the asking node has caught up, or the root waits for it.
 
-        If the asking node has any bytes, it has caught up, because `decide` has found no live node with more. Roots
-        wait for each other if their images share a layer, perhaps in a circle. Case: `test_images_with_the_same_base`.
+        If the asking node has any bytes, it has caught up, because `decide` has found no live node with more.
+
+        If several images share a layer, each one's root may wait for another root to download it. This follows those
+        waits, since they can form a cycle that would never end. Case: `test_images_with_the_same_base`.
         """
         for _ in range(_MAX_COMPARED):
             row = herd.rows.get(root)
@@ -456,12 +535,15 @@ class Coordinator:
         """Record that `root` has agreed to download the digest."""
         now = self._clock()
         herd = self._use(digest, now)
-        herd.confirmed, herd.confirmed_until = root, now + settings.ROOT_CHECK_INTERVAL_S
+        herd.confirmed = root
+        herd.confirmed_until = now + settings.ROOT_CHECK_INTERVAL_S
 
     def departed(self, digest: Digest, node: str) -> None:
-        """Forget a complete node that is no member any more. Case: `test_the_zone_gate_is_lost_after_its_pull`.
+        """Forget a node that has left the cluster, if it had the whole content.
 
-        A running download keeps its lease: containerd goes on, and the mirror may be restarting.
+        Otherwise its zone would go on waiting for it as its gate. Case: `test_the_zone_gate_is_lost_after_its_pull`.
+        A node that is still downloading stays until its reports expire: its containerd goes on, and its mirror may only
+        be restarting.
         """
         herd = self._herds.get(digest, _HerdTable())
         if node in herd.rows and herd.rows[node].state is _NodeState.COMPLETE:
@@ -475,15 +557,19 @@ class Coordinator:
 
     def report(self, report: Report) -> bool:
         """Record a node's progress. Return whether this may help a node that waits."""
-        if report.ended and report.herd not in self._herds:  # a new herd could push out one that is in use
+        # Don't create a herd only to record an end: it could evict one that is in use.
+        if report.ended and report.herd not in self._herds:
             return False
         now = self._clock()
         herd = self._use(report.herd, now)
         if report.ended:
             row = herd.rows.get(report.node)
-            if row and row.state is _NodeState.DOWNLOADING and not row.offset and report.received <= row.received:
+            was_at_registry = row is not None and row.state is _NodeState.DOWNLOADING
+            has_received = row is not None and (row.offset > 0 or report.received > row.received)
+            if was_at_registry and not has_received:
                 herd.refused_at = [*herd.refused_at[-1:], now]
-            herd.confirmed = "" if herd.confirmed == report.node else herd.confirmed
+            if herd.confirmed == report.node:
+                herd.confirmed = ""
             self._forget(herd, report.node)
             return True
         herd.total = max(herd.total, report.total)
@@ -496,22 +582,27 @@ class Coordinator:
             herd.move(report.node, _NodeState.DOWNLOADING, now)
         self._place_below_holder(herd, report, now)
         herd.offer(report.node)
-        return report.complete or (report.node in parents and not (had_capacity and row.children))
+        has_capacity = report.node in parents
+        is_new_choice = not had_capacity or not row.children
+        return report.complete or (has_capacity and is_new_choice)
 
     def _place_below_holder(self, herd: _HerdTable, report: Report, now: float) -> None:
-        """Record a node that has found a holder by itself. A zone gate below that holder could not give way to it.
+        """Record a node as the child of a holder that it has found by itself.
 
-        Case: `test_a_gate_below_a_holder`.
+        Otherwise the coordinator would not know that the holder has this child. A gate that copies from the same holder
+        would not yield to it, and the holder would send the layer twice. Case: `test_a_gate_below_a_holder`.
         """
-        row, holder = herd.rows[report.node], herd.rows.get(report.parent)
-        if row.state is _NodeState.COPYING and not row.parent and holder and holder.state is _NodeState.COMPLETE:
+        row = herd.rows[report.node]
+        holder = herd.rows.get(report.parent)
+        has_unknown_source = row.state is _NodeState.COPYING and not row.parent
+        if has_unknown_source and holder and holder.state is _NodeState.COMPLETE:
             herd.move(report.node, _NodeState.COPYING, now, report.parent)
 
     def parent_to_leave(self, report: Report) -> str:
         """Return the node's parent if the node must ask for another one, else "". Call `report` first.
 
-        The children of a slow node leave it. In a chain they take its place, and then it leaves too, and waits for the
-        chain's end. So a wrong verdict leaves no fork behind.
+        The children of a slow node leave it. In a chain, they move up to its parent. The slow node then yields to them,
+        and waits for the chain's end. So even if the verdict was wrong, no fork remains that would halve the speed.
         """
         herd = self._herds.get(report.herd, _HerdTable())
         row = herd.rows.get(report.node)
@@ -522,7 +613,7 @@ class Coordinator:
             return row.parent
         others = (herd.rows[name] for name in parent.children if name != report.node)
         siblings = [each for each in others if each.is_fresh(self._clock())]
-        if herd.is_chain and any(row.gives_way(parent, each) for each in siblings):
+        if herd.is_chain and any(row.must_yield_to(parent, each) for each in siblings):
             return row.parent
         if row.children and row.verdict is not _SpeedVerdict.SLOW:
             herd.judge(row, parent, siblings)
@@ -532,7 +623,8 @@ class Coordinator:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""
         if report.offset or report.ended or not report.upstream:
             return ()
-        now, rows = self._clock(), islice(self._herds[report.herd].rows.items(), _MAX_COMPARED)
+        now = self._clock()
+        rows = islice(self._herds[report.herd].rows.items(), _MAX_COMPARED)
         return tuple(name for name, row in rows if row.state is _NodeState.WAITING and row.is_fresh(now))[:MAX_NAMES]
 
     def known(self, digest: Digest) -> AskAgain:
@@ -559,7 +651,10 @@ class Coordinator:
         return herd
 
     def _drop_least_needed(self) -> None:
-        """Drop a herd. Those with bytes of large content stay longest: a manifest can invent thousands of others."""
+        """Evict a herd. Herds that have received bytes of large content are evicted last.
+
+        A hostile manifest can list thousands of invented digests, whose herds would otherwise evict the real ones.
+        """
         old = self._herds.pop(least_needed(self._herds, lambda each: each.started_at > 0 and not each.is_small))
         self._rows -= len(old.rows)
 
@@ -577,13 +672,16 @@ class Coordinator:
             row = herd.rows[node] = _NodeProgress(now, self._zone(node), grew_at=now)
             self._rows += 1
         if offset > row.offset:
-            pause_s, row.grew_at = now - row.grew_at, now
+            pause_s = now - row.grew_at
+            row.grew_at = now
             if not row.offset:
-                herd.started_at, herd.start_s = now, min(herd.start_s, pause_s or inf)
+                herd.started_at = now
+                herd.start_s = min(herd.start_s, pause_s or inf)  # 0 is a new row, whose wait is unknown
                 herd.zones[row.zone].grew_at = now
             elif row.state is _NodeState.DOWNLOADING and row.offset > row.start_offset:
                 herd.max_gap_s = max(herd.max_gap_s, pause_s)
-        row.heard_at, row.offset = now, offset
+        row.heard_at = now
+        row.offset = offset
         if row.awaits_bytes and offset > row.start_offset:
             herd.started_at = now
             herd.move(node, _NodeState.COPYING, now, row.parent)

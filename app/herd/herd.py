@@ -43,7 +43,9 @@ class Herd:
         """See `LocalSource` for `may_serve`."""
         self._is_on = is_on
         self._roots = roots = Roots(pulls, clock)
-        self._membership, self._store, self._growth = membership, store, GrowthWatcher()
+        self._membership = membership
+        self._store = store
+        self._growth = GrowthWatcher()
         self._sharers = sharers = SharingMembers(membership, clock)
         self._may_serve = may_serve
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
@@ -69,25 +71,30 @@ class Herd:
         self._growth.stop()
 
     def share(self, query: Query) -> Share | None:
-        """Return None if this node will not serve the download, so that nobody may wait for it."""
-        digest, store = query.key.reference, self._store
+        """Return the request's `Share`, or None if this node can't pass the content on: nobody may then wait for it."""
+        digest = query.key.reference
+        store = self._store
         if not self._is_on or query.start is None or not isinstance(digest, Digest):
             return None
         if store.files_problem or store.problem or store.is_unshared(digest):
             return None
         pull = self._roots.pull_of(digest, query.key.registry)
-        # A remote snapshotter may get the layers itself. So only a request for a layer can make this node a root.
+        # A remote snapshotter may fetch the layers itself, and other nodes would wait for them in vain. So with one, a
+        # request for the manifest or config must not make this node a root. Only a request for a layer may.
         # Case: `test_nobody_waits_for_a_remote_snapshotter`.
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None
         return Share(self._sharing, query, digest, pull)
 
     def can_share(self, node: str, /) -> bool:
-        """Return whether the node with this name asks coordinators, so that this one may refuse it when it is busy."""
+        """Return whether the node with this name shares downloads.
+
+        Such a node can ask a coordinator for another source, so this node may refuse its requests when it is busy.
+        """
         return self._is_on and bool(self._sharers.member_name(node))
 
     def caught_up(self) -> int:
-        """Return how many children have got all bytes that this node has of their content."""
+        """Return how many children have received all bytes that this node has of their content."""
         return self._growth.waiting
 
     def status(self) -> dict[str, list[str]]:
@@ -108,11 +115,13 @@ class Herd:
         return nodes | {"children": sorted({node for node, _ in self._reporter.children})}
 
     def _announce(self) -> float:
-        """Clear the gossip tag `herd` while this node can't read containerd's files. Return when to check again.
+        """Keep the gossip tag `herd` up to date, and return when to check again.
 
-        It then asks no coordinator, but busy peers refuse the requests of nodes that could ask one.
+        A node that can't read containerd's files asks no coordinator, and so must clear the tag. Otherwise busy peers
+        would refuse its requests, expecting it to get another source from a coordinator.
         """
-        tags, can_share = self._membership.local().tags, self._store.files_problem is None
+        tags = self._membership.local().tags
+        can_share = self._store.files_problem is None
         if can_share is not bool(tags.get("herd")):
             self._membership.set_tags({**tags, "herd": str(int(time.time())) if can_share else ""})
         return ANNOUNCE_INTERVAL_S

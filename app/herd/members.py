@@ -15,10 +15,10 @@ class SharingMembers:
     def __init__(self, membership: Membership, clock: Callable[[], float]) -> None:
         self._membership = membership
         self._clock = clock
-        self._look_at = float("-inf")
+        self._refresh_at = float("-inf")
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
-        self._able: list[Member] = []  # the possible coordinators
+        self._eligible: list[Member] = []  # the possible coordinators
         self._sharing: dict[str, str] = {}  # the nodes that share downloads: node name -> member name
 
     @property
@@ -28,12 +28,12 @@ class SharingMembers:
 
     def member(self, name: str) -> Member | None:
         """Return the live member with this name, or None."""
-        self._look()
+        self._refresh()
         return self._live.get(name)
 
     def member_name(self, node: str) -> str:
         """Return the gossip name of the node with this name, or "" if it does not share downloads."""
-        self._look()
+        self._refresh()
         return self._sharing.get(node, "")
 
     def zone(self, name: str) -> str:
@@ -43,18 +43,22 @@ class SharingMembers:
 
     def coordinators(self, digest: Digest) -> list[Member]:
         """Return the coordinators for a digest by rendezvous hashing, so that all nodes have the same order."""
-        self._look()
-        return sorted(self._able, key=lambda each: hashlib.blake2b(f"{digest} {each.name}".encode()).digest())
+        self._refresh()
+        return sorted(self._eligible, key=lambda each: hashlib.blake2b(f"{digest} {each.name}".encode()).digest())
 
-    def _look(self) -> None:
-        now, members = self._clock(), self._membership.members()
-        if now < self._look_at or members == self._members:
+    def _refresh(self) -> None:
+        now = self._clock()
+        members = self._membership.members()
+        if now < self._refresh_at or members == self._members:
             return
-        self._look_at = now + len(members) // 1000 * 0.02  # the rest takes 9 ms with 5,000 members
+        # Rebuilding the tables takes 9 ms with 5,000 members. So a large cluster does it less often: it waits 20 ms for
+        # each 1,000 members.
+        self._refresh_at = now + len(members) // 1000 * 0.02
         self._members = members
         self._live = {member.name: member for member in members if member.state.takes_part}
-        sharing = [(since, name) for name, each in self._live.items() if (since := sharing_since(each)) is not None]
+        sharing_times = {name: sharing_since(member) for name, member in self._live.items()}
+        sharing = [(since, name) for name, since in sharing_times.items() if since is not None]
         # After a crash, a node's old and new member are both live for a while. Only the new one counts.
         newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
-        self._able = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
+        self._eligible = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
         self._sharing = {node: name for node, (_, name) in newest.items()}

@@ -60,9 +60,11 @@ def _check_offset(offset: int, total: int) -> None:
 class ParentRequest(_AboutDownload, frozen=True):
     """`node` asks which node can send it the bytes of `digest`, starting at `offset`.
 
-    `root` is the node that downloads this image from the registry, as far as `node` knows. `avoid`: parents that
-    failed. `holder` has the complete content of `total` bytes, but gave `node` no upload slot. `hold_ms`: how long the
-    response may take. `spare_ms`: see `Pull.spare_s`. `dead`: those of `avoid` that `node` can't connect to.
+    - `root`: the node that downloads this image from the registry, as far as `node` knows.
+    - `avoid`: peers that have failed, and must not become the parent. `dead`: those that `node` can't connect to.
+    - `holder`: a peer that has the complete content of `total` bytes, but is busy, slow or in another zone.
+    - `hold_ms`: how long the coordinator may hold the request open while it has no parent.
+    - `spare_ms`: how long the pull can afford to wait for a root whose mirror restarts; see `Pull.spare_s`.
     """
 
     node: Name
@@ -102,7 +104,7 @@ class Report(_AboutDownload, frozen=True):
 
 
 class ReplaceRoot(_AboutDownload, frozen=True):
-    """The root `lost` does not download the image with the manifest `digest`, and `node` is ready to follow it."""
+    """The root `lost` will not download the image with the manifest `digest`, and `node` offers to replace it."""
 
     node: Name
     lost: Name

@@ -32,17 +32,20 @@ class GrowingSource:
         self._reporter = reporter
 
     def find(self, query: Query) -> Content | None:
-        """See `Source`. The store is asked before, so without a growing file the coordinator is wrong, and hears so.
+        """See `Source`.
 
-        It would otherwise name this node for some seconds after the image was removed, and a whole zone could wait.
+        This is called only if the store lacks the complete blob. If there is no growing file either, the coordinator's
+        view of this node is outdated, and this node tells it so. Otherwise it would go on assigning this node for some
+        seconds after the image was removed, and a whole zone could wait for it.
         Case: `test_the_zone_gate_is_lost_after_its_pull`.
         """
         digest = query.key.reference
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):
             return None
-        if not self._may_serve(digest):  # no other node may hear of it
+        if not self._may_serve(digest):  # content that is not shared must not be named in a message either
             return None
         ingest = self._store.ingest(digest)
+        # Small content is served only when it is complete.
         if ingest is None or ingest.total is None or ingest.total <= SMALL_BYTES or not ingest.offset:
             self._reporter.withdraw(digest, query.key.registry)
             return None
@@ -113,8 +116,11 @@ class GrowingBody:
     def _wait(self) -> int:
         """Wait until the file has more bytes. Return the position up to which it can be sent. Raises `Interrupted`."""
         give_up = time.monotonic() + DOWNLOAD_STALL_TIMEOUT_S
-        while (status := os.fstat(self._number)).st_size == self._offset or self._file.is_private:
-            if not status.st_nlink:
+        while True:
+            status = os.fstat(self._number)
+            if status.st_size != self._offset and not self._file.is_private:
+                break
+            if not status.st_nlink:  # the file has been deleted
                 self._use_blob()
                 continue
             if self._file.abandoned or self._store.problem is not None or time.monotonic() > give_up:
@@ -129,8 +135,9 @@ class GrowingBody:
         return min(status.st_size, self._span.stop)
 
     def _use_blob(self) -> None:
-        """Continue with the store's blob, because the growing file was removed. Either another download of the same
-        content was faster, or this one was given up.
+        """Continue with the store's complete blob, because the growing file was deleted. Raises `Interrupted`.
+
+        The blob exists if another download of the same content was faster. Otherwise this download was given up.
         """
         try:
             blob = self._store.open(self._digest)

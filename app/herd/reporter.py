@@ -27,15 +27,16 @@ from app.source import SMALL_BYTES
 log = structlog.get_logger()
 
 #: Maximum number of downloads that are reported. Other nodes can't copy further ones while they grow.
-#: One registry gets no more of these places than stay free, so its endless downloads leave room for the others.
+#: One registry may use only as many entries as remain free, so at most half. Otherwise a registry whose downloads never
+#: end could take all entries, and no other download would be shared.
 _MAX_REPORTED = 512
 
 
 @dataclass(slots=True)
 class ReportedDownload:
-    """A download that its coordinator hears of."""
+    """A download that this node reports to its coordinator."""
 
-    #: After a restart it is empty, until a coordinator's request names it.
+    #: The registry of the download. After a restart of the mirror it is empty, until a `RootCheck` names it.
     registry: str
     #: The node that sends the content. Empty for the registry.
     parent: str = ""
@@ -64,7 +65,7 @@ class ReportedDownload:
 
 @dataclass(eq=False)
 class Reporter:
-    """Use it from one hub only."""
+    """Reports each followed download from a greenlet of its own. Use it from one hub only."""
 
     _store: ContentStore
     _pulls: Pulls
@@ -78,7 +79,8 @@ class Reporter:
         self.downloads: dict[Digest, ReportedDownload] = {}
         #: The node name and the digest of each growing file that this node sends, kept up to date by `GrowingSource`.
         self.children: list[tuple[str, Digest]] = []
-        self._resuming_until = 0.0  # until then, downloads from before this process may not have grown yet
+        #: Until this time, a download that began before this process may be running, although it has not grown yet.
+        self._resuming_until = 0.0
         self._grew_at = 0.0  # when a reported download last began, grew or was complete
         self._greenlets = Group()
         #: Runs a function in the background until `stop`.
@@ -86,7 +88,8 @@ class Reporter:
 
     def wants(self, request: RootCheck) -> RootCheckReply:
         """Return whether containerd will download this digest, or has done so."""
-        digest, registry = request.digest, request.registry
+        digest = request.digest
+        registry = request.registry
         if (download := self.downloads.get(digest)) is not None:
             download.registry = download.registry or registry
         if self._store.problem is not None or self._store.is_unshared(digest):
@@ -94,9 +97,12 @@ class Reporter:
         pull = self._roots.pull_of(digest, registry)
         if (size := self._size(digest)) is not None:
             return RootCheckReply(True, size)
-        if pull is None:  # the mirror has restarted since containerd requested the manifest
+        # The mirror may have restarted since containerd requested the manifest, and so not know the pull. As long as a
+        # download of an unknown image may be running, assume that the digest belongs to that image.
+        if pull is None:
             has_unknown = any(self._roots.pull_of(each, it.registry) is None for each, it in self.downloads.items())
             return RootCheckReply(has_unknown or self._clock() < self._resuming_until)
+        # A download that has bytes, but is not reported, can't become a parent. Nobody should wait for it.
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
         return RootCheckReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
@@ -108,9 +114,14 @@ class Reporter:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
-        if download.parent and not parent:  # a parent's silence says nothing about this node's way to the registry
+        # This node switches from a parent to the registry, so its stall timer starts anew. Otherwise the silence of the
+        # old parent would count against it. It would give up at once, and another node would download a further copy.
+        if download.parent and not parent:
             self._grew_at = self._clock()
-        download.registry, download.parent, download.is_upstream, download.leave = registry, parent, not parent, ""
+        download.registry = registry
+        download.parent = parent
+        download.is_upstream = not parent
+        download.leave = ""
         if not parent:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
@@ -121,7 +132,11 @@ class Reporter:
             self._report(digest, ReportedDownload(registry), 0, 0, ended=True)
 
     def resume(self, may_serve: Callable[[Digest], bool]) -> None:
-        """Follow the downloads that started before this process. Case: `test_the_mirror_of_the_root_restarts`."""
+        """Report the downloads that began before this process.
+
+        containerd goes on downloading while the mirror restarts. Without reports, another node would download the same
+        content again. Case: `test_the_mirror_of_the_root_restarts`.
+        """
         for digest in filter(may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
                 self._resuming_until = self._clock() + settings.PROGRESS_TTL_S
@@ -135,8 +150,8 @@ class Reporter:
         """Follow a download if its file grows. containerd keeps the file of a cancelled download for some time."""
         with closing(self._growth.watch(ingest.path)) as file:
             file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)
-        now = self._store.ingest(ingest.digest)
-        if now is not None and now.offset > ingest.offset and ingest.digest not in self.downloads:
+        current = self._store.ingest(ingest.digest)
+        if current is not None and current.offset > ingest.offset and ingest.digest not in self.downloads:
             self.follow(ingest.digest, "")
 
     def _size(self, digest: Digest) -> int | None:
@@ -155,7 +170,8 @@ class Reporter:
                 download.pending_at = None
                 self._wait_for_repository(digest)
             finally:
-                del self.downloads[digest]  # before the report blocks, since containerd may request the digest again
+                # Remove it before the last report, which blocks: containerd may request the digest again meanwhile.
+                del self.downloads[digest]
             if size is None:
                 self._roots.given_up(self._roots.pull_of(digest, download.registry))
             self._report(digest, download, size or 0, size or 0, complete=size is not None, ended=size is None)
@@ -165,10 +181,11 @@ class Reporter:
     def _wait(self, digest: Digest, download: ReportedDownload) -> int | None:
         """Report the download while it grows. Returns the size of the complete content; None if it was given up.
 
-        containerd creates the file before it sends a request. Complete content may not be listed yet.
+        containerd creates the ingest file before it sends a request. So if there is no file, the download has either
+        been given up, or is complete and not listed in the store yet. This waits `PROGRESS_TTL_S` to tell which.
         """
         if (size := self._size(digest)) is not None:
-            return size  # it may have been complete for long, so it does not show that this node still gets bytes
+            return size  # `_grew_at` stays: the content may be old, which does not show that this node receives bytes
         seen_at = self._clock()
         while self._store.problem is None and self._clock() - seen_at < settings.PROGRESS_TTL_S:
             if (size := self._size(digest)) is not None:
@@ -184,7 +201,8 @@ class Reporter:
     def _wait_for_repository(self, digest: Digest) -> None:
         """Wait until other nodes can get a new manifest from here; see `Admission.gives_manifest`.
 
-        containerd records the repository some milliseconds after it has stored the manifest, but never for an import.
+        containerd records the repository some milliseconds after it has stored the manifest. A child that came earlier
+        would be refused. The wait is limited, because containerd records no repository for an imported image.
         """
         give_up = self._clock() + settings.SETTLE_TIMEOUT_S
         repositories = self._store.inventory.repositories
@@ -213,15 +231,21 @@ class Reporter:
         pull = self._pulls.find(ingest.digest, download.registry)
         is_layer = not is_small or (pull is not None and pull.parts[ingest.digest].is_layer)
         timeout_s = settings.NODE_STALL_TIMEOUT_S if is_layer else settings.METADATA_STALL_TIMEOUT_S
-        reported, reported_at = 0, self._clock() if is_small else -inf
-        size, grew_at = -1, 0.0
+        reported = 0
+        reported_at = self._clock() if is_small else -inf
+        size = -1
+        grew_at = 0.0
         while self._store.problem is None and not file.abandoned:
-            offset, now = os.stat(ingest.path).st_size, self._clock()  # noqa: PTH116 - the path is a text
-            # The next node of a chain awaits the first bytes, also those after a pause. Case: `test_a_short_chain`.
+            offset = os.stat(ingest.path).st_size  # noqa: PTH116 - the path is a text
+            now = self._clock()
+            # The next node of a chain can start only when the coordinator knows that this one has bytes. So the first
+            # bytes, and the first ones after a pause, are reported at once. Otherwise each hop would lose up to one
+            # reporting interval. Case: `test_a_short_chain`.
             is_awaited = not is_small and (not reported or now - grew_at >= download.interval_s)
             is_urgent = is_awaited and offset > reported
             if offset > size:
-                size, grew_at, self._grew_at = offset, now, now
+                size = offset
+                grew_at = self._grew_at = now
             download.grown_to(offset)
             # containerd may keep the file of a failed pull, so only the pull's state shows that no byte will come.
             has_ended = pull is not None and pull.state.is_over and not any(self._pulls.with_part(ingest.digest))
@@ -230,17 +254,20 @@ class Reporter:
             self._hand_over_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:
                 self._report(ingest.digest, download, offset, total)
-                reported, reported_at = offset, self._clock()
+                reported = offset
+                reported_at = self._clock()
             needs_next_byte = download.pending_at is not None or (is_awaited and not is_urgent)
             file.ignores_growth = not needs_next_byte  # waking up for each write would cost CPU time
             file.wait(settings.ROOT_REPORT_INTERVAL_S)
 
     def _is_stuck(self, download: ReportedDownload, grew_at: float, timeout_s: float) -> bool:
-        """Return whether the whole node has long got no byte, or this download has begun and then stalled."""
+        """Return whether the node has received nothing for `timeout_s`, or this download has begun and stalled."""
         now = self._clock()
-        # Unreported copies from peers count too, since they can occupy all download slots.
+        # Bytes of unreported downloads from peers count too. Those can occupy all download slots, and then this
+        # download is only waiting for its turn.
         is_silent = now - max(self._grew_at, self._pulls.received_at) > timeout_s
-        return is_silent or (now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S and download.pending_at is None)
+        has_stalled = download.pending_at is None and now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
+        return is_silent or has_stalled
 
     def _report(
         self,
@@ -252,29 +279,40 @@ class Reporter:
         complete: bool = False,
         ended: bool = False,
     ) -> None:
-        figures = offset, max(offset, total) if total else 0, download.is_upstream, self._pulls.received
         report = Report(
-            digest, self._sharers.own, *figures, complete, ended, download.parent, registry=download.registry
+            digest=digest,
+            node=self._sharers.own,
+            offset=offset,
+            total=max(offset, total) if total else 0,
+            upstream=download.is_upstream,
+            received=self._pulls.received,
+            complete=complete,
+            ended=ended,
+            parent=download.parent,
+            registry=download.registry,
         )
         reply = self._client.report(report) or ReportReply()
-        download.awaited_by, download.leave = reply.waiting, reply.leave
+        download.awaited_by = reply.waiting
+        download.leave = reply.leave
         download.pause_s = min(reply.pause_ms / 1000, MAX_PAUSE_S)
 
     def _hand_over_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""
         child = next((node for node, copied in self.children if copied == digest), None)
-        pull = None if child is None else self._roots.pull_of(digest, download.registry)
-        if child is not None and pull is not None and self._roots.must_hand_over(pull):
+        if child is None:
+            return
+        pull = self._roots.pull_of(digest, download.registry)
+        if pull is not None and self._roots.must_hand_over(pull):
             log.info("this node downloads slowly, another one replaces it as the root", image=pull.name)
             self._roots.hand_over(pull, self._sharers.member_name(child))
             for blob, _ in pull.open_parts():
                 self._stop_sharing(blob)
 
     def _stop_sharing(self, digest: Digest) -> None:
-        """Let the children and `_follow` treat the download as given up. containerd continues it.
+        """Make the children and `_follow` treat the download as given up. containerd continues it for this node.
 
-        A file stays private only while it is watched. So watch it until all children that the coordinator has already
-        sent here have arrived.
+        The file is marked as private, and that mark lasts only while somebody watches the file. So keep watching it for
+        a while: children that the coordinator has already sent here may still arrive.
         """
         if (ingest := self._store.ingest(digest)) is not None:
             file = self._growth.watch(ingest.path)

@@ -20,8 +20,9 @@ _MAX_IMAGES = 256
 @dataclass(slots=True)
 class _Root:
     node: str = ""
-    #: This node is the image's first root, or it was and has been too slow.
+    #: This node is the image's first root: it has not replaced another one.
     is_first: bool = False
+    #: This node was the first root, but was too slow, and has passed the role to a child.
     is_handed_over: bool = False
     #: When a download of the image was last given up.
     given_up_at: float = -inf
@@ -38,7 +39,8 @@ class Roots:
     def pull_of(self, digest: Digest, registry: str) -> Pull | None:
         """Return the latest pull with this part, or None if the part's manifest is unknown or excluded.
 
-        An excluded image may have a layer in common with another one, and messages about a root name the manifest.
+        Messages about a root name the image's manifest. An image that is excluded from sharing may have a layer in
+        common with a shared one, and its manifest must not become known through that layer.
         """
         pull = self._pulls.find(digest, registry)
         return None if pull is None or pull.manifest is None or self._pulls.is_excluded(pull) else pull
@@ -50,24 +52,34 @@ class Roots:
     def set_root(self, pull: Pull | None, node: str, *, is_first: bool = False) -> None:
         """Record that `node` downloads this image from the registry. `is_first`: it is the image's first root."""
         known = self._of(pull)
-        known.is_first = is_first or (known.is_first and node == known.node)
-        known.is_handed_over = known.is_handed_over and not is_first
+        if is_first:
+            known.is_first = True
+            known.is_handed_over = False
+        elif node != known.node:
+            known.is_first = False
         known.node = node
 
     def is_pulled(self, pull: Pull, digest: Digest) -> bool:
         """Return whether containerd downloads this part, or will do so, and other nodes may wait for that.
 
-        Only a real containerd skips the layers that it has unpacked: see `test_the_downloading_node_skips_a_layer`.
+        containerd skips layers that it has already unpacked, and other nodes would wait for those in vain. Only a real
+        containerd shows this: see `test_the_downloading_node_skips_a_layer`.
         """
         is_left_out = self._of(pull).is_handed_over or pull.parts[digest].is_skipped
         return self._is_worth_waiting_for(pull) and not is_left_out
 
     def given_up(self, pull: Pull | None) -> None:
-        """Record that a download was given up, and so was probably its whole pull. Case: `test_all_are_refused`."""
+        """Record that a download was given up. Its whole pull has then probably failed.
+
+        Other nodes must not wait for that pull until it shows activity again. Case: `test_all_are_refused`.
+        """
         self._of(pull).given_up_at = self._clock()
 
     def owes(self, node: str, besides: Pull | None) -> bool:
-        """Return whether `node` is the root of another running pull. Case: `test_a_root_needs_a_slot`."""
+        """Return whether `node` is the root of a running pull other than `besides`.
+
+        Other nodes wait for that pull, so it must get download slots. Case: `test_a_root_needs_a_slot`.
+        """
         return any(self.root(pull) == node for pull in self.unfinished(besides))
 
     @property
@@ -83,11 +95,13 @@ class Roots:
     # -- a root that is too slow --
 
     def must_hand_over(self, pull: Pull | None) -> bool:
-        """Return whether another root must replace this node.
+        """Return whether this node downloads so slowly that a child must replace it as the root.
 
-        Otherwise the deadline sends each child to the registry for its own copy. Case: `test_a_root_is_replaced`.
-        Only an image's first root is replaced, so that slow nodes don't replace each other again and again.
-        Case: `test_each_root_would_be_slow`.
+        Otherwise all children would miss their deadlines, and each would download its own copy from the registry.
+        Case: `test_a_root_is_replaced`.
+
+        Only an image's first root is replaced. If the registry itself is slow, each root would be replaced in turn, and
+        all their downloads would share the uplink. Case: `test_each_root_would_be_slow`.
         """
         return pull is not None and pull.is_slow and self._of(pull).is_first
 
@@ -102,7 +116,8 @@ class Roots:
         if pull is None or pull.manifest is None:
             return _Root()
         key = pull.registry, pull.manifest
-        known = self._roots[key] = self._roots.get(key) or _Root()  # a root that is in use never becomes the oldest
+        known = self._roots.get(key) or _Root()
+        self._roots[key] = known  # storing it again marks it as recently used, so that it is not evicted
         return known
 
     def _is_worth_waiting_for(self, pull: Pull) -> bool:

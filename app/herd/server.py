@@ -44,7 +44,10 @@ def post(peers: Peers, member: Member, message: PeerMessage, expected: Any, time
 
 
 class CoordinatorServer:
-    """Responds to the herd's messages. `wants` responds for this node as a root. Use it from one hub only."""
+    """Responds to the herd's messages. Use it from one hub only.
+
+    `wants` answers a `RootCheck` that asks whether this node will download some content.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class CoordinatorServer:
         self._confirming: set[Digest] = set()
         self._held = 0
         self._pauses = Backpressure()
-        #: Roots that may restart or pause, and until when they are awaited.
+        #: Roots whose mirror does not respond, and until when nodes wait for it to come back.
         self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_HELD_REQUESTS)
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
@@ -92,21 +95,25 @@ class CoordinatorServer:
         return ReportReply(coordinator.parent_to_leave(message), coordinator.waiting(message), self._pause_ms())
 
     def _meet(self, name: str) -> Member | None:
-        """Return the live member with this name. It may have just joined."""
+        """Return the live member with this name. If it is unknown, wait briefly: it may have just joined."""
         deadline = self._clock() + settings.SETTLE_TIMEOUT_S
         while (member := self._sharers.member(name)) is None and self._clock() < deadline:
             gevent.sleep(settings.SETTLE_TIMEOUT_S / 20)
         return member
 
     def _pause_ms(self) -> int:
-        """Pauses save CPU time, which the simulation does not model: see `test_thousands_of_nodes_send_messages`."""
+        """Return how long the sender should wait before its next message.
+
+        Without this backpressure, thousands of nodes would use up the coordinator's CPU. The simulation has no CPU
+        limits, so see `test_thousands_of_nodes_send_messages`.
+        """
         return int(1000 * self._pauses.next_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        deadline = self._clock() + (
-            min(settings.MAX_HOLD_S, ask.hold_ms / 1000) if self._held < settings.MAX_HELD_REQUESTS else 0.0
-        )
+        may_hold = self._held < settings.MAX_HELD_REQUESTS
+        hold_s = min(settings.MAX_HOLD_S, ask.hold_ms / 1000) if may_hold else 0.0
+        deadline = self._clock() + hold_s
         for name in ask.avoid:
             if self._sharers.member(name) is None:
                 self._coordinator.departed(ask.herd, name)
@@ -116,7 +123,8 @@ class CoordinatorServer:
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
-                    # Wake nobody: nodes that name different roots would wake each other without end.
+                    # Don't wake the other held requests here. If they name different roots, each confirmation would
+                    # replace the last one and wake them again, without end.
                     self._coordinator.confirmed(ask.herd, decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
@@ -128,7 +136,10 @@ class CoordinatorServer:
         return decision
 
     def _wait(self, herd: Digest, zone: str, timeout_s: float) -> None:
-        """Wait in the herd's queue until `_wake_next` is called, or the time is over. Case: `test_quick_hops`."""
+        """Wait in the herd's queue until `_wake_next` is called, or the time is over.
+
+        With polling alone, each hop of a chain would add one polling interval. Case: `test_quick_hops`.
+        """
         turn = Event()
         lines = self._waiting.setdefault(herd, {})
         line = lines.setdefault(zone, deque())
@@ -146,27 +157,30 @@ class CoordinatorServer:
             line.popleft().set()
 
     def _confirm(self, root: str, ask: ParentRequest) -> bool:
-        """Ask the root once whether it will download the digest, for all nodes that wait.
+        """Return whether nodes should go on waiting for this root. It asks the root once, for all waiting nodes.
 
-        The root's containerd goes on while its mirror restarts or pauses. So a mirror that does not respond gets
-        `PROGRESS_TTL_S` to come back. If its port is closed, its machine is up, and it also gets the pull's spare time.
-        After a restart, it responds under a new member name. Case: `test_the_mirror_of_the_root_restarts`.
+        The root's containerd goes on downloading while its mirror restarts or pauses. Replacing the root at once would
+        cost a second copy. So a mirror that does not respond gets `PROGRESS_TTL_S` to come back. If it refuses the
+        connection, its machine is still up, so it also gets the time that the pull can spare.
+        Case: `test_the_mirror_of_the_root_restarts`.
         """
-        sharers, wants = self._sharers, RootCheck(ask.digest, registry=ask.registry)
-        old = sharers.member(root)  # a new process may not know it; its name is the node's name with a suffix
-        member = sharers.member(sharers.member_name(root.rpartition("-")[0] if old is None else node_name(old))) or old
+        sharers = self._sharers
+        wants = RootCheck(ask.digest, registry=ask.registry)
+        # A restarted mirror has a new member name, so find the current member of the root's node. If the old member is
+        # unknown here, take the node's name from the member name, which is the node's name with a suffix.
+        old = sharers.member(root)
+        node = root.rpartition("-")[0] if old is None else node_name(old)
+        member = sharers.member(sharers.member_name(node)) or old
         if member is None:
             return self._clock() < self._awaited_until.get(root, 0.0)
         if member.name == ask.node:  # a restarted node must not wait for itself
             return False
         self._confirming.add(ask.herd)
         try:
-            is_own = member.name == sharers.own
-            reply = (
-                self._wants(wants)
-                if is_own
-                else post(self._peers, member, wants, RootCheckReply, settings.ROOT_CHECK_TIMEOUT_S)
-            )
+            if member.name == sharers.own:
+                reply = self._wants(wants)
+            else:
+                reply = post(self._peers, member, wants, RootCheckReply, settings.ROOT_CHECK_TIMEOUT_S)
             self._awaited_until.pop(root, None)
         except PeerError as error:
             spare_s = min(ask.spare_ms / 1000, settings.MAX_RESTART_S) if error.reason == "refused" else 0.0
@@ -174,7 +188,9 @@ class CoordinatorServer:
             return self._clock() < until and error.reason in ("refused", "closed", "timeout")
         finally:
             self._confirming.discard(ask.herd)
-        if reply.size is not None:  # The root has no download to report. Case: `test_the_root_has_the_base`.
+        # The root already has the content, for example a base layer, and so will never report a download of it. Record
+        # it as complete, or the waiting nodes would get no parent. Case: `test_the_root_has_the_base`.
+        if reply.size is not None:
             done = Report(ask.digest, member.name, reply.size, reply.size, False, 0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))
         return reply.is_pulled

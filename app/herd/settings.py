@@ -4,11 +4,13 @@ from app.source import PIECE_BYTES
 
 # -- what containerd does --
 
-#: If no download of a node grows for this long, it probably can't reach the registry, and others stop waiting for it.
-#: containerd writes 1 MiB at once: with an uplink of 2 Mbit/s, three large downloads show nothing for 13 s.
+#: If none of a node's downloads grows for this long, it probably can't reach the registry, and others stop waiting for
+#: it. A shorter limit would give up healthy nodes, because containerd writes 1 MiB at once: on an uplink of 2 Mbit/s,
+#: three large downloads show no growth for 13 s.
 #: Case: `test_the_root_loses_the_registry`. Case: `test_small_layers_on_a_thin_uplink`.
 NODE_STALL_TIMEOUT_S = 15.0
-#: The same for a small manifest or config, which containerd gets before the layers. Case: `test_a_config_hangs`.
+#: The same limit for a small manifest or config. It can be shorter, since containerd gets these before the layers fill
+#: the uplink. Case: `test_a_config_hangs`.
 METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 #: They also stop waiting for a root whose pull stands still for this long.
@@ -25,10 +27,11 @@ SETTLE_INTERVAL_S = 0.003
 #: Time between two reports of a download from the registry. The first byte and the end are reported at once. Each
 #: report costs two nodes a millisecond of CPU time.
 ROOT_REPORT_INTERVAL_S = 0.5
-#: Another node takes over if no report arrives for this long. A pause of the download is no reason: only the node knows
-#: whether its other downloads use up the link.
+#: Another node takes over a download if no report arrives for this long. A download that is reported, but does not
+#: grow, is not taken over: only its node knows whether it is stuck, or whether other downloads use up the link.
 PROGRESS_TTL_S = 3.0
-#: A root's mirror gets at most this much longer to restart. A busy kubelet needs 10 s. Its back-off takes longer.
+#: Maximum extra time that nodes wait for a root's mirror to restart, before another node downloads a second copy. A
+#: busy kubelet needs 10 s for a restart. A crash loop's back-off takes longer, and is not awaited.
 #: Case: `test_the_mirror_of_the_root_restarts_slowly`.
 MAX_RESTART_S = 12.0
 #: Time between two reports of a download from another node.
@@ -48,23 +51,29 @@ MAX_OVERDUE_CHILDREN = 4
 #: Nodes form a chain if the content has this many bytes for each of them. A second child halves the speed of all nodes
 #: behind it, but one more hop costs only about a piece.
 MIN_HOP_BYTES = 4 * PIECE_BYTES
-#: A chain forks if no waiting node has got bytes for this long. That is enough to notice a dead node, and to hear that
-#: the chain's end has overtaken a node that waits for it. Case: `test_a_stuck_chain`. Case: `test_a_chain_forks`.
+#: A chain forks if no waiting node has begun to receive bytes for this long. Otherwise a stuck node at its end would
+#: hold up all that wait. The time is enough to notice a dead node, and to receive the report that the chain's end has
+#: overtaken a node that waits for it. Case: `test_a_stuck_chain`. Case: `test_a_chain_forks`.
 CHAIN_TIMEOUT_S = PROGRESS_TTL_S + CHILD_REPORT_INTERVAL_S
-#: Up to this many nodes also form a chain for smaller layers, whose hops overlap. Case: `test_a_short_chain`.
+#: Up to this many nodes form a chain for smaller layers too. An image has several layers on their way at once, so the
+#: delays of their hops overlap. Case: `test_a_short_chain`.
 MAX_SHORT_CHAIN = 8
-#: In a tree, a node waits this long for a better parent than one that has a child already, or has just refused one.
+#: In a tree, a node waits this long for a childless parent. Then it accepts one that has a child already, and shares
+#: that link. A parent that has refused a child is also left alone for this long.
 #: Case: `test_a_short_chain`. Case: `test_a_stuck_tree`.
 FORK_DELAY_S = 0.4
 #: A node is *overdue* if it has waited for this long, and meanwhile no node of its zone has begun to get bytes.
 MIN_OVERDUE_S = 2.0
-#: No node is overdue before this multiple of the herd's shortest wait for first bytes. Case: `test_a_slow_zone`.
+#: A node is not overdue before this multiple of the herd's shortest wait for first bytes. Otherwise all nodes on slow
+#: links would be overdue, and each would fetch the layer from another zone. Case: `test_a_slow_zone`.
 OVERDUE_FACTOR = 3.0
 #: A root that has agreed to download something is asked again after this long.
 ROOT_CHECK_INTERVAL_S = 1.0
-#: A node is slow if it gets less than this part of what its parent could send it. A mistake only makes it a leaf.
+#: A node is slow if it receives less than this share of what its parent could send it. The limit can be strict, because
+#: a wrong verdict only takes the node's children away.
 MIN_SPEED_RATIO = 0.75
-#: A node can be slow only if it is this many bytes behind its parent, since files grow in whole pieces.
+#: A node can be slow only if it is this many bytes behind its parent. Files grow in whole pieces, so on a slow link one
+#: piece more or less changes the measured speed a lot, and healthy chains would be reordered.
 #: Case: `test_coarse_measurements`.
 MIN_BEHIND_BYTES = 4 * PIECE_BYTES
 #: Minimum time over which a coordinator measures a node's speed.
@@ -86,10 +95,12 @@ MAX_HELD_REQUESTS = 512
 COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. A frozen root must not make the coordinator look dead.
 ROOT_CHECK_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
-#: A request that may be held uses no connection that was idle for longer. If the coordinator's machine has crashed,
-#: a new connection fails quickly, but an old one only after the whole hold. Case: `test_dead_coordinators`.
+#: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
+#: a new connection fails quickly, but a request on an old one fails only after the whole hold.
+#: Case: `test_dead_coordinators`.
 MAX_IDLE_BEFORE_HOLD_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
-#: A node that has reached no coordinator asks none for this long. Case: `test_an_isolated_host`.
+#: A node that has reached no coordinator asks none for this long. Otherwise each blob of a pull would wait for the same
+#: timeouts again. Case: `test_an_isolated_host`.
 ISOLATION_TTL_S = 30.0

@@ -39,17 +39,29 @@ class Share:
 
     def __init__(self, herd: ShareServices, query: Query, digest: Digest, pull: Pull | None) -> None:
         self.pull = pull
-        self._herd, self._roots, self._reporter, self._own = herd, herd.roots, herd.reporter, herd.sharers.own
-        self._digest, self._registry, self._client = digest, query.key.registry, query.client
+        self._herd = herd
+        self._roots = herd.roots
+        self._reporter = herd.reporter
+        self._own = herd.sharers.own
+        self._digest = digest
+        self._registry = query.key.registry
+        self._client = query.client
         self._is_manifest = query.kind is Kind.MANIFEST
         self._had_parent = False
 
     @property
     def needs_slot(self) -> bool:
-        """Whether other content needs a download slot: one from the registry does, and again for each of its chunks.
+        """Whether containerd needs this request's download slot for content that this node gets from the registry.
 
-        Case: `test_a_download_needs_a_slot`. Case: `test_each_chunk_needs_a_slot`. But unless the mirror holds all
-        slots, a download without bytes may have one, and only be slow. Case: `test_two_successors_on_a_thin_uplink`.
+        Otherwise requests that wait for another root could occupy all slots, and block a download that other nodes are
+        waiting for. A slot is needed in three cases:
+
+        - A download from the registry has no bytes yet, and all slots are taken by requests to the mirror.
+          Case: `test_a_download_needs_a_slot`. If not all are, that download may have a slot, and only be slow.
+          Case: `test_two_successors_on_a_thin_uplink`.
+        - containerd downloads from the registry in chunks, and each chunk needs a slot of its own.
+          Case: `test_each_chunk_needs_a_slot`.
+        - This node is the root of another running pull; see `Roots.owes`.
         """
         others = [each for digest, each in self._reporter.downloads.items() if digest != self._digest]
         is_pending = self._roots.held_requests >= DOWNLOAD_SLOTS and any(each.pending_at is not None for each in others)
@@ -82,18 +94,34 @@ class Share:
         root = self._roots.root(self.pull)
         if not root and self.pull is not None and not (self._is_manifest or holder):
             root = self.replace_root("")
-        if root in failed and not holder:  # This node needs a root that can deliver. Case: `test_an_unreachable_root`.
+        # The root has failed to deliver to this node. If it stayed the root, each further layer would wait for it
+        # again. Case: `test_an_unreachable_root`.
+        if root in failed and not holder:
             root = self.replace_root(root)
         spare_s = min(self.pull.spare_s, MAX_RESTART_S) if self.pull else 0.0
-        fields = self._own, offset, root, avoid, holder, total, int(hold_s * 1000), int(spare_s * 1000)
-        advice = self._herd.client.ask(ParentRequest(self._digest, *fields, registry=self._registry))
+        request = ParentRequest(
+            digest=self._digest,
+            node=self._own,
+            offset=offset,
+            root=root,
+            avoid=avoid,
+            holder=holder,
+            total=total,
+            hold_ms=int(hold_s * 1000),
+            spare_ms=int(spare_s * 1000),
+            registry=self._registry,
+        )
+        advice = self._herd.client.ask(request)
         if isinstance(advice, UseParent | AskAgain) and self._is_manifest and advice.root != self._own:
             self._set_root(advice.root or root)
         self._had_parent |= isinstance(advice, UseParent)
         return advice
 
     def replace_root(self, lost: str) -> str:
-        """Find out who downloads the image from the registry, after `lost` has given up. It may be this node."""
+        """Ask the coordinator to replace the root `lost`, and return the new root. It may be this node.
+
+        With an empty `lost`, this returns the present root, or makes this node the first one.
+        """
         manifest = None if self.pull is None else self.pull.manifest
         request = ReplaceRoot(manifest or self._digest, self._own, lost, registry=self._registry)
         reply = self._herd.client.replace_root(request)
@@ -102,11 +130,11 @@ class Share:
         return root
 
     def _set_root(self, root: str, *, is_first: bool = False) -> None:
-        if self.pull is not None and root == self._own != self._roots.root(self.pull):
+        if self.pull is not None and root == self._own and self._roots.root(self.pull) != self._own:
             log.info("downloading an image from the registry for the cluster", image=str(self.pull.manifest))
         self._roots.set_root(self.pull, root, is_first=is_first)
 
-    # -- where the content comes from; none of these blocks, except for `cancelled` --
+    # -- recording where the content comes from; only `cancelled` blocks --
 
     def end_wait(self, outcome: str | None) -> None:
         """Record the end of a wait for a parent, if there was one. The metric counts only those with an `outcome`."""
@@ -132,11 +160,12 @@ class Share:
         self._reporter.follow(self._digest, self._registry)
 
     def take_over(self) -> None:
-        """Record that containerd downloads content that another node should have sent.
+        """Record that this node has given up waiting, and that its containerd gets the content from the registry.
 
-        A root that has not even got the manifest or the config is probably busy with another image, so it is replaced.
-        Otherwise each waiting node would download the layers too (case `root-occupied` of `make bench-herd`).
-        If there was a parent, the root has done its part. Case: `test_an_occupied_root`.
+        If that content is the manifest or the config, the root is probably busy with another image, so it is replaced.
+        Otherwise each waiting node would give up on the layers too, and download its own copy (case `root-occupied` of
+        `make bench-herd`). The root stays if the coordinator had assigned a parent, since the root has then done its
+        part. Case: `test_an_occupied_root`.
         """
         self._reporter.follow(self._digest, self._registry)
         if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):
