@@ -2,12 +2,13 @@
 
 | File | What it does |
 | --- | --- |
-| `plan.py` | all decisions for one request: which peer is next, and when the registry is (pure) |
-| `rounds.py`, `wait.py`, `steps.py` | its two machines, for holders and for a parent; its events and actions (pure) |
+| `plan.py` | all decisions for one request: which peer to try next, and when to fall back to the registry (pure) |
+| `rounds.py`, `wait.py` | the plan's two state machines: one tries the holders, one waits for a parent (pure) |
+| `steps.py` | the plan's events and actions (pure) |
 | `order.py` | which layers containerd should get first (pure) |
 | `settings.py` | the limits of these decisions, and of the bodies |
 | `fetch.py` | does what the plan says, from the request to the last byte |
-| `source.py` | the face to `app/registry`: turns a request into a `Fetch`, and its end into a response |
+| `source.py` | the interface to `app/registry`: turns a request into a `Fetch`, and its result into a response |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
 | `bodies.py` | moves and hashes bytes |
 | `recent.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |

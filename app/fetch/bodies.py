@@ -67,13 +67,14 @@ class Bodies:
     """Chooses the kind of each body, and limits the memory of all."""
 
     recent: RecentDownloads
-    #: 1 if nodes limit their uploads: a body that gives its slot back may get no other.
+    #: This is 1 if nodes limit their uploads. To switch to stripes, a request closes its body, and so gives up its
+    #: upload slot at the holder. It might not get another one.
     max_parallel: int = settings.MAX_PARALLEL
     buffers_bytes: int = settings.MAX_BUFFERED_BYTES
     buffering_s: float = settings.BUFFERING_TIMEOUT_S
 
     def __post_init__(self) -> None:
-        #: Manifests have their own memory, so that layers can't keep them out.
+        #: Each kind has its own budget, so that layers can't use up the memory for manifests.
         self.blobs, self.stripes, self.manifests = (ByteBudget(self.buffers_bytes) for _ in range(3))
         #: Shared by all large bodies from peers.
         self.scheduler = FairScheduler()
@@ -81,11 +82,14 @@ class Bodies:
     def manifest(self, fetch: Fetch) -> bytes | None:
         """Return a whole, verified manifest, or None. Then `fetch.descriptor` has its size and type.
 
-        containerd believes the size and the type in a response to HEAD. Version 1.x does not verify a manifest at all
-        if the type is `text/plain` or Docker's schema 1, and it stops reading after 8 MB. So a check at the end is too
-        late.
+        The mirror must verify a manifest before it sends even the headers, because containerd trusts the size and the
+        type in a response to HEAD. Version 1.x does not verify a manifest at all if the type is `text/plain` or
+        Docker's schema 1, and it stops reading after 8 MB. So a check at the end of the body would come too late.
         """
-        if fetch.descriptor is None or not self.manifests.take(size := min(fetch.descriptor.size, VERIFIED_BYTES)):
+        if fetch.descriptor is None:
+            return None
+        size = min(fetch.descriptor.size, VERIFIED_BYTES)
+        if not self.manifests.take(size):
             return None
         try:
             fetch.select(Span(0, fetch.descriptor.size))
@@ -102,7 +106,7 @@ class Bodies:
         return _from_memory(memoryview(manifest)[span.start : span.stop], self.manifests, len(manifest))
 
     def open(self, fetch: Fetch, span: Span) -> Body | None:
-        """Return the body of a blob as soon as its first bytes may leave, or None as `Fetch.advance` says."""
+        """Return the body of a blob as soon as its first bytes may be sent, or None if no source is open."""
         fetch.select(span)
         if not fetch.advance():
             return None
@@ -111,10 +115,13 @@ class Bodies:
         if span != Span(0, size):
             return SplicedBody(fetch, self)
         if size <= VERIFIED_BYTES:
-            # Bytes from a parent go to containerd at once, because children of this node may wait for them.
+            # Bytes from a parent are not buffered. This node's children copy containerd's file, so each node of a chain
+            # would delay all nodes behind it by a whole download.
             # Case: `test_a_small_layer_in_a_chain`.
             is_buffered = not fetch.is_shared and self.blobs.take(size)
             return self._buffered(fetch) if is_buffered else CopiedBody(_hashed(fetch))
+        # containerd asks again for a layer that it has just received, so it has probably rejected the bytes. Find a
+        # source with the right ones first, or this attempt could fail in the same way.
         if self.recent.may_be_corrupt(digest):
             if _verified(fetch, keeps=False) is None:
                 return None
@@ -126,8 +133,12 @@ class Bodies:
         return CopiedBody(_hashed(fetch)) if is_suspected else SplicedBody(fetch, self)
 
     def _buffered(self, fetch: Fetch) -> Body | None:
-        """Return a small blob, for which the memory is taken. If it takes too long, it is hashed on its way instead."""
-        size, content = fetch.left, None
+        """Buffer and verify a small blob. If that takes too long, return a body that hashes the rest on its way.
+
+        The caller has taken the blob's size from the budget `blobs`.
+        """
+        size = fetch.left
+        content = None
         try:
             content = _verified(fetch, keeps=True, within_s=self.buffering_s)
         finally:
@@ -142,19 +153,23 @@ class Bodies:
 
 
 def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray | None:
-    """Download all content, and check it before anyone gets it. Return None as `Fetch.advance` says.
+    """Download all content, and verify it before the client gets any. Return None if the plan has no source left.
 
-    Without `keeps`, this only finds a source with the right bytes. After `within_s`, it returns the unchecked bytes so
-    far, and some are `left`.
+    Without `keeps`, the bytes are discarded, so this only finds a source that has the right ones. After `within_s`, it
+    returns the unverified bytes so far; `fetch.left` is then not 0.
     """
     assert fetch.descriptor is not None
-    ends, digest = time.monotonic() + within_s, fetch.descriptor.digest
-    content, buffer = bytearray(), memoryview(bytearray(max(1, min(fetch.left, _HASHED_BYTES))))
-    state, fetch.restarts = hashlib.new(digest.algorithm), True
+    ends = time.monotonic() + within_s
+    digest = fetch.descriptor.digest
+    content = bytearray()
+    buffer = memoryview(bytearray(max(1, min(fetch.left, _HASHED_BYTES))))
+    state = hashlib.new(digest.algorithm)
+    fetch.restarts = True
     try:
         while fetch.advance():
-            if not fetch.offset:
-                content, state = bytearray(), hashlib.new(digest.algorithm)
+            if not fetch.offset:  # each new source begins at the first byte
+                content = bytearray()
+                state = hashlib.new(digest.algorithm)
             if not fetch.left:
                 if (error := _check(fetch, state.hexdigest(), content)) is None:
                     break
@@ -163,7 +178,8 @@ def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray 
                 break
             elif count := fetch.move(lambda stream: stream.read_into(buffer)):
                 state.update(buffer[:count])
-                content += buffer[: count if keeps else 0]
+                if keeps:
+                    content += buffer[:count]
                 if fetch.left:
                     gevent.sleep(0)  # let others run: a fast peer never makes this greenlet wait
         else:
@@ -213,8 +229,10 @@ def _pieces(fetch: Fetch, piece_bytes: int) -> Iterator[bytes]:
 def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
     """Yield the whole content, but the last piece only if the digest is right. Raises `Interrupted`."""
     assert fetch.descriptor is not None
-    digest, verified = fetch.descriptor.digest, fetch.services.metrics.verified_bytes.labels("peer")
-    state, held = hashlib.new(digest.algorithm, beginning), b""
+    digest = fetch.descriptor.digest
+    verified = fetch.services.metrics.verified_bytes.labels("peer")
+    state = hashlib.new(digest.algorithm, beginning)
+    held = b""
     verified.inc(len(beginning))
     if beginning:
         yield beginning
@@ -275,9 +293,12 @@ class SplicedBody:
     sent: int = 0
 
     def send_to(self, client: socket) -> None:
-        fetch, scheduler, rechecks = self.fetch, self.bodies.scheduler, self.fetch.services.rechecks
+        fetch = self.fetch
+        scheduler = self.bodies.scheduler
+        rechecks = fetch.services.rechecks
         assert fetch.descriptor is not None
-        digest, reaches_end = fetch.descriptor.digest, fetch.offset + fetch.left == fetch.descriptor.size
+        digest = fetch.descriptor.digest
+        reaches_end = fetch.offset + fetch.left == fetch.descriptor.size
         was_downloading = rechecks.is_downloading(digest)
         scheduler.bodies += 1
         try:
@@ -295,14 +316,18 @@ class SplicedBody:
     def _splice(self, client: socket) -> Sequence[Member]:
         """Move the bytes through a pipe. It is empty during each wait for the peer, so a failure loses no bytes.
 
-        Return the holders that must send the rest in stripes, if any. The memory for them is taken.
+        If the rest should come in stripes, reserve the memory for them, and return their holders. Else return `()`.
         """
-        fetch, scheduler, began, may_stripe = self.fetch, self.bodies.scheduler, time.monotonic(), True
+        fetch = self.fetch
+        scheduler = self.bodies.scheduler
+        began = time.monotonic()
+        may_stripe = True
         fetch.waited_s = 0.0
         with closing(Pipe(slice_bytes(scheduler.bodies))) as pipe:
             while fetch.left:
                 if may_stripe and needs_stripes(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
-                    may_stripe, holders = False, fetch.plan.rounds.healthy_holders()[: self.bodies.max_parallel]
+                    may_stripe = False
+                    holders = fetch.plan.rounds.healthy_holders()[: self.bodies.max_parallel]
                     if len(holders) > 1 and self.bodies.stripes.take(_memory_for(holders)):
                         return holders
                 limit = min(pipe.size, slice_bytes(scheduler.bodies))
@@ -319,14 +344,16 @@ class SplicedBody:
 
     def _send_stripes(self, client: socket, holders: Sequence[Member]) -> None:
         """Send the rest. Each stripe has its own plan, and waits in memory for its turn. Raises `Interrupted`."""
-        fetch, size = self.fetch, settings.STRIPE_BYTES
+        fetch = self.fetch
+        size = settings.STRIPE_BYTES
         fetch.services.metrics.relay_striped.inc()
-        stripes, stop = _Stripes(fetch, holders, fetch.plan.rounds.healthy_holders()), fetch.offset + fetch.left
+        stripes = _Stripes(fetch, holders, fetch.plan.rounds.healthy_holders())
+        stop = fetch.offset + fetch.left
         fetch.close()
-        # No list, since a peer can claim any size.
+        # This must be a generator: a peer can claim any size, and a list of its stripes could fill the memory.
         spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
         downloads = Pool(len(holders))
-        # One stripe less, because the one that is being sent is in memory too.
+        # One stripe less than the budget allows, because the stripe that is being sent is in memory too.
         results = downloads.imap(stripes.download, spans, maxsize=len(holders) * settings.STRIPES_PER_HOLDER - 1)
         try:
             for result in results:
@@ -335,7 +362,7 @@ class SplicedBody:
                 fetch.offset += len(result)
                 self._copy(client, result)
         finally:
-            # First, because the deadline may end this greenlet while it waits for the others.
+            # Release the memory first. The kills below block, and the deadline may interrupt this greenlet there.
             self.bodies.stripes.give_back(_memory_for(holders))
             results.kill()
             downloads.kill()
@@ -360,13 +387,16 @@ class _Stripes:
     """Divides the stripes of a body among `holders`. If one fails, the next of `everyone` sends its stripe."""
 
     def __init__(self, fetch: Fetch, holders: Sequence[Member], everyone: Sequence[Member]) -> None:
-        self._fetch, self._holders, self._everyone = fetch, holders, everyone
+        self._fetch = fetch
+        self._holders = holders
+        self._everyone = everyone
         self._sending: Counter[str] = Counter()  # the number of running stripes of each holder
         self._took_s: dict[str, float] = {}  # how long the latest stripe of each holder took
 
     def download(self, span: Span) -> bytes | Interrupted:
         """Return the bytes of a stripe, or why it could not be downloaded. Runs in its own greenlet."""
-        began, holder = time.monotonic(), self._choose()
+        began = time.monotonic()
+        holder = self._choose()
         self._sending[holder.name] += 1
         order = sorted(self._everyone, key=lambda each: each is not holder)
         try:
@@ -380,7 +410,8 @@ class _Stripes:
 
     def _choose(self) -> Member:
         """Return the first idle holder that is not much slower than the fastest one, or else the fastest one."""
-        took_s, max_s = self._took_s, settings.MAX_STRIPE_SLOWDOWN * min(self._took_s.values(), default=inf)
+        took_s = self._took_s
+        max_s = settings.MAX_STRIPE_SLOWDOWN * min(took_s.values(), default=inf)
         idle = (each for each in self._holders if not self._sending[each.name] and took_s.get(each.name, 0.0) < max_s)
         return next(idle, min(self._holders, key=lambda each: took_s.get(each.name, inf)))
 
@@ -392,7 +423,11 @@ def slice_bytes(running: int) -> int:
     with 256 KiB. More bodies get smaller slices, since unprivileged users have some 64 MiB for all their pipes.
     See the `relaying` rows of `bench.dataplane`.
     """
-    return (1024 if running <= 3 else 512 if running <= 32 else 256) * 1024
+    if running <= 3:
+        return 1024 * 1024
+    if running <= 32:
+        return 512 * 1024
+    return 256 * 1024
 
 
 def needs_stripes(sent: int, left: int, elapsed_s: float, waited_s: float) -> bool:
@@ -400,9 +435,8 @@ def needs_stripes(sent: int, left: int, elapsed_s: float, waited_s: float) -> bo
 
     `sent` and `left` are in bytes. `waited_s` is the part of `elapsed_s` that was spent waiting for the peer.
     """
-    slow = sent < settings.FAST_BYTES_PER_S * elapsed_s and waited_s > settings.MIN_WAITING_SHARE * elapsed_s
-    return (
-        slow
-        and left >= settings.SAMPLE_BYTES
-        and (sent >= settings.SAMPLE_BYTES or elapsed_s >= settings.SAMPLE_TIMEOUT_S)
-    )
+    is_slow = sent < settings.FAST_BYTES_PER_S * elapsed_s
+    is_peer_the_limit = waited_s > settings.MIN_WAITING_SHARE * elapsed_s
+    is_speed_known = sent >= settings.SAMPLE_BYTES or elapsed_s >= settings.SAMPLE_TIMEOUT_S
+    is_much_left = left >= settings.SAMPLE_BYTES
+    return is_slow and is_peer_the_limit and is_speed_known and is_much_left

@@ -65,9 +65,12 @@ class Race:
 
     def ask(self, now: float) -> list[Member]:
         """Return the members to probe now. Call `answered` for each of them."""
-        if self._hits or now >= self._deadline or not self._can_widen or (now < self._widen_at and self._awaited):
+        if self._hits or now >= self._deadline or not self._can_widen:
             return []
-        chosen, self._unasked = self._unasked[: self._rules.width], self._unasked[self._rules.width :]
+        if self._awaited and now < self._widen_at:  # the peers that were asked last still have time to respond
+            return []
+        chosen = self._unasked[: self._rules.width]
+        self._unasked = self._unasked[self._rules.width :]
         self._batches_left -= 1
         self._widen_at = now + self._rules.resolve_timeout_s
         self._awaited += len(chosen)
@@ -81,8 +84,8 @@ class Race:
     def verdict(self, now: float) -> Won | Lost | None:
         """Return the outcome, or None as long as there is none."""
         if self._hits:
-            waits = self._compare and self._awaited and now < min(self._window_end, self._deadline)
-            return None if waits else self._won()
+            is_comparing = self._compare and now < min(self._window_end, self._deadline)
+            return None if is_comparing and self._awaited else self._won()
         if now >= self._deadline or not (self._awaited or self._can_widen):
             asked = ((each, self._answers.get(each.name)) for each in self._order if each not in self._unasked)
             return Lost(tuple((each, answer) for each, answer in asked if not isinstance(answer, Hit | Miss)))
@@ -90,7 +93,11 @@ class Race:
 
     def wake_at(self) -> float:
         """Return when to call `ask` and `verdict` next if no answer comes before."""
-        return min(self._deadline, self._window_end if self._hits else self._widen_at if self._can_widen else inf)
+        if self._hits:
+            return min(self._deadline, self._window_end)
+        if self._can_widen:
+            return min(self._deadline, self._widen_at)
+        return self._deadline
 
     @property
     def _hits(self) -> dict[str, Hit]:

@@ -1,8 +1,8 @@
 """Remembers recent downloads, to find peers that send wrong bytes.
 
-This module does no I/O. The mirror does not verify most large bodies. But if containerd got a whole layer, it requests
-that layer again only if it refused the bytes. So if a layer is requested again and has not arrived in this node's
-store, one of the peers that sent it may have sent wrong bytes.
+This module does no I/O. The mirror does not verify most large bodies; containerd does. Once containerd has received a
+whole layer, it requests that layer again only if it has rejected the bytes. So if a layer is requested again and is
+not in this node's store, one of the peers that sent it may have sent wrong bytes.
 """
 
 from collections.abc import Callable, Collection
@@ -24,7 +24,7 @@ class RecentDownloads:
         self._right: LimitedDict[tuple[Digest, str], float] = LimitedDict(maximum)
 
     def sent_unverified(self, digest: Digest, peers: Collection[str]) -> None:
-        """Record that a client got all of this content from these peers, and that nobody has verified it."""
+        """Record that a client received all of this content from these peers, and that nobody has verified it."""
         self._sent[digest] = self._clock(), frozenset(peers)
 
     def right(self, digest: Digest, peer: str) -> None:
@@ -35,16 +35,17 @@ class RecentDownloads:
         """Return whether the last download used a peer whose bytes nobody has verified. They may have been wrong."""
         now = self._clock()
         when, peers = self._sent.get(digest, (-_DOWNLOAD_TTL_S, frozenset()))
-        return now - when < _DOWNLOAD_TTL_S and any(
-            now - self._right.get((digest, peer), -_DOWNLOAD_TTL_S) >= _DOWNLOAD_TTL_S for peer in peers
-        )
+        if now - when >= _DOWNLOAD_TTL_S:
+            return False
+        verified_at = (self._right.get((digest, peer), -_DOWNLOAD_TTL_S) for peer in peers)
+        return any(now - at >= _DOWNLOAD_TTL_S for at in verified_at)
 
     def awaits(self, digest: Digest) -> bool:
-        """Return whether a client got this content unverified, and it has not arrived in the store since."""
+        """Return whether a client received this content unverified, and it has not arrived in the store since."""
         return digest in self._sent
 
     def rejected(self, digest: Digest) -> None:
-        """Record that containerd did not accept the last download. Its peers may have sent right bytes earlier."""
+        """Record that containerd rejected the last download. Earlier verifications of its peers no longer count."""
         for peer in self._sent.get(digest, (0.0, frozenset()))[1]:
             self._right.pop((digest, peer), None)
 

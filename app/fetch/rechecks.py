@@ -1,7 +1,7 @@
 """Asks holders to verify a blob again, if the bytes that they sent turned out to be wrong.
 
-A holder trusts a file that it has verified until the file's times change. A fault of the disk does not change them.
-If nobody told the holder, one pull would fail on every node.
+A holder verifies a file once, and trusts it until the file's timestamps change. Corruption on the disk does not change
+them. If nobody told the holder, it would send the corrupt blob to every node, and one pull would fail on each.
 """
 
 from collections.abc import Collection
@@ -22,9 +22,9 @@ log = structlog.get_logger()
 
 #: The message is `POST <RECHECK_PREFIX>/recheck`. Its body is the digest, and the response has none.
 RECHECK_PREFIX = "/_rykte/v1/content"
-#: Seconds between two looks at a download that has all bytes. containerd commits it, or deletes it within a second.
+#: Seconds between two polls of a download that has all bytes. containerd commits it, or deletes it within a second.
 _COMMIT_POLL_INTERVAL_S = 0.1
-#: Maximum number of looks: a minute, since containerd first writes a large layer to a disk that may be slow.
+#: Maximum number of polls: a minute, since containerd first writes a large layer to a disk that may be slow.
 _MAX_POLLS = 600
 #: Maximum number of watched downloads and running messages. Further ones are dropped: the next node will notice.
 _MAX_WATCHED = 256
@@ -52,7 +52,7 @@ class Rechecks:
         return self.store.ingest(digest) is not None
 
     def watch(self, digest: Digest, holders: Collection[str], *, was_downloading: bool = False) -> None:
-        """Record that a client has got the whole blob from these members. Ask them again if containerd rejects it.
+        """Record that these members have sent a client the whole blob. If containerd rejects it, ask them to verify it.
 
         `was_downloading` is `is_downloading` from before the last byte was sent: containerd may have deleted it since.
         """
@@ -68,7 +68,8 @@ class Rechecks:
     def _watch(self, digest: Digest, holders: frozenset[str]) -> None:
         for _ in range(_MAX_POLLS):
             gevent.sleep(_COMMIT_POLL_INTERVAL_S)
-            has_ended = not self.is_downloading(digest)  # first, because a commit turns the download into the blob
+            # Read this before the blob's state. In the other order, a commit in between would look like a rejection.
+            has_ended = not self.is_downloading(digest)
             if not self.recent.awaits(digest) or self.store.reader.state(digest) is not None:
                 return
             if has_ended:

@@ -53,8 +53,10 @@ def failure_of(error: PeerError | None) -> SourceFailure:
     match error:
         case NoConnection():
             return SourceFailure.UNREACHABLE
-        case Declined(status=status) if status == 503 or status < 500:
-            return SourceFailure.BUSY if status == 503 else SourceFailure.ABSENT
+        case Declined(status=503):
+            return SourceFailure.BUSY
+        case Declined(status=status) if status < 500:
+            return SourceFailure.ABSENT
         case PeerError(reason="timeout" | "stalled"):
             return SourceFailure.SLOW
         case PeerError(reason="closed"):
@@ -84,18 +86,23 @@ class Resolver:
     ) -> tuple[Searched, Hit | None]:
         """Return the peers that may have the content, except for the `known` ones, and the response of the first.
 
-        If there is only one, and the client wants the whole body, it is not probed. This saves a round trip.
-        `last` has just sent other content of the image.
+        `last` is the holder that has just sent other content of the same image.
         """
-        health, ranked = self.peers.health, self._candidates(query.key, known, last)
+        health = self.peers.health
+        ranked = self._candidates(query.key, known, last)
+        # With a single candidate there is nothing to choose, so a probe would only add a round trip before the GET.
+        # Case: `test_a_single_candidate`.
         is_whole = query.start == 0 and isinstance(query.key.reference, Digest)
         if is_whole and len(ranked) == 1 and zone(ranked[0]) == self.zone:
-            return Searched(ranked), None  # Case: `test_a_single_candidate`.
+            return Searched(ranked), None
+        # Peers that are known not to respond get no probe, or each layer would wait for their timeout.
+        # Case: `test_holders_behind_a_firewall`.
         asked = [
             each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.UNRESPONSIVE
         ]
-        skipped = [each for each in ranked if each not in asked]  # Case: `test_holders_behind_a_firewall`.
-        began, verdict = self.clock(), self._race(query, asked)
+        skipped = [each for each in ranked if each not in asked]
+        began = self.clock()
+        verdict = self._race(query, asked)
         if isinstance(verdict, Lost):
             failed = [(member, _failure_in(answer)) for member, answer in verdict.rest]
             return Searched((), [*failed, *((each, SourceFailure.SLOW) for each in skipped)]), None
@@ -108,7 +115,8 @@ class Resolver:
                 peer=verdict.winner.name,
                 digest=str(hit.descriptor.digest),
             )
-        hit = hit if hit.age_s is None else replace(hit, age_s=hit.age_s + self.clock() - began)
+        if hit.age_s is not None:
+            hit = replace(hit, age_s=hit.age_s + self.clock() - began)
         return Searched([verdict.winner, *verdict.others, *skipped]), hit
 
     def judge(self, query: Query, member: Member, head: ResponseHead, offset: int = 0) -> Answer:
@@ -133,15 +141,20 @@ class Resolver:
         self.probes.kill()
 
     def _candidates(self, key: Key, known: Collection[str], last: Member | None) -> list[Member]:
-        """Return the candidates in their order. After a long pause, the gossip may still count `last` as failed."""
+        """Return the candidates, the best one first."""
         matching = self.directory.sample(key.fingerprint, MAX_RANKED)
+        # If a holder pauses for long, the gossip declares it failed, and the directory forgets its content. It may be
+        # back before the gossip knows. Without this rule, the next layer would find no holder, and the pull would fail
+        # if the registry is down. Case: `test_the_only_holder_fails_in_an_outage`.
         if not matching and last is not None and not self.directory.has_filter(last):
-            matching = [last]  # Case: `test_the_only_holder_fails_in_an_outage`.
+            matching = [last]
         return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
 
     def _race(self, query: Query, order: Sequence[Member]) -> Won | Lost:
-        now, rules, is_tag = self.clock(), self.rules, isinstance(query.key.reference, Tag)
-        if is_tag and query.latest:  # compare all responses
+        now = self.clock()
+        rules = self.rules
+        is_tag = isinstance(query.key.reference, Tag)
+        if is_tag and query.latest:  # ask all candidates at once, and compare all their responses
             rules = replace(rules, width=len(order), resolve_timeout_s=rules.deadline_s)
         race = Race(order, rules, compare=is_tag, now=now)
         answers: Queue[tuple[Member, Answer]] = Queue()
@@ -184,7 +197,8 @@ class Resolver:
     def _sends(self, query: Query, member: Member, hit: Hit) -> bool:
         """Return whether the member sends the start of the content, or only lacks a free upload slot."""
         descriptor = hit.descriptor
-        (path, headers), stop = request_of(query), min(descriptor.size, CONFIRM_BYTES)
+        path, headers = request_of(query)
+        stop = min(descriptor.size, CONFIRM_BYTES)
         headers |= range_header(0, stop, descriptor.size)
         try:
             with closing(self.peers.get(member, path, headers, HOLDER_TIMEOUT_S)) as stream:

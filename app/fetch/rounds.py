@@ -1,7 +1,8 @@
-"""The rounds of holders: which holder a request asks next, for how long, and which one drops out. Pure.
+"""Decides which holder a request tries next, how long it waits for it, and when it drops that holder. Pure.
 
-The holders stand in a queue, and each has one turn in a round. One that fails goes to the end of the queue, or drops
-out. A holder that is due always comes first. When none is, the round goes through its stages:
+The holders are in a queue, and each is tried once in a *round*. A holder is *due* until it has had that turn. One that
+fails goes to the end of the queue, or is dropped for the rest of the request. A due holder always comes first. When no
+holder is due, the round goes through these stages:
 
     SEARCH ──► WAIT (`wait.py`) ──► PAUSE or IN_LINE ──► the registry, if the queue is empty
        ▲        ▲                     │
@@ -27,10 +28,10 @@ from gossip.membership import Member
 class RoundStage(Enum):
     """What a request does when no holder is due."""
 
-    SEARCH = auto()
-    WAIT = auto()
-    PAUSE = auto()
-    IN_LINE = auto()  # like `PAUSE`, but the coordinator still looks for a parent
+    SEARCH = auto()  # look for further holders
+    WAIT = auto()  # ask the coordinator for a parent
+    PAUSE = auto()  # pause briefly, and begin the next round
+    IN_LINE = auto()  # like `PAUSE`, but the coordinator is still looking for a parent for this node
 
 
 class HolderRounds:
@@ -39,21 +40,28 @@ class HolderRounds:
     def __init__(
         self, request: ContentRequest, context: FetchContext, health: PeerHealth, excluded: Collection[str]
     ) -> None:
-        self._request, self._context, self._health = request, context, health
+        self._request = request
+        self._context = context
+        self._health = health
         self.stage = RoundStage.SEARCH
         #: The source whose body is open: a parent, or a holder of the queue.
         self.source: Candidate | None = None
         #: A holder is in only one of `queue`, `_far` and `dropped`, and never leaves `dropped`.
         self.queue: list[Candidate] = []
-        self._far: list[Candidate] = []  # in other zones; the coordinator lets one node of this zone copy from them
+        #: Holders in other zones. Traffic between zones costs money, so the request does not try them by itself. It
+        #: names one to the coordinator, which lets only one node of this zone copy from there.
+        self._far: list[Candidate] = []
         self.dropped = dict.fromkeys(excluded)
         #: Only ever changes from None to `BUSY`, and from either to `PEERS_FAILED`.
         self.fallback_reason = FallbackReason.PEERS_FAILED if excluded else None
+        #: For each source, how many bodies in a row have broken off after only a few bytes.
         self._breaks: Counter[str] = Counter()
-        self._stalled_since = inf  # from when on the request has waited for its holders in vain
-        #: Whether a busy holder must accept the request: after a round, unless a coordinator still looks for a parent.
-        #: If all nodes in line forced it, a slow link could feed none of them. Case: `test_hosts_wait_in_line`.
-        self._is_forced = False  # Case: `test_a_busy_holder_refuses`.
+        #: Since when the holders have failed without delivering anything. Infinite if they have not.
+        self._stalled_since = inf
+        #: Whether a busy holder must accept the request. If all nodes forced the only holder, its link would be too
+        #: slow for each of them. So a request does not force it in the first round. Case: `test_a_busy_holder_refuses`.
+        #: Nor does it while the coordinator is still looking for a parent. Case: `test_hosts_wait_in_line`.
+        self._is_forced = False
 
     @property
     def known(self) -> list[str]:
@@ -65,14 +73,20 @@ class HolderRounds:
 
     @property
     def named_holder(self) -> Candidate | None:
-        """The holder to name to the coordinator, so that it does not send this node to the registry."""
-        # Case: `test_hosts_wait_in_line`. Case: `test_a_parent_replaces_a_frozen_holder`.
+        """The holder to name to the coordinator, or None. It must be busy, far or slow, and the size must be known.
+
+        A coordinator that knows no holder would send this node to the registry. One that knows a busy holder lets the
+        waiting nodes copy from each other. Case: `test_hosts_wait_in_line`. If the holder is frozen, the coordinator
+        can offer a node that has fallen back to the registry. Case: `test_a_parent_replaces_a_frozen_holder`.
+        """
+        if not self._context.total:
+            return None
         busy = (each for each in self.queue if each.failure is SourceFailure.BUSY)
         slow = (each for each in self.queue if each.failure is SourceFailure.SLOW)
-        return next(iter((*busy, *self._far, *slow)), None) if self._context.total else None
+        return next(iter((*busy, *self._far, *slow)), None)
 
     def healthy_holders(self) -> list[Member]:
-        """Return the holders that may send stripes of the open body, its source first. A parent sends all alone."""
+        """Return the holders that may send stripes of the open body, its source first. Empty if that is a parent."""
         if self.source is None or self.source.parent is not None:
             return []
         holders = sorted(self.queue, key=lambda each: each is not self.source)
@@ -80,8 +94,8 @@ class HolderRounds:
 
     def next_turn(self) -> Open | Copy | None:
         """Give the next due holder its turn. Return None if there is none; then `stage` says what follows."""
-        # A dead holder in another zone must drop out too. While this node names it, the coordinator keeps offering it.
-        # Case: `test_the_only_holder_vanishes`.
+        # Only holders in the queue can be dropped. A dead holder in another zone must get there too. Otherwise this
+        # node would keep naming it, and the coordinator would keep assigning it. Case: `test_the_only_holder_vanishes`.
         if any(self._health.state(each.name) is PeerState.UNRESPONSIVE for each in self._far):
             self._use_far_holders()
         for holder in [each for each in self.queue if each.is_due]:
@@ -98,36 +112,51 @@ class HolderRounds:
 
     def next_round(self, rng: Random) -> Copy | Pause | None:
         """Begin the next round. The pauses are random, so that many nodes don't ask a busy holder at the same time."""
-        self._is_forced, self.stage = self.stage is not RoundStage.IN_LINE, RoundStage.WAIT
-        if self.is_delivering:  # Case: `test_only_a_slow_holder_delivers`.
+        self._is_forced = self.stage is not RoundStage.IN_LINE
+        self.stage = RoundStage.WAIT
+        # A slow source that still delivers is better than holders that have failed. Each new try of a frozen one would
+        # interrupt the download. Case: `test_only_a_slow_holder_delivers`.
+        if self.is_delivering:
             return Copy()
         for holder in self.queue:
             holder.is_due = True
         return None if self.source is not None else Pause(rng.uniform(0.0, settings.MAX_ROUND_DELAY_S))
 
     def open(self, source: Candidate) -> Open:
-        """The time limit is short while another holder may deliver. Otherwise it grows with the time spent in vain."""
+        """Return the action that requests the content from this source, with a suitable time limit."""
         if source.parent is not None:
             return Open(source, 2 * settings.HOLDER_TIMEOUT_S, is_forced=not source.parent.may_refuse)
         others = [each.failure for each in self.queue if each is not source]
-        if None in others or SourceFailure.BUSY in others:  # Case: `test_holders_freeze`.
+        # While another holder is untried or only busy, the limit stays short. If it grew, each frozen holder would cost
+        # more time than the one before. Case: `test_holders_freeze`.
+        if None in others or SourceFailure.BUSY in others:
             return Open(source, settings.HOLDER_TIMEOUT_S, self._is_forced)
+        # No better holder is left. The limit grows with the time already lost, or a holder on a congested link could
+        # never respond in time. Case: `test_a_congested_holder`.
         waited_s = max(0.0, self._context.now - self._stalled_since)
-        # The only holder may lack CPU time, which the model has no limit for: `holder-cpu-50m` of `bench.slowdown`.
+        # The only holder of a download gets twice the time at once, since it may just be short of CPU. The simulation
+        # has no CPU limits, so see the case `holder-cpu-50m` of `bench.slowdown`.
         min_s = settings.HOLDER_TIMEOUT_S if self._request.is_lookup or others else 2 * settings.HOLDER_TIMEOUT_S
         limit_s = max(min_s, min(waited_s, settings.LAST_HOLDER_TIMEOUT_S - waited_s))
+        # Connecting may be slow too. Allow that if the holder is evidently alive, or the registry is no alternative.
         is_awaited = self._health.is_delivering(source.name) or self._context.registry_has_failed
-        return Open(source, limit_s, self._is_forced, is_awaited)  # Case: `test_a_congested_holder`.
+        return Open(source, limit_s, self._is_forced, is_awaited)
 
     def searched(self, event: Searched, began_at: float) -> None:
         """Queue the holders that a search has found."""
         self.stage = RoundStage.WAIT
-        own, has_failed = self._request.zone, self.fallback_reason is FallbackReason.PEERS_FAILED
-        # Small content is not worth a further hop. Case: `test_small_layers_from_another_zone`.
-        stays_near = self._request.may_share and own and self._context.total > SMALL_BYTES and not has_failed
+        own_zone = self._request.zone
+        has_failed = self.fallback_reason is FallbackReason.PEERS_FAILED
+        # Holders in other zones are set aside. Otherwise each node of this zone would fetch its own copy across the
+        # border. Case: `test_a_holder_in_another_zone`. For small content, the detour through the coordinator costs
+        # more than it saves. Case: `test_small_layers_from_another_zone`.
+        is_large = self._context.total > SMALL_BYTES
+        stays_near = self._request.may_share and own_zone and is_large and not has_failed
         for member in event.holders[: settings.MAX_HOLDERS]:
-            is_far = stays_near and zone(member) not in ("", own)  # Case: `test_a_holder_in_another_zone`.
-            (self._far if is_far else self.queue).append(Candidate(member.name, member))
+            if stays_near and zone(member) not in ("", own_zone):
+                self._far.append(Candidate(member.name, member))
+            else:
+                self.queue.append(Candidate(member.name, member))
         for member, failure in event.failed:
             self._put_back(Candidate(member.name, member, is_due=False), Failed(failure), began_at)
 
@@ -140,57 +169,79 @@ class HolderRounds:
     def failed(self, source: Candidate, event: Failed, began_at: float) -> None:
         """Record that a source has failed, or was slow, in an action that `began_at` this time."""
         if event.gained >= PROOF_BYTES:
-            self._stalled_since, began_at = inf, self._context.now
-        if source.parent is not None:  # the coordinator may name it again, since it may only lack further bytes
-            self.source, self.stage = None, RoundStage.SEARCH
+            self._stalled_since = inf
+            began_at = self._context.now
+        if source.parent is not None:
+            # A parent may only have run out of bytes, so one failure does not drop it. It may be assigned again.
+            self.source = None
+            self.stage = RoundStage.SEARCH
             self._count_break(source, event)
-            if event.failure is SourceFailure.UNREACHABLE:  # its machine has vanished, so nobody may wait for it
+            if event.failure is SourceFailure.UNREACHABLE:  # its machine has vanished, so waiting for it is useless
                 self._drop(source)
-            self.fallback_reason = FallbackReason.PEERS_FAILED if self._breaks[source.name] else self.fallback_reason
+            if self._breaks[source.name]:
+                self.fallback_reason = FallbackReason.PEERS_FAILED
             return
         self.queue.remove(source)
         self._put_back(source, event, began_at)
-        # A holder that delivers gives way only to an untried one. Case: `test_only_a_slow_holder_delivers`.
+        # A holder that is slow, but delivers, is replaced only by an untried one. Otherwise the request would leave it
+        # again and again for a frozen holder. Case: `test_only_a_slow_holder_delivers`.
         if event.failure is SourceFailure.SLOW and event.gained >= PROOF_BYTES:
             for holder in self.queue:
                 holder.is_due = holder.failure is None
-        if event.failure is not SourceFailure.ABSENT:  # Case: `test_a_better_holder_appears`.
+        # Search again, or the request would stay with a slow holder although a better one has appeared since.
+        # Case: `test_a_better_holder_appears`.
+        if event.failure is not SourceFailure.ABSENT:
             self.stage = RoundStage.SEARCH
 
     def _put_back(self, holder: Candidate, event: Failed, stalled_since: float) -> None:
-        """Put a holder that has failed at the end of the queue, or let it drop out."""
+        """Put a holder that has failed at the end of the queue, or drop it."""
         if event.failure is SourceFailure.ABSENT:
-            return  # it may have the content soon, so it does not drop out for good
-        holder.failure, self._stalled_since = event.failure, min(self._stalled_since, stalled_since)
+            return  # it leaves the queue, but is not `dropped`: it may get the content soon, and be found again
+        holder.failure = event.failure
+        self._stalled_since = min(self._stalled_since, stalled_since)
         self.queue.append(holder)
         if event.failure is SourceFailure.BUSY:
             self.fallback_reason = self.fallback_reason or FallbackReason.BUSY
             return
         self.fallback_reason = FallbackReason.PEERS_FAILED
-        self._use_far_holders()  # Case: `test_the_near_holder_freezes`.
+        # After a real failure, traffic between zones is better than a stalled pull.
+        # Case: `test_the_near_holder_freezes`.
+        self._use_far_holders()
         if event.failure in (SourceFailure.CLOSED, SourceFailure.WRONG):
             self._count_break(holder, event)
 
     def _count_break(self, source: Candidate, event: Failed) -> None:
-        self._breaks[source.name] = 0 if event.gained >= settings.MIN_USEFUL_BYTES else self._breaks[source.name] + 1
-        is_spared = source.parent is None and self._context.registry_has_failed  # Case: `test_a_holder_breaks_off`.
-        if event.failure is SourceFailure.WRONG or (self._breaks[source.name] >= settings.MAX_BREAKS and not is_spared):
+        """Count a body that has broken off. Drop its source if that happens too often, or its response was wrong."""
+        if event.gained >= settings.MIN_USEFUL_BYTES:
+            self._breaks[source.name] = 0
+        else:
+            self._breaks[source.name] += 1
+        breaks_too_often = self._breaks[source.name] >= settings.MAX_BREAKS
+        # While the registry is down, dropping a holder could fail the pull. Case: `test_a_holder_breaks_off`.
+        is_spared = source.parent is None and self._context.registry_has_failed
+        if event.failure is SourceFailure.WRONG or (breaks_too_often and not is_spared):
             self._drop(source)
 
     def _check_holder(self, holder: Candidate) -> bool:
         """Return whether a holder gets another turn. This may begin a check of the registry."""
-        context, health = self._context, self._health
-        # This node's other downloads may occupy the slot. Case: `test_the_own_download_has_the_upload_slot`.
+        context = self._context
+        health = self._health
+        # The holder may be busy with another layer for this very node. That is progress, so the timeout starts anew.
+        # Otherwise a layer would go to the registry only because the one before it takes long.
+        # Case: `test_the_own_download_has_the_upload_slot`.
         if holder.failure is SourceFailure.BUSY and health.is_delivering(holder.name):
             self._stalled_since = context.now
         if holder.failure is not None and self._has_timed_out:
             return False
-        # Case: `test_holders_behind_a_firewall`.
+        # A holder that is known to be unreachable would delay each layer anew. So it stays only if the registry is
+        # down, or for a short time while the registry's state is unknown. Case: `test_holders_behind_a_firewall`.
         if health.state(holder.name) is PeerState.UNRESPONSIVE and holder is not self.source:
             is_recent = health.unresponsive_s(holder.name) < settings.LOST_HOLDER_TIMEOUT_S
             return context.registry_has_failed or (is_recent and not context.check_registry())
-        # Case: `test_a_frozen_holder_of_the_manifest`.
-        return not (self._request.is_lookup and holder.failure is SourceFailure.SLOW and context.check_registry())
+        # A lookup, such as the HEAD request that begins a pull, has no deadline that would end the wait for a slow
+        # holder. So it gives up at once if the registry works. Case: `test_a_frozen_holder_of_the_manifest`.
+        is_slow_lookup = self._request.is_lookup and holder.failure is SourceFailure.SLOW
+        return not (is_slow_lookup and context.check_registry())
 
     @property
     def _has_timed_out(self) -> bool:
@@ -198,16 +249,21 @@ class HolderRounds:
 
     def _drop(self, source: Candidate) -> None:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:
-            self._health.timed_out(source.name)  # for the next layers; see `large-packets-lost` in the fault matrix
+            # Tell the health table, or each further layer would wait as long for this holder.
+            # See the case `large-packets-lost` of the fault matrix.
+            self._health.timed_out(source.name)
         self.queue = [each for each in self.queue if each is not source]
         self.dropped[source.name] = None
         if source.failure is not SourceFailure.BUSY:
             self.fallback_reason = FallbackReason.PEERS_FAILED
         self._use_far_holders()
-        if not self.queue:  # the coordinator must hear that no holder is left
-            self._stalled_since, self.stage = inf, RoundStage.SEARCH
+        if not self.queue:  # go through the stages again, so that the coordinator learns that no holder is left
+            self._stalled_since = inf
+            self.stage = RoundStage.SEARCH
         if source is self.source:
             self.source = None
 
     def _use_far_holders(self) -> None:
-        self.queue, self._far = [*self._far, *self.queue], []
+        """Move the holders of other zones to the front of the queue."""
+        self.queue = [*self._far, *self.queue]
+        self._far = []

@@ -1,7 +1,8 @@
-"""The content of the other nodes as a source. It turns each request into a `Fetch`, and that one's end into a response.
+"""The content of the other nodes as a source. It turns each request into a `Fetch`, and its result into a response.
 
-A request leaves the peers with a 404 before the head of its response, and with FIN after it. containerd keeps the bytes
-that it has, and asks again for the rest. That request gets the 404, and containerd goes to the registry.
+There are two ways to fall back to the registry. If the response headers have not been sent, containerd gets a 404.
+Otherwise the mirror closes the connection. containerd then keeps the bytes that it has, and requests the rest from the
+mirror. That request gets the 404.
 """
 
 from collections.abc import Collection
@@ -43,9 +44,10 @@ class PeerSource:
         """Search the peers. Requests of other mirrors are never forwarded; that would allow loops."""
         if query.forwarded_by is not None:
             return None
-        attempt, digest = self.attempts.of(query), query.key.reference
+        attempt = self.attempts.of(query)
+        digest = query.key.reference
         part = attempt.pull.parts[digest] if attempt is not None and isinstance(digest, Digest) else Part()
-        # A parent would send only the rest of a manifest, which can't be verified.
+        # A manifest must be verified as a whole. So if the client asks for a range, a parent must not get that offset.
         rest = replace(query, start=None) if query.kind is Kind.MANIFEST and query.start else query
         fetch = Fetch(self.services, rest, attempt, part, self.herd.share(rest))
         content = Relay(self, query, attempt, fetch).find()
@@ -55,9 +57,9 @@ class PeerSource:
 
     def _begin_pull(self, query: Query, content: Content, found: Part) -> None:
         """Record a manifest that a client downloads by its tag. containerd uses the digest."""
-        digest, pulls = content.descriptor.digest, self.attempts.pulls
+        digest = content.descriptor.digest
         self.attempts.requested(replace(query, key=replace(query.key, reference=digest)))
-        pulls.delivered_by_tag(digest, content.descriptor.size, found.senders, content.manifest)
+        self.attempts.pulls.delivered_by_tag(digest, content.descriptor.size, found.senders, content.manifest)
 
 
 @dataclass(eq=False, slots=True)
@@ -71,7 +73,7 @@ class Relay:
     _descriptor: Descriptor | None = None
     _manifest: bytes = b""
     _span: Span = Span(0, 0)  # noqa: RUF009 - it is frozen
-    _body: Body | None = None  # None until a source is open, which may be after the head
+    _body: Body | None = None  # None until a source is open, which may be after the headers were sent
 
     def find(self) -> Content | None:
         part = self.fetch.part
@@ -99,8 +101,9 @@ class Relay:
         return Content(descriptor, self._open, self.fetch.age_s, self._peers, self._manifest)
 
     def _describe(self) -> Descriptor | None:
-        """Return what the head of the response says. A manifest must be here and verified, also for a HEAD request."""
-        fetch, key = self.fetch, self.query.key
+        """Return the descriptor for the response headers. A manifest is fetched and verified first, even for HEAD."""
+        fetch = self.fetch
+        key = self.query.key
         if fetch.advance() and not fetch.is_manifest:
             return fetch.descriptor
         # Only its registry may serve a private manifest. If a peer offers it, its --private-registry is outdated.
@@ -114,8 +117,12 @@ class Relay:
         return None
 
     def _peers(self) -> Collection[str]:
-        is_found = self.fetch.peer and not (self.fetch.has_head or isinstance(self.fetch.plan.action, SendEmpty))
-        return self.fetch.bytes_by_peer or ((self.fetch.peer,) if is_found else ())
+        """Return the peers that have sent bytes. Before the response begins, return the one that has the content."""
+        fetch = self.fetch
+        if fetch.bytes_by_peer:
+            return fetch.bytes_by_peer
+        is_empty_response = fetch.has_head or isinstance(fetch.plan.action, SendEmpty)
+        return (fetch.peer,) if fetch.peer and not is_empty_response else ()
 
     def _open(self, span: Span) -> Body:
         """See `Content.open`."""
@@ -139,7 +146,7 @@ class Relay:
         if self._manifest:
             self._body = self.source.bodies.of_manifest(self._manifest, self._span)
             return
-        # After an early head, the source must have the size that the client has been told.
+        # If the headers were sent early, the source must match the size that they have announced to the client.
         self.fetch.descriptor = self.fetch.descriptor or self._descriptor
         self._body = self.source.bodies.open(self.fetch, self._span)
 
@@ -162,7 +169,9 @@ class Relay:
             fetch.services.pending_fallbacks[fetch.part] = FallbackReason.DEADLINE
             raise Interrupted(_LATE) from None
         except Interrupted:
-            # If the client skips bytes, a body that ends at the same byte again and again would fail its pull.
+            # Remember to refuse containerd's next request for this part, if the plan has given up. Do so too if the
+            # client downloads from the start and skips the bytes that it has: each new body could break off at the same
+            # byte, and that would fail its pull.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
             if must_leave and self.query.client.is_containerd and fetch.check_client():
                 fetch.services.pending_fallbacks[fetch.part] = self._fallback_reason
@@ -192,14 +201,19 @@ class Relay:
         return action.fallback_reason if isinstance(action, Leave) else FallbackReason.PEERS_FAILED
 
     def _leave(self, reason: FallbackReason, *, tells_herd: bool = False) -> None:
-        """Record that the client gets a 404. `tells_herd`: no plan has done so, and other nodes may copy the download.
+        """Record that the client gets a 404, and so falls back to the registry.
 
-        A small layer is complete about as soon as it is reported, and the reports would take a third of the CPU time of
-        a mirror that may be late for lack of it (case `own-cpu-50m-40-layers`).
+        With `tells_herd`, also report the download to the coordinator. Pass it if the plan has not ended the request,
+        and so has not done that. Otherwise each late node would download its own copy from the registry.
+        Case: `test_a_pull_that_was_handed_back_is_shared`.
+
+        Small layers are not reported: they are complete about as soon as the report arrives. The reports would also
+        take a third of the CPU time of a mirror that may be late because it is short of CPU (case
+        `own-cpu-50m-40-layers`).
         """
         self.close()
         part = self.fetch.part
         part.fell_back(reason, self.source.attempts.clock())
         is_small_layer = part.is_layer and 0 < part.size <= SMALL_BYTES
         if tells_herd and not is_small_layer and (share := self.source.herd.share(self.query)) is not None:
-            share.take_over()  # Case: `test_a_pull_that_was_handed_back_is_shared`.
+            share.take_over()

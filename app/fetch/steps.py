@@ -1,4 +1,4 @@
-"""What a plan and its `Fetch` say to each other: the request, the events and the actions. Pure."""
+"""The interface between a `Plan` and its `Fetch`: the request, the events and the actions. Pure."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -25,13 +25,13 @@ class SourceFailure(Enum):
 
 
 class WaitEnd(StrEnum):
-    """How a wait ends without a parent. The first four can be in a `Leave`, and are values of a metric's label."""
+    """The outcome of a wait without a parent. The first four can be in a `Leave`, and in a metric's label."""
 
-    UPSTREAM = "upstream"
-    GIVEN_UP = "given_up"
+    UPSTREAM = "upstream"  # the coordinator has chosen this node to download from the registry
+    GIVEN_UP = "given_up"  # further waiting is useless, or would harm the pull
     NO_COORDINATOR = "no_coordinator"
-    CANCELLED = "cancelled"
-    NOT_NEEDED = auto()  # the next round begins
+    CANCELLED = "cancelled"  # the client has closed its connection
+    NOT_NEEDED = auto()  # the request goes on with its holders, without asking the coordinator
     IN_LINE = auto()  # the holders get another round while the coordinator looks for a parent
     REQUEUED = auto()  # an empty response frees containerd's download slot
 
@@ -40,21 +40,24 @@ class WaitEnd(StrEnum):
 class ContentRequest:
     """What the client has requested."""
 
-    size: int = 0  # from the image's manifest, or 0
+    size: int = 0  # from the image's manifest, or 0 if it is unknown
     is_manifest: bool = False
-    is_layer: bool = False  # and its manifest is known
-    is_lookup: bool = False  # the client wants no bytes, so a wait saves no traffic, and has no deadline
+    is_layer: bool = False  # true only if the mirror knows the layer's manifest, and so its size
+    is_lookup: bool = False  # the client wants no body, so waiting saves no traffic, and no deadline would end it
     may_share: bool = False  # the content may come from a parent
     zone: str = ""  # of this node
 
 
 @dataclass(slots=True)
 class EmptyResponses:
-    """Counts the responses for one digest and offset that may have ended without a byte; see `settings.MAX_EMPTY`.
+    """Counts the responses for one digest and offset that may have ended without a byte.
 
-    A response with an early head is counted too, since it may get no body. The count stays until the blob is here,
-    because a count that is too high fails no pull. A restart loses the count, so a layer gets empty responses only if
-    this process has seen the request for its manifest.
+    containerd fails the pull if it gets too many of them; see `settings.MAX_EMPTY`. So the count errs on the high side,
+    which is harmless. It includes responses whose headers were sent early, since they may get no body. And it is kept
+    until the blob is in the store.
+
+    A restart of the mirror loses the count. So a layer gets empty responses only if this process has seen the request
+    for its manifest: then no earlier process has sent any for this pull.
     """
 
     count: int = 0
@@ -62,17 +65,18 @@ class EmptyResponses:
     maximum: int = settings.MAX_EMPTY
 
     def take(self, maximum: int) -> bool:
-        """Count another one and return True, unless there were `maximum` already."""
-        is_allowed = self.count < maximum
-        self.count += is_allowed
-        return is_allowed
+        """Count another empty response and return True, unless the count has reached `maximum`."""
+        if self.count >= maximum:
+            return False
+        self.count += 1
+        return True
 
 
 class FetchContext(Protocol):
-    """The present state of the request and the node. The plan reads only what it needs, since that costs time."""
+    """The current state of the request and the node. Some values are costly, so the plan reads them only on demand."""
 
     offset: int  # the position of the next byte
-    has_head: bool  # the client has the head of the response
+    has_head: bool  # the client has received the response headers
 
     @property
     def now(self) -> float: ...
@@ -99,7 +103,7 @@ class FetchContext(Protocol):
         """Return whether the client's connection is still open."""
 
     def track_empty(self) -> EmptyResponses:
-        """Return the count for `offset`, which later requests share."""
+        """Return the count of empty responses at `offset`. Later requests for the same bytes get the same object."""
 
     def rank_layer(self) -> Rank:
         """Read containerd's queue, and return whether it should get other layers first."""
@@ -113,16 +117,18 @@ class Candidate:
     member: Member | None = None
     parent: UseParent | None = None
     failure: SourceFailure | None = None  # its latest one
-    is_due: bool = True  # it has not had its turn in this round
+    is_due: bool = True  # it has not been tried yet in this round
 
     @property
     def max_pause_s(self) -> float:
-        """For how long its body may pause before it is slow."""
+        """For how long its body may pause before the source counts as slow.
+
+        A parent can only send what it has received, so its limit follows the registry's longest pause.
+        """
         if self.parent is None:
             return settings.HOLDER_TIMEOUT_S
-        return min(
-            max(PROGRESS_TTL_S, settings.PARENT_GAP_FACTOR * self.parent.max_gap_ms / 1000), NODE_STALL_TIMEOUT_S
-        )
+        gap_s = settings.PARENT_GAP_FACTOR * self.parent.max_gap_ms / 1000
+        return min(max(PROGRESS_TTL_S, gap_s), NODE_STALL_TIMEOUT_S)
 
 
 # -- events --
@@ -130,7 +136,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Searched:
-    """Peers that may have the content: the likeliest first, and then those whose probes have failed."""
+    """The peers that may have the content: the `holders`, likeliest first, and those whose probes have `failed`."""
 
     holders: Sequence[Member] = ()
     failed: Sequence[tuple[Member, SourceFailure]] = ()
@@ -162,7 +168,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class RangeChanged:
-    """The body is closed, and other bytes are needed from the same source."""
+    """The client needs another range than the open body had. That body is closed, and its source is asked again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,9 +197,10 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Open:
-    """Request the content, and wait up to `limit_s` for its head. `is_forced`: there is no better source.
+    """Request the content from `source`, and wait up to `limit_s` for the response headers.
 
-    `is_awaited`: the limit holds for the connection too, instead of the usual short one.
+    `is_forced`: there is no better source, so the peer must accept the request even if it is busy.
+    `is_awaited`: connecting may take `limit_s` too, instead of the usual short connect timeout.
     """
 
     source: Candidate
@@ -209,8 +216,10 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask the coordinator, which may hold the request for `hold_s`. It sends nobody to the registry if it hears of a
-    `holder`. `failed` are those of `avoid` that have dropped out.
+    """Ask the coordinator for a parent. It may hold the request open for `hold_s`.
+
+    `avoid`: peers that must not become the parent. `failed`: those of them that this request has dropped for good.
+    `holder`: a peer that has the whole content. A coordinator that knows a holder sends no node to the registry.
     """
 
     hold_s: float
@@ -226,28 +235,28 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRoot:
-    """Ask for another root."""
+    """Ask the coordinator for another root, because `lost` will not download the image."""
 
     lost: str
 
 
 @dataclass(frozen=True, slots=True)
 class SendHead:
-    """Send containerd the head of the response, and go on waiting."""
+    """Send containerd the response headers early, and go on waiting for a source."""
 
     size: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendEmpty:
-    """End the response without a further byte, to free its slot."""
+    """End the response without a further byte. containerd frees its download slot, and repeats the request later."""
 
     size: int
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Leave the request to the registry. `end` is None if it has not waited."""
+    """Fall back to the registry. `end` is the outcome of the wait that led to this, or None if no wait did."""
 
     fallback_reason: FallbackReason
     end: WaitEnd | None = None
