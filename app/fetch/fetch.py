@@ -64,19 +64,19 @@ class FetchServices:
     metrics: Metrics
     rng: Random
     empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MAX_COUNTED))
-    #: The parts for which the mirror has looked for a source, and which it has not only requeued.
+    #: The parts for which the mirror has looked for a source. A part that was only requeued is not among them.
     searched: WeakSet[Part] = field(default_factory=WeakSet)
     #: The parts whose body has ended early, and why. containerd's next request for one goes to the registry at once.
     pending_fallbacks: WeakKeyDictionary[Part, FallbackReason] = field(default_factory=WeakKeyDictionary)
 
     def arrived(self, digest: Digest) -> None:
-        """Call this for each blob that the store gets. If it is ever pulled again, it may be requeued again."""
+        """Call this for each blob that the store gets. It resets its count of empty responses for later pulls."""
         self.empties.pop((digest, 0), None)
 
 
 @dataclass(eq=False, slots=True)
 class _Transfer:
-    """An open body. It is slow unless `missing` bytes arrive while this node waits for `allowed_s`."""
+    """An open body. It counts as slow unless `missing` more bytes arrive within `allowed_s` of waiting for the peer."""
 
     source: Candidate
     stream: PeerStream
@@ -86,44 +86,58 @@ class _Transfer:
     missing: int = 0
 
     def renew(self) -> None:
+        """Start the next interval. A parent can't send faster than it receives, so any byte counts as its progress."""
         minimum = 1 if self.source.parent else settings.MIN_PROGRESS_BYTES
-        self.allowed_s, self.missing = self.source.max_pause_s, min(minimum, self.stream.left)
+        self.allowed_s = self.source.max_pause_s
+        self.missing = min(minimum, self.stream.left)
 
 
 class Fetch:
     """One request, and the `FetchContext` of its plan. Call `advance` and `select`, `move` all bytes, and `close`.
 
-    `attempt` is None if the request belongs to none, and `share` if the content can't come from a parent.
+    `attempt` is None if the request belongs to no pull. `share` is None if the content can't come from a parent.
     """
 
     def __init__(
         self, services: FetchServices, query: Query, attempt: Attempt | None, part: Part, share: Share | None
     ) -> None:
-        self.services, self.query, self.part = services, query, part
-        self._attempt, self._share, self._health = attempt, share, services.peers.health
+        self.services = services
+        self.query = query
+        self.part = part
+        self._attempt = attempt
+        self._share = share
+        self._health = services.peers.health
         self._pull = pull = None if attempt is None else attempt.pull
         #: Known as soon as a peer has the content. `age_s`: how long ago the registry confirmed the tag.
         self.descriptor: Descriptor | None = None
         self.age_s: float | None = None
         self.is_manifest = query.kind is Kind.MANIFEST
-        #: Each source begins at the first byte, so that it is clear who sent wrong bytes. They are not counted as sent.
+        #: Set while content is verified before it is sent. Each new source then begins at the first byte, so that it is
+        #: clear which peer sent wrong bytes. `move` does not count these bytes as sent to the client.
         self.restarts = False
         self.has_head = False
         self.span: Span | None = None
         self.offset = self._reached = query.start or 0
         self.bytes_by_peer: Counter[str] = Counter()
-        #: The peer that was found or opened last, and the seconds spent waiting for bodies.
-        self.peer, self.waited_s = "", 0.0
+        self.peer = ""  # the peer that was found or opened last
+        self.waited_s = 0.0  # the time spent waiting for bytes of bodies
         self._transfer: _Transfer | None = None
         self._searching_at: float | None = time.monotonic()
+        self._logged_ends: set[str] = set()
         digest = query.key.reference
         ingest = services.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
         size = part.size if pull and pull.manifest and not self.is_manifest else 0
-        # containerd knows the size from the manifest, but writes a longer body to the disk too, until the disk is full.
+        # A peer's body must have the size from the manifest. containerd does not enforce that while it downloads: it
+        # would write a longer body to the disk until the disk is full.
         self._expected = (ingest and ingest.total) or size
         is_lookup = not (query.is_download or query.client.is_containerd)
         request = steps.ContentRequest(
-            size, self.is_manifest, part.is_layer and size > 0, is_lookup, bool(share), services.resolver.zone
+            size=size,
+            is_manifest=self.is_manifest,
+            is_layer=part.is_layer and size > 0,
+            is_lookup=is_lookup,
+            may_share=bool(share),
+            zone=services.resolver.zone,
         )
         excluded = self._health.excluded(digest) if isinstance(digest, Digest) else ()
         self.plan = Plan(request, self, self._health, services.rng, excluded)
@@ -131,19 +145,23 @@ class Fetch:
     # -- the loop --
 
     def advance(self) -> bool:
-        """Do the plan's actions until a body is open, and return True. Return False if the client must get a response.
+        """Do the plan's actions until a body is open, and return True.
+
+        Return False if the client must get a response first: early headers, an empty response, or a 404.
 
         Without a `span`, also return True as soon as the content is found.
         """
         if isinstance(self.plan.action, steps.SendHead) and self.has_head:
             self._tell(steps.Done())
-        while not isinstance(action := self.plan.action, steps.Copy | steps.SendHead | steps.SendEmpty | steps.Leave):
+        while True:
+            action = self.plan.action
+            if isinstance(action, steps.Copy | steps.SendHead | steps.SendEmpty | steps.Leave):
+                return isinstance(action, steps.Copy)
             if isinstance(action, steps.Open) and self.span is None and self.descriptor is not None:
                 self.peer = action.source.name
                 return True
             if (event := self._do(action)) is not None:
                 self._tell(event)
-        return isinstance(action, steps.Copy)
 
     def _do(self, action: Action) -> PlanEvent | None:
         share = self._share
@@ -160,7 +178,9 @@ class Fetch:
                 self._resolved("miss")
                 return steps.Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
             case steps.ChangeRoot(lost) if share is not None:
-                if share.replace_root(lost) != lost and self._is_news(root := Candidate(lost)):
+                root = Candidate(lost)
+                is_replaced = share.replace_root(lost) != lost
+                if is_replaced and self._is_news(root):
                     self._record_loss(self._node_of(root) or lost, self.offset, "replaced")
                 gevent.sleep(settings.MIN_REFUSAL_DELAY_S)
             case steps.Pause(seconds):
@@ -168,10 +188,11 @@ class Fetch:
         return steps.Done()
 
     def _last_holder(self) -> Member | None:
+        """Return the holder that has just sent a complete body for the same pull, if any."""
         attempt = self._attempt
-        return (
-            attempt.holder if attempt is not None and self.now < attempt.holder_at + settings.HOLDER_TIMEOUT_S else None
-        )
+        if attempt is not None and self.now < attempt.holder_at + settings.HOLDER_TIMEOUT_S:
+            return attempt.holder
+        return None
 
     def _tell(self, event: PlanEvent) -> None:
         """Pass an event to the plan, and record what it has decided."""
@@ -179,7 +200,22 @@ class Fetch:
         if self._transfer is not None and self.plan.rounds.source is None:
             problem = f"sends too slowly, {self._transfer.stream.left} bytes are missing"
             self._lose(self._transfer.source, PeerError("stalled", self.peer, problem))
+        self._log_ended_waits()
         self._record(self.plan.action)
+
+    def _log_ended_waits(self) -> None:
+        """Log which rules have ended a wait for a parent in the plan's latest step.
+
+        A request that has a busy or slow holder may begin and end a wait several times a second. So it logs each rule
+        only once, and again if it then falls back to the registry.
+        """
+        action = self.plan.action
+        fell_back = isinstance(action, steps.Leave) and action.end is not WaitEnd.CANCELLED
+        for reason in self.plan.ended_waits:
+            if fell_back or reason not in self._logged_ends:
+                self._logged_ends.add(reason)
+                digest = str(self.query.key.reference)
+                log.info("stopped waiting for a shared download", digest=digest, reason=reason, fell_back=fell_back)
 
     def _record(self, action: Action) -> None:
         if not isinstance(action, steps.Leave):
@@ -205,7 +241,8 @@ class Fetch:
 
     def _open(self, action: steps.Open) -> PlanEvent | None:
         """Request the content. Return None if only its descriptor was needed, and is known now."""
-        source, began = action.source, time.monotonic()
+        source = action.source
+        began = time.monotonic()
         try:
             member = source.member or self._parent(source.name, began)
             path, headers = self._request(action)
@@ -239,12 +276,16 @@ class Fetch:
             headers |= range_header(self.offset, self.span.stop, self.descriptor.size)
         elif self.offset:
             headers["Range"] = f"bytes={self.offset}-"
-        headers |= {PLACED: "1"} if action.source.parent else {}
-        return path, headers | ({FORCE: "1"} if action.is_forced else {})
+        if action.source.parent:
+            headers[PLACED] = "1"
+        if action.is_forced:
+            headers[FORCE] = "1"
+        return path, headers
 
     def _begin(self, transfer: _Transfer, limit_s: float) -> None:
         """Check the head of a response, and wait for its first bytes. Raises `PeerError`."""
-        source, stream = transfer.source, transfer.stream
+        source = transfer.source
+        stream = transfer.stream
         descriptor = self._accept(source, stream.member, stream.head)
         stop = descriptor.size if self.span is None else self.span.stop
         check_announced(source.name, descriptor, self.offset, stop, stream.head)
@@ -262,14 +303,16 @@ class Fetch:
             self._share.adopted(source.parent, self.offset)
             return
         self._share.end_wait(None)
+        # If the holder is sending to other nodes too, offer this download to them as a parent. Otherwise the
+        # coordinator would not know of it, and they would all queue at the holder. Case: `test_children_of_a_holder`.
         if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
-            self._share.copies(source.name)  # Case: `test_children_of_a_holder`.
+            self._share.copies(source.name)
 
     def _accept(self, source: Candidate, member: Member, head: ResponseHead) -> Descriptor:
         """Return the descriptor that the response must match. Raises `PeerError`.
 
-        Each source's size and type of a manifest count only for its own body. Otherwise one liar would make all others
-        look wrong.
+        For a manifest, each source is checked against its own size and media type. If those of the first source counted
+        for all, one lying peer would make the honest ones look wrong.
         """
         if self.descriptor is not None and not self.is_manifest:
             return self.descriptor
@@ -320,8 +363,9 @@ class Fetch:
         return self.plan.rounds.source is not None and self.plan.rounds.source.parent is not None
 
     def select(self, span: Span) -> None:
-        """Choose the bytes to download. An open body that has others is requested again."""
-        transfer, self.span = self._transfer, span
+        """Choose the range to download. If the open body has another range, it is closed and requested again."""
+        transfer = self._transfer
+        self.span = span
         fits = transfer is not None and span == Span(self.offset, self.offset + transfer.stream.length)
         self.offset = self._reached = span.start
         if not fits and isinstance(self.plan.action, steps.Copy):
@@ -331,23 +375,29 @@ class Fetch:
     def stripe(self, span: Span, holders: Sequence[Member]) -> "Fetch":
         """Return a request for some bytes of the same body, which asks these holders in their order."""
         other = Fetch(self.services, self.query, self._attempt, self.part, None)
-        other.descriptor, other.bytes_by_peer, other._searching_at = self.descriptor, self.bytes_by_peer, None
+        other.descriptor = self.descriptor
+        other.bytes_by_peer = self.bytes_by_peer
+        other._searching_at = None
         other.has_head = True
         other.select(span)
         other._tell(steps.Searched(holders))
         return other
 
     def move(self, take: Take) -> int | None:
-        """Let `take` move bytes, and return how many: 0 if the source is slow or fails, and None as `advance` says.
+        """Let `take` move bytes, and return how many.
+
+        Return 0 if the source is slow, fails or is new: call again then. Return None if `advance` returns False.
 
         Bytes that it has moved are never requested again, unless the request `restarts`.
         """
         if self._transfer is None or not isinstance(self.plan.action, steps.Copy):
             return 0 if self.advance() else None
         transfer = self._transfer
+        # The coordinator can tell this node to leave its parent, which then counts as slow. Otherwise all nodes below a
+        # slow one would get only its speed. Case: `test_a_slow_child`.
         must_leave = self._share is not None and self.is_shared and self._share.must_leave(transfer.source.name)
         try:
-            count = None if must_leave else self._take(transfer, take)  # Case: `test_a_slow_child`.
+            count = None if must_leave else self._take(transfer, take)
         except PeerError as error:
             self.reject(error)
             return 0
@@ -363,10 +413,12 @@ class Fetch:
     def _take(self, transfer: _Transfer, take: Take) -> int | None:
         """Call `take` until it has moved something, and return how much; None if the body is slow. Raises `PeerError`.
 
-        A socket's timeout would not end a body that arrives very slowly.
+        This measures progress itself, because a socket's timeout would never end a body that arrives in a trickle.
         """
-        stream, name = transfer.stream, transfer.source.name
-        received, waited_s = stream.received, 0.0
+        stream = transfer.stream
+        name = transfer.source.name
+        received = stream.received
+        waited_s = 0.0
         while (count := take(stream)) is None and transfer.allowed_s > 0:
             self._check_machine(transfer)
             began = time.monotonic()
@@ -379,7 +431,8 @@ class Fetch:
             self.waited_s += waited_s
             self.part.waited(node_name(stream.member), waited_s)
         if count is None:
-            if not (transfer.source.parent and stream.received):  # a parent that pauses may only lack further bytes
+            # A parent that has sent bytes and then pauses may be waiting for its own source. That is not its failure.
+            if not (transfer.source.parent and stream.received):
                 self._health.failed(name, 0.0 if self._health.is_delivering(name) else waited_s)
             return None
         if stream.received // PROOF_BYTES > received // PROOF_BYTES:
@@ -400,8 +453,11 @@ class Fetch:
             return
         member = transfer.stream.member
         misses = self.services.peers.liveness.misses(member)
-        # The check of the registry begins at the first miss, so that its result is there at the last one.
-        if misses and self.check_registry() and misses >= MAX_MISSES and not self._health.is_delivering(member.name):
+        # A miss is a test connection that has failed. The registry's check begins at the first miss, so that its result
+        # is there at the last one.
+        if not (misses and self.check_registry()):
+            return
+        if misses >= MAX_MISSES and not self._health.is_delivering(member.name):
             self._health.died(member.name)
             raise NoConnection("timeout", member.name, "is silent, and its machine accepts no connection")
 
@@ -416,7 +472,9 @@ class Fetch:
             self.services.metrics.cross_zone_bytes.inc(count)
 
     def _gained(self) -> int:
-        gained, self._reached = max(0, self.offset - self._reached), max(self.offset, self._reached)
+        """Return how many new bytes have arrived since the last call."""
+        gained = max(0, self.offset - self._reached)
+        self._reached = max(self.offset, self._reached)
         return gained
 
     # -- failures --
@@ -435,16 +493,19 @@ class Fetch:
         self.services.rechecks.request(self.descriptor.digest, names)
 
     def _failed(self, source: Candidate, error: PeerError) -> steps.Failed:
-        failure, transfer = failure_of(error), self._transfer
+        """Record the error in the health table, close the body, and return the event for the plan."""
+        failure = failure_of(error)
+        transfer = self._transfer
         has_head = transfer is not None and not isinstance(error, Declined) and error.reason != "changed"
         if error.reason == "corrupt":
             self.blame([source.name])
         elif has_head and failure is SourceFailure.CLOSED and source.parent is None:
-            self._health.broke_off(source.name)  # not for a parent, whose download may be cancelled
+            self._health.broke_off(source.name)  # a parent is not blamed, since its own download may be cancelled
         elif transfer is not None and failure is SourceFailure.WRONG:
             self._health.failed(source.name)
         event = steps.Failed(failure, has_head, self._gained())
-        if failure not in (SourceFailure.ABSENT, SourceFailure.BUSY) and (has_head or self._is_news(source)):
+        is_refusal = failure in (SourceFailure.ABSENT, SourceFailure.BUSY)
+        if not is_refusal and (has_head or self._is_news(source)):
             self._lose(source, error)
         self._close_transfer()
         return event
@@ -465,13 +526,16 @@ class Fetch:
 
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
-        transfer, offset, node = self._transfer, self.offset, self._node_of(source)
+        transfer = self._transfer
+        offset = self.offset
+        node = self._node_of(source)
+        # On a slow uplink, a parent often pauses after it has sent some bytes. That is no failover worth a warning.
         is_pause = source.parent is not None and error.reason == "stalled"
         is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.MIN_USEFUL_BYTES
         self._close_transfer()
         if self.restarts:
             self.offset = 0
-        if not is_normal:  # on a slow uplink, parents often pause
+        if not is_normal:
             self._record_loss(node or source.name, offset, error.reason)
             self.services.metrics.relay_failovers.labels(error.reason).inc()
             where = {"peer": error.peer, "digest": str(self.query.key.reference), "offset": offset}
@@ -498,8 +562,10 @@ class Fetch:
         return self._expected if self.descriptor is None else self.descriptor.size
 
     def track_empty(self) -> EmptyResponses:
-        position, empties = (self.query.key.reference, 0 if self.restarts else self.offset), self.services.empties
-        empty = empties[position] = empties.get(position, EmptyResponses())
+        position = (self.query.key.reference, 0 if self.restarts else self.offset)
+        empties = self.services.empties
+        empty = empties.get(position, EmptyResponses())
+        empties[position] = empty
         return empty
 
     def check_client(self) -> bool:
@@ -507,10 +573,15 @@ class Fetch:
 
     @property
     def needs_slot(self) -> bool:
-        """A pull that has long got no byte needs it too: all slots may wait for layers that the root gets last."""
-        # Case: `test_all_slots_wait_for_minutes`.
+        """Whether containerd needs this request's download slot for other content.
+
+        That includes a pull that has received nothing for minutes. All its slots may be waiting for layers that the
+        root downloads last, while it could copy others right now. Case: `test_all_slots_wait_for_minutes`.
+        """
         is_starved = self.idle_s > settings.IDLE_PULL_TIMEOUT_S - settings.SLOT_TIMEOUT_S
-        return self.query.client.shares_slots and self._share is not None and (is_starved or self._share.needs_slot)
+        if not self.query.client.shares_slots or self._share is None:
+            return False
+        return is_starved or self._share.needs_slot
 
     def rank_layer(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:
@@ -532,5 +603,5 @@ class Fetch:
 
     @property
     def _key(self) -> Key:
-        """The content by which the registry is judged. The deadline uses the same, so a pull needs only one check."""
+        """The content with which the registry is checked. The deadline uses the same, so one check serves both."""
         return self.query.key if self._pull is None else self._pull.key

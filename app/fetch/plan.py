@@ -1,14 +1,15 @@
 """All decisions for one request: which peer sends the content, and when the registry does. Pure.
 
-The plan passes each event to one of two machines, and returns its action:
+The plan passes each event to one of two state machines, and returns that machine's next action:
 
     order.py ──► rounds.py ── no holder is due ──► wait.py ── no parent, and no holder left ──► Leave
                   │    ▲                            │   │
                   │    └──── no parent ─────────────┘   │
                   └──► Open ──► Copy ◄── Open ◄─────────┘      After `Slow` or `Failed`, the rounds go on.
 
-**While a peer delivers, a time limit only chooses another peer.** A request goes to the registry if no holder is left
-and its wait ends (`_ENDS` in `wait.py`), or if its pull is late: then `app/pulls` cancels it, in any state.
+**A time limit only switches to another peer, as long as any peer delivers.** A request falls back to the registry in
+two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
+deadline: then `app/pulls` cancels the request, in any state.
 """
 
 from collections.abc import Collection
@@ -19,7 +20,7 @@ from app.fetch import settings, steps
 from app.fetch.order import Rank
 from app.fetch.rounds import HolderRounds, RoundStage
 from app.fetch.steps import Action, Candidate, ContentRequest, FetchContext, PlanEvent, SourceFailure, WaitEnd
-from app.fetch.wait import ParentWait, WaitState
+from app.fetch.wait import EndRule, ParentWait, WaitState
 from app.peers.health import PeerHealth
 from app.pulls.record import FallbackReason
 
@@ -27,47 +28,65 @@ _REASONS = {WaitEnd.UPSTREAM: FallbackReason.FIRST, WaitEnd.GIVEN_UP: FallbackRe
 
 
 class Plan:
-    """One request. Do `action`, and pass its result to `step`, until the action is `SendEmpty` or `Leave`."""
+    """Decides one request. Do `action`, and pass its result to `step`, until the action is `SendEmpty` or `Leave`."""
 
     def __init__(
         self, request: ContentRequest, context: FetchContext, health: PeerHealth, rng: Random, excluded: Collection[str]
     ) -> None:
-        self._request, self._context, self._health, self._rng = request, context, health, rng
+        self._request = request
+        self._context = context
+        self._health = health
+        self._rng = rng
         self.rounds = HolderRounds(request, context, health, excluded)
         self._wait: ParentWait | None = None
         self._began_at = self._acted_at = context.now
-        self._is_head_early = False  # the client has the head, and no body has begun
+        self._is_head_early = False  # the client has received the response headers, and no body has begun
+        #: The names of the rules that have ended a wait in the latest `step`, for the log.
+        self.ended_waits: list[str] = []
         self.action: Action = self._begin()
 
     def step(self, event: PlanEvent) -> None:
-        """Set the next `action`."""
-        is_deferred = isinstance(self.action, steps.Pause) and self.rounds.stage is RoundStage.SEARCH  # by `_begin`
-        self.action = self._begin() if is_deferred else self._react(event) or self._next_action()
+        """Take the result of `action`, and set the next one."""
+        self.ended_waits = []
+        # Before the first search, only `_begin` pauses: it waits until the layer's rank is known.
+        awaits_rank = isinstance(self.action, steps.Pause) and self.rounds.stage is RoundStage.SEARCH
+        if awaits_rank:
+            self.action = self._begin()
+        else:
+            self.action = self._react(event) or self._next_action()
         self._acted_at = self._context.now
         if isinstance(self.action, steps.Open | steps.SendEmpty | steps.Leave):
             self.rounds.source = None
 
     def _begin(self) -> Action:
-        """Look for holders, unless containerd should request other layers first."""
+        """Return the first action: a search for holders, unless containerd should request other layers first."""
         context = self._context
         rank = context.rank_layer() if self._request.is_layer and not context.offset else Rank.DUE
         if rank is Rank.UNKNOWN:
             return steps.Pause(settings.QUEUE_INTERVAL_S)
-        if rank is not Rank.DUE and context.track_empty().take(1 if rank is Rank.EARLY else settings.MAX_EMPTY):
-            context.track_empty().maximum = settings.MAX_EMPTY + 1  # containerd allows one more at the first byte
+        max_requeues = 1 if rank is Rank.EARLY else settings.MAX_EMPTY
+        if rank is not Rank.DUE and context.track_empty().take(max_requeues):
+            # The layer may still have to free its slot later. At offset 0, containerd tolerates one more
+            # empty response, so raise the limit.
+            context.track_empty().maximum = settings.MAX_EMPTY + 1
             return steps.SendEmpty(self._request.size)
         return steps.Search(self.rounds.known)
 
     def _react(self, event: PlanEvent) -> Action | None:
         """Record the result of the last action. Return the next action if the event alone decides it."""
-        rounds, wait, source = self.rounds, self._wait, self.rounds.source
+        rounds = self.rounds
+        wait = self._wait
+        source = rounds.source
         match self.action, event:
             case _, steps.Searched() as found:
                 rounds.searched(found, self._acted_at)
                 if wait and not rounds.queue:
-                    wait.refused_until = inf  # no node can serve the request yet, and none refuses it
+                    # No node can serve the request yet, so an earlier refusal is no reason to end the wait.
+                    wait.refused_until = inf
             case steps.Open(opened), steps.Opened():
-                rounds.source, self._wait, self._is_head_early = opened, None, False
+                rounds.source = opened
+                self._wait = None
+                self._is_head_early = False
                 return steps.Copy()
             case steps.Open(opened), steps.Failed() as failed:
                 return self._failed(opened, failed)
@@ -86,18 +105,25 @@ class Plan:
         return None
 
     def _failed(self, source: Candidate, event: steps.Failed) -> Action | None:
+        """Record a source's failure. If a parent fails before its body begins, the same wait goes on."""
         if source.parent and self._wait and not event.has_head:
             self._wait.failure = event.failure
             return self._enter(self._wait, WaitState.REFUSED)
-        self._wait = None if source.parent else self._wait
+        if source.parent:
+            self._wait = None
         self.rounds.failed(source, event, self._acted_at)
         return None
 
     def _next_action(self) -> Action:
-        request, context, rounds = self._request, self._context, self.rounds
+        request = self._request
+        context = self._context
+        rounds = self.rounds
+        # containerd times out if the response headers take too long, so a layer without a source gets them early.
+        # That response may never get a body, so it counts as an empty one. containerd tolerates one more at offset 0.
         needs_head = request.is_layer and not (context.has_head or rounds.source)
-        is_due = needs_head and context.now > self._began_at + settings.EARLY_HEAD_DELAY_S
-        if is_due and context.track_empty().take(settings.MAX_EMPTY + (context.offset == 0)):
+        is_head_due = needs_head and context.now > self._began_at + settings.EARLY_HEAD_DELAY_S
+        max_empty = settings.MAX_EMPTY + 1 if context.offset == 0 else settings.MAX_EMPTY
+        if is_head_due and context.track_empty().take(max_empty):
             self._is_head_early = True
             return steps.SendHead(request.size)
         if turn := rounds.next_turn():
@@ -116,14 +142,19 @@ class Plan:
         return rounds.next_round(self._rng) or self._next_action()
 
     def _enter(self, wait: ParentWait, state: WaitState) -> Action | None:
-        """Return the wait's next action. If it ends, go on with the holders that are left, or else at the registry."""
-        if not isinstance(end := wait.enter(state), WaitEnd):
-            return end
+        """Return the wait's next action. If the wait ends, try the holders that are left, or else the registry."""
+        result = wait.enter(state)
+        if not isinstance(result, EndRule):
+            return result
+        self.ended_waits.append(result.name)
+        end = result.end
         self._wait = None
         if end is WaitEnd.NOT_NEEDED:
             return None
         if end is WaitEnd.REQUEUED:
-            self._context.track_empty().count += not self._is_head_early  # an early head is counted already
+            empty = self._context.track_empty()
+            if not self._is_head_early:  # a response with an early head is counted already
+                empty.count += 1
             return steps.SendEmpty(wait.size)
         self.rounds.waited(is_in_line=end is WaitEnd.IN_LINE)
         if self.rounds.queue and end is not WaitEnd.CANCELLED:

@@ -1,11 +1,19 @@
-"""The wait for a parent: what a request asks its coordinator, and when it stops. Pure.
+"""The wait for a parent: what a request asks its coordinator, and when it stops waiting. Pure.
+
+A *parent* is a node that sends content which it may still be downloading itself. The *coordinator* of the digest
+assigns the parents; see `app/herd`.
 
     ┌─► READY ── Ask ──► ADVISED ─┬─ Open ───► REFUSED ─┐
     │                             ├─ Pause ──► PAUSED ──┤
     │                             └─ ChangeRoot ────────┤
     └───────────────────────────────────────────────────┘
 
-The wait lasts until a source begins a body, or a row of `_ENDS` applies.
+The wait lasts until a source begins to send a body, or a row of `_ENDS` applies.
+
+A waiting request occupies one of containerd's download slots. Two means keep that from harming the pull:
+
+- An *early head* is the response's headers, sent before a source is found, so that containerd does not time out.
+- An *empty response* ends without a byte of the body. containerd then frees the slot, and repeats the request later.
 """
 
 from collections.abc import Callable
@@ -34,15 +42,27 @@ from app.peers.messages import MAX_PAUSE_S
 
 
 class WaitState(Enum):
-    READY = auto()  # no holder is due, so the coordinator is asked
-    ADVISED = auto()  # it has replied, or none has
-    REFUSED = auto()  # the parent that it has named has not begun a body
-    PAUSED = auto()  # it has had no parent, and the pause after that is over
+    READY = auto()  # every holder has had its turn, so the request asks the coordinator
+    ADVISED = auto()  # the coordinator has replied, or no coordinator could be reached
+    REFUSED = auto()  # the assigned parent has refused the request, or has not responded
+    PAUSED = auto()  # the coordinator had no parent, and the pause after its reply is over
+
+
+@dataclass(frozen=True, slots=True)
+class EndRule:
+    """A row of `_ENDS`. The log shows its `name`, and docs/how-to/troubleshoot.md explains it to operators."""
+
+    name: str
+    end: WaitEnd
+    applies: Callable[["ParentWait"], object]
 
 
 @dataclass(slots=True)
 class ParentWait:
-    """One wait. It only reads the `rounds`. `is_head_early`: the client has the head, and no body has begun."""
+    """One wait for a parent. It reads the `rounds`, but never changes them.
+
+    `is_head_early` returns whether the client has received an early head, and no body has begun since.
+    """
 
     request: ContentRequest
     context: FetchContext
@@ -50,83 +70,131 @@ class ParentWait:
     rounds: HolderRounds
     is_head_early: Callable[[], bool]
     began_at: float
-    #: The latest exchange: `ask` is set in `READY`, `advice` holds from `ADVISED` on, and `failure` only in `REFUSED`.
+    #: The latest exchange with the coordinator. `ask` is set in `READY`, `advice` is valid from `ADVISED` on, and
+    #: `failure` is valid only in `REFUSED`.
     ask: Ask = field(init=False)
     asked_at: float = field(init=False)
     advice: Advice | None = None
     failure: SourceFailure | None = None
-    #: Parents that have refused, and until when they are avoided. `refusals` counts those of forced requests.
+    #: The parents that have refused, and until when the request asks the coordinator for a different one.
     avoided: dict[str, float] = field(default_factory=dict)
+    #: How often a parent has refused although the coordinator had not allowed that.
     refusals: int = 0
-    #: When the wait ends. Each is finite only while parents refuse, or containerd needs a slot that can't be freed.
+    #: The wait ends at this time if parents keep refusing. Infinite while none refuses.
     refused_until: float = inf
+    #: The wait ends at this time if containerd needs the download slot, and the request can't free it. Else infinite.
     slot_until: float = inf
 
-    def enter(self, state: WaitState) -> WaitEnd | Action | None:
-        """Return how the wait ends in this state, or else the next action. After None, the wait is `READY` again."""
-        if end := next((end for end, applies in _ENDS[state] if applies(self)), None):
-            return end
+    def enter(self, state: WaitState) -> EndRule | Action | None:
+        """Return the rule that ends the wait in this state, or else the next action. None: it is `READY` again."""
+        for rule in _ENDS[state]:
+            if rule.applies(self):
+                return rule
         now = self.context.now
         match state, self.advice:
             case WaitState.READY, _:
-                self.slot_until = self.slot_until if self.context.needs_slot else inf
-                self.ask, self.asked_at = self._next_ask(), now
-                return self.ask
+                return self._begin_exchange(now)
             case WaitState.ADVISED, UseParent() as parent:
                 return self.rounds.open(Candidate(parent.node, parent=parent))
             case WaitState.ADVISED, RootLost(root):
                 return ChangeRoot(root)
             case WaitState.ADVISED, AskAgain(pause_ms=pause_ms):
-                # A coordinator that already holds too many requests responds at once, so wait here instead. Wait longer
-                # if it asks for that, unless another parent or a download slot is needed.
-                # Case: `test_between_two_requests`. Case: `test_containerd_needs_its_slot`.
-                wanted_s = 0.0 if self.ask.avoid or self.context.needs_slot else min(pause_ms / 1000, MAX_PAUSE_S)
-                return Pause(max(wanted_s, self.asked_at + self.ask.hold_s - now))
+                return self._pause(pause_ms, now)
             case WaitState.REFUSED, UseParent() as parent:
-                self.avoided[parent.node] = now + self._delay_s  # Case: `test_a_parent_is_not_ready`.
-                self.refusals += not parent.may_refuse
-                self.refused_until = min(self.refused_until, now + settings.SHORT_WAIT_TIMEOUT_S)
+                self._record_refusal(parent, now)
             case WaitState.PAUSED, _ if self.context.needs_slot:
                 self.slot_until = min(self.slot_until, now + settings.SLOT_TIMEOUT_S)
             case WaitState.PAUSED, _ if not self.avoids_parent and len(self.rounds.known) < settings.MAX_HOLDERS:
-                # The coordinator does not know all holders. Case: `test_a_holder_outside_the_herd`.
+                # The coordinator knows only the nodes that report to it. Without a new search, the request could wait
+                # for a stuck root while another node has the whole blob. Case: `test_a_holder_outside_the_herd`.
                 return Search(self.rounds.known)
         return None
 
+    def _begin_exchange(self, now: float) -> Ask:
+        if not self.context.needs_slot:
+            self.slot_until = inf
+        self.ask = self._next_ask()
+        self.asked_at = now
+        return self.ask
+
+    def _pause(self, pause_ms: int, now: float) -> Pause:
+        """Return the pause before the request asks its coordinator again.
+
+        A coordinator normally holds the request open (long polling). An overloaded one responds at once, and would be
+        flooded if nodes asked again at once. So the request waits here for the rest of the hold, or for `pause_ms` if
+        the coordinator asks for more. Case: `test_between_two_requests`.
+
+        It ignores `pause_ms` if a parent has just failed, or containerd needs the download slot. A pause of several
+        seconds would then delay the pull. Case: `test_containerd_needs_its_slot`.
+        """
+        is_urgent = self.ask.avoid or self.context.needs_slot
+        wanted_s = 0.0 if is_urgent else min(pause_ms / 1000, MAX_PAUSE_S)
+        rest_of_hold_s = self.asked_at + self.ask.hold_s - now
+        return Pause(max(wanted_s, rest_of_hold_s))
+
+    def _record_refusal(self, parent: UseParent, now: float) -> None:
+        # A parent refuses new content until its containerd has recorded it, which takes a moment. So the request avoids
+        # that parent only briefly, and does not give up. Case: `test_a_parent_is_not_ready`.
+        self.avoided[parent.node] = now + self._delay_s
+        if not parent.may_refuse:
+            self.refusals += 1
+        self.refused_until = min(self.refused_until, now + settings.SHORT_WAIT_TIMEOUT_S)
+
     def _next_ask(self) -> Ask:
-        context, rounds, holder = self.context, self.rounds, self.rounds.named_holder
-        failing = (each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY)
-        avoid = (*rounds.dropped, *failing, *(name for name, until in self.avoided.items() if until > context.now))
-        # Case: `test_waiting_layers_free_their_slots`. Case: `test_the_same_image_in_two_repositories`.
-        hold_s = max(settings.MIN_HOLD_S, 0.0 if self.may_free_slot() else self.slot_until - context.now)
-        hold_s = min(hold_s, self._delay_s if avoid else MAX_HOLD_S)  # an avoided parent may deliver soon
+        context = self.context
+        rounds = self.rounds
+        holder = rounds.named_holder
+        failed_holders = [each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY]
+        refusing_parents = [name for name, until in self.avoided.items() if until > context.now]
+        avoid = (*rounds.dropped, *failed_holders, *refusing_parents)
+        # The request can't free its download slot while the coordinator holds it. So the hold is minimal if containerd
+        # needs the slot, and otherwise ends with the slot's time limit. Case: `test_waiting_layers_free_their_slots`.
+        wanted_hold_s = 0.0 if self.may_free_slot() else self.slot_until - context.now
+        # An avoided parent may be ready soon, and a full hold would delay each retry by seconds.
+        # Case: `test_the_same_image_in_two_repositories`.
+        max_hold_s = self._delay_s if avoid else MAX_HOLD_S
+        hold_s = min(max(settings.MIN_HOLD_S, wanted_hold_s), max_hold_s)
         return Ask(hold_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(rounds.dropped))
 
     def may_free_slot(self, counted: int = 0) -> bool:
-        """Return whether containerd needs the slot, and accepts an empty response. An early head is `counted`."""
-        return self.context.needs_slot and (empty := self.context.track_empty()).count - counted < empty.maximum
+        """Return whether containerd needs the download slot, and will tolerate another empty response.
+
+        Pass `counted=1` after an early head: that response is in the count already.
+        """
+        if not self.context.needs_slot:
+            return False
+        empty = self.context.track_empty()
+        return empty.count - counted < empty.maximum
 
     def is_older(self, seconds: float) -> bool:
         return self.context.now >= self.began_at + seconds
 
     @property
     def _delay_s(self) -> float:
+        """The back-off after a parent's refusal."""
         return min(settings.MIN_REFUSAL_DELAY_S * 2.0 ** min(self.refusals, 16), MAX_HOLD_S)
 
     @property
     def avoids_parent(self) -> bool:
+        """Whether the latest `ask` has excluded a parent that had just refused."""
         return not self.avoided.keys().isdisjoint(self.ask.avoid)
 
     @property
     def parent(self) -> str:
+        """The parent that the coordinator has assigned last, or ""."""
         return self.advice.node if isinstance(self.advice, UseParent) else ""
 
     @property
     def size(self) -> int:
-        """The size for an empty response, or 0. Only a coordinator knows that of a manifest."""
-        return (
-            self.advice.total if self.request.is_manifest and isinstance(self.advice, AskAgain) else self.request.size
-        )
+        """The size to announce in an empty response, or 0. The coordinator supplies that of a manifest."""
+        if self.request.is_manifest and isinstance(self.advice, AskAgain):
+            return self.advice.total
+        return self.request.size
+
+
+def _can_use_holders(wait: ParentWait) -> bool:
+    rounds = wait.rounds
+    return rounds.is_delivering or (bool(rounds.queue) and rounds.named_holder is None)
 
 
 def _is_parent_lost(wait: ParentWait) -> bool:
@@ -134,44 +202,98 @@ def _is_parent_lost(wait: ParentWait) -> bool:
     return not has_responded and wait.health.unresponsive_s(wait.parent) > settings.LOST_PARENT_TIMEOUT_S
 
 
-#: All conditions that end a wait without a body. The first row of the state that applies decides.
-_ENDS: dict[WaitState, list[tuple[WaitEnd, Callable[[ParentWait], object]]]] = {
+#: All conditions that end a wait without a body. In each state, the first row that applies decides.
+#: After `GIVEN_UP`, `NO_COORDINATOR` or `UPSTREAM`, the request tries the holders that are left, and else the registry.
+_ENDS: dict[WaitState, list[EndRule]] = {
     WaitState.READY: [
-        # The open body grows, or the coordinator would hear of no holder although some are left.
-        (WaitEnd.NOT_NEEDED, lambda it: it.rounds.is_delivering or (it.rounds.queue and not it.rounds.named_holder)),
-        # containerd needs the download slot, or will soon cancel the pull. Case: `test_all_slots_wait_for_minutes`.
-        (WaitEnd.REQUEUED, lambda it: it.is_head_early() and it.may_free_slot(counted=1)),
-        (WaitEnd.GIVEN_UP, lambda it: it.context.now >= it.slot_until and it.context.needs_slot),
-        (
+        # No parent is needed while the current source still sends bytes. And if holders are left, but none can be named
+        # to the coordinator, it would assume that there are none, and could send this node to the registry.
+        EndRule("holder_available", WaitEnd.NOT_NEEDED, _can_use_holders),
+        # containerd needs the download slot, and already has the headers, so the response ends without a body.
+        # Otherwise all slots could wait for layers that the root downloads last, until containerd cancels the pull.
+        # Case: `test_all_slots_wait_for_minutes`.
+        EndRule(
+            "slot_freed_after_headers",
+            WaitEnd.REQUEUED,
+            lambda it: it.is_head_early() and it.may_free_slot(counted=1),
+        ),
+        # containerd needs the download slot, but the request can't free it with an empty response. Further waiting
+        # would block the node's other downloads. Case: `test_containerd_needs_its_slot`.
+        EndRule(
+            "slot_timeout",
+            WaitEnd.GIVEN_UP,
+            lambda it: it.context.now >= it.slot_until and it.context.needs_slot,
+        ),
+        # The whole pull has received nothing for minutes, and containerd would soon cancel it. A request that has just
+        # begun still gets a few seconds, since a parent may have its layer. Case: `test_other_layers_arrive`.
+        EndRule(
+            "pull_idle_timeout",
             WaitEnd.GIVEN_UP,
             lambda it: it.context.idle_s >= settings.IDLE_PULL_TIMEOUT_S and it.is_older(settings.SLOT_TIMEOUT_S),
         ),
-        # Only a known layer gets an early head, so other content must not wait for long. Case: `test_an_occupied_root`.
-        (WaitEnd.GIVEN_UP, lambda it: not it.request.is_layer and it.is_older(settings.SHORT_WAIT_TIMEOUT_S)),
-        # The coordinator may count on a node that has dropped out here, or that keeps refusing.
-        (WaitEnd.GIVEN_UP, lambda it: it.rounds.dropped and it.is_older(settings.SHORT_WAIT_TIMEOUT_S)),
-        (WaitEnd.GIVEN_UP, lambda it: it.context.now >= it.refused_until),
+        # Only a layer of a known manifest gets an early head. The wait for any other content must end before containerd
+        # times out on the headers. Case: `test_an_occupied_root`.
+        EndRule(
+            "metadata_timeout",
+            WaitEnd.GIVEN_UP,
+            lambda it: not it.request.is_layer and it.is_older(settings.SHORT_WAIT_TIMEOUT_S),
+        ),
+        # This request no longer uses some peer, but the coordinator may still count on that peer as a source. It would
+        # then neither assign another parent nor send this node to the registry. Case: `test_short_wait`.
+        EndRule(
+            "timeout_after_peer_failure",
+            WaitEnd.GIVEN_UP,
+            lambda it: it.rounds.dropped and it.is_older(settings.SHORT_WAIT_TIMEOUT_S),
+        ),
+        # The coordinator keeps assigning parents that refuse. Case: `test_parent_refuses_a_layer`.
+        EndRule("parents_keep_refusing", WaitEnd.GIVEN_UP, lambda it: it.context.now >= it.refused_until),
     ],
     WaitState.ADVISED: [
-        (WaitEnd.CANCELLED, lambda it: not it.context.check_client()),
-        (WaitEnd.NO_COORDINATOR, lambda it: it.advice is None),
-        (WaitEnd.UPSTREAM, lambda it: isinstance(it.advice, UseRegistry)),
-        # Don't rely on the coordinator to leave out a parent that has failed: both may be the same hostile member.
-        (WaitEnd.GIVEN_UP, lambda it: it.parent in it.rounds.dropped),
-        # The content ends before the requested byte.
-        (WaitEnd.GIVEN_UP, lambda it: isinstance(it.advice, AskAgain) and 0 < it.advice.total <= it.context.offset),
+        EndRule("client_disconnected", WaitEnd.CANCELLED, lambda it: not it.context.check_client()),
+        EndRule("no_coordinator", WaitEnd.NO_COORDINATOR, lambda it: it.advice is None),
+        # The normal end for the first node that needs new content: it downloads that content for all others.
+        EndRule("sent_to_registry", WaitEnd.UPSTREAM, lambda it: isinstance(it.advice, UseRegistry)),
+        # The coordinator has assigned a peer that has already failed here, for example with wrong bytes. The request
+        # can't rely on the coordinator to leave that peer out: both may be the same hostile member.
+        EndRule("parent_already_failed", WaitEnd.GIVEN_UP, lambda it: it.parent in it.rounds.dropped),
+        # The content ends before the requested byte, so no parent will ever have that byte.
+        EndRule(
+            "range_beyond_end",
+            WaitEnd.GIVEN_UP,
+            lambda it: isinstance(it.advice, AskAgain) and 0 < it.advice.total <= it.context.offset,
+        ),
     ],
     WaitState.REFUSED: [
-        (WaitEnd.GIVEN_UP, _is_parent_lost),
-        # The response is invalid, or has another size than containerd expects.
-        (WaitEnd.GIVEN_UP, lambda it: it.failure is SourceFailure.WRONG),
-        (WaitEnd.GIVEN_UP, lambda it: it.request.is_manifest and it.refusals >= settings.MAX_MANIFEST_REFUSALS),
-        (WaitEnd.GIVEN_UP, lambda it: it.parent == it.ask.holder and it.refusals >= settings.MAX_BUSY_REFUSALS),
+        # The parent still reports to the coordinator, which would assign it again and again. But this node can't reach
+        # it, for example through a firewall. Case: `test_a_root_behind_a_firewall`.
+        EndRule("parent_unreachable", WaitEnd.GIVEN_UP, _is_parent_lost),
+        # The response is malformed, or announces another size than containerd expects. A retry would not change that.
+        EndRule("parent_response_invalid", WaitEnd.GIVEN_UP, lambda it: it.failure is SourceFailure.WRONG),
+        # The parent will never serve this manifest; see `MAX_MANIFEST_REFUSALS`.
+        EndRule(
+            "manifest_refused",
+            WaitEnd.GIVEN_UP,
+            lambda it: it.request.is_manifest and it.refusals >= settings.MAX_MANIFEST_REFUSALS,
+        ),
+        # The coordinator only assigns the busy holder that this node has named itself, and that holder keeps refusing.
+        # The request goes back to asking the holder directly. Case: `test_one_upload_slot`.
+        EndRule(
+            "holder_keeps_refusing",
+            WaitEnd.GIVEN_UP,
+            lambda it: it.parent == it.ask.holder and it.refusals >= settings.MAX_BUSY_REFUSALS,
+        ),
     ],
     WaitState.PAUSED: [
-        # containerd needs the download slot. Case: `test_waiting_layers_free_their_slots`.
-        (WaitEnd.REQUEUED, lambda it: it.size and not it.is_head_early() and it.may_free_slot()),
-        # A busy or slow holder may deliver by now. Case: `test_a_holder_thaws`. Case: `test_one_upload_slot`.
-        (WaitEnd.IN_LINE, lambda it: it.rounds.queue and not it.avoids_parent),
+        # containerd needs the download slot for other content, which would otherwise wait as long as this request.
+        # Case: `test_waiting_layers_free_their_slots`.
+        EndRule(
+            "slot_freed",
+            WaitEnd.REQUEUED,
+            lambda it: it.size and not it.is_head_early() and it.may_free_slot(),
+        ),
+        # The coordinator has no parent yet, and a holder that was busy or slow may have recovered. Without another try,
+        # the request would go on waiting beside an idle holder.
+        # Case: `test_a_holder_thaws`. Case: `test_one_upload_slot`.
+        EndRule("retrying_holders", WaitEnd.IN_LINE, lambda it: it.rounds.queue and not it.avoids_parent),
     ],
 }

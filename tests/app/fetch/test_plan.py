@@ -1,8 +1,10 @@
 """The decisions for one request, in a world where the test says what each peer and the coordinator do."""
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain, cycle, repeat
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -77,6 +79,7 @@ class World:
     now: float = 0.0
     empty: EmptyResponses = field(default_factory=EmptyResponses)
     actions: list[Action] = field(default_factory=list)
+    ended_waits: list[str] = field(default_factory=list)
     head_at: float | None = None
 
     def __post_init__(self) -> None:
@@ -112,6 +115,7 @@ class World:
             if isinstance(action, Copy) and self._peer(plan.rounds.source) == SENDS:
                 return plan.rounds.source.name
             plan.step(self._do(plan, action))
+            self.ended_waits += plan.ended_waits
         pytest.fail("the request has not ended")
 
     def _do(self, plan: Plan, action: Action) -> PlanEvent:
@@ -464,6 +468,47 @@ def test_few_empty_responses(offset: int, most: int, needs_slot: list[bool], ran
     world = World(is_slot_needed=lambda now: any(needs_slot[int(now) // 4 :][:1]), rank=rank)
     world.offset, world.last_byte_at = offset, 300
     assert 0 < world.count_empty(LAYER) <= most
+
+
+_BUSY = {"a": SourceFailure.BUSY}
+#: For each rule that ends a wait: a request, and the world in which this rule is the first to end one.
+_ENDINGS: dict[str, tuple[ContentRequest, dict[str, object]]] = {
+    "holder_available": (LAYER, {"holders": {"a": CRAWLS}, "heals_at": 5}),
+    "slot_freed_after_headers": (LAYER, {"is_slot_needed": lambda now: now > 20.5, "advice": repeat(RootLost("n2"))}),
+    "slot_timeout": (UNKNOWN, {"is_slot_needed": always}),
+    "pull_idle_timeout": (LAYER, {}),
+    "metadata_timeout": (MANIFEST, {}),
+    "timeout_after_peer_failure": (LAYER, {"holders": {"a": SourceFailure.WRONG}}),
+    "parents_keep_refusing": (LAYER, {"advice": repeat(UseParent("n2"))}),
+    "client_disconnected": (LAYER, {"has_left": True}),
+    "no_coordinator": (LAYER, {"advice": repeat(None)}),
+    "sent_to_registry": (LAYER, {"advice": repeat(UseRegistry())}),
+    "parent_already_failed": (LAYER, {"holders": {"a": SourceFailure.WRONG}, "advice": repeat(UseParent("a"))}),
+    "range_beyond_end": (LAYER, {"advice": repeat(AskAgain(total=SIZE)), "offset": SIZE}),
+    "parent_unreachable": (LAYER, {"advice": repeat(UseParent("n2")), "parent": SourceFailure.UNREACHABLE}),
+    "parent_response_invalid": (LAYER, {"advice": repeat(UseParent("n2")), "parent": SourceFailure.WRONG}),
+    "manifest_refused": (MANIFEST, {"advice": repeat(UseParent("n2"))}),
+    "holder_keeps_refusing": (LAYER, {"holders": _BUSY, "advice": repeat(UseParent("a")), "parent": _BUSY["a"]}),
+    "slot_freed": (LAYER, {"is_slot_needed": always}),
+    "retrying_holders": (LAYER, {"holders": _BUSY}),
+}
+
+
+@pytest.mark.parametrize("name", _ENDINGS)
+def test_the_end_of_a_wait_has_a_name(name: str) -> None:
+    """The plan names the rule that has ended a wait, whether the request then falls back to the registry or not."""
+    content, fields = _ENDINGS[name]
+    world = World(**fields)
+    world.request(content)
+    assert world.ended_waits[0] == name
+
+
+def test_the_names_are_explained() -> None:
+    """The table for operators has exactly these names."""
+    page = (Path(__file__).parents[3] / "docs/how-to/troubleshoot.md").read_text()
+    section = page.partition("## Why a node stopped waiting")[2].partition("\n## ")[0]
+    first_cells = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
+    assert set(re.findall(r"\w+", " ".join(first_cells))) == set(_ENDINGS)
 
 
 _NODES = st.sampled_from(["n0", "n1", "other"])

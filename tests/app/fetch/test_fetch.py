@@ -1,0 +1,46 @@
+"""What a request logs when its wait for a parent ends."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from gevent import socket
+from structlog.testing import capture_logs
+
+from app.herd.herd import Herd
+from app.oci.key import Digest
+from lab.fakes.peers import Behaviour, FakePeer, Request, good, query_for, status
+from tests.app.fetch.clients import RelayBench, receive, relay
+
+CONTENT = b"layer" * 1000
+LINE = {"event": "stopped waiting for a shared download", "log_level": "info", "digest": str(Digest.of(CONTENT))}
+
+
+@contextmanager
+def without_coordinator(*behaviours: Behaviour) -> Iterator[RelayBench]:
+    """Yield a bench that shares downloads, in a cluster where no member can coordinate them."""
+    with relay(*behaviours) as bench:
+        parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
+        bench.source.herd = Herd(*parts, lambda _digest: True, bench.clock, bench.metrics, is_on=True)
+        try:
+            yield bench
+        finally:
+            bench.source.herd.stop()
+
+
+def test_a_fallback_is_logged_with_its_reason() -> None:
+    """A request that falls back to the registry logs the rule that has ended its wait."""
+    with without_coordinator() as bench, capture_logs() as lines:
+        assert bench.source.find(replace(query_for(CONTENT), start=0)) is None
+    assert lines == [LINE | {"reason": "no_coordinator", "fell_back": True}]
+
+
+def test_a_repeated_end_is_logged_once() -> None:
+    """A wait that ends after each refusal of a busy holder is logged, but only the first time."""
+
+    def behave(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
+        return (good(CONTENT) if len(peer.requests) > 3 else status(503))(peer, connection, request)
+
+    with without_coordinator(behave) as bench, capture_logs() as lines:
+        assert receive(bench.open(CONTENT)) == (CONTENT, None)
+    assert lines == [LINE | {"reason": "holder_available", "fell_back": False}]
