@@ -24,7 +24,7 @@ from gossip.membership import Member
 
 log = structlog.get_logger()
 
-#: Time between two ticks while no pull is running. The first request ends it.
+#: Time between two ticks while no pull is running. The first request of a pull wakes the task early.
 _IDLE_INTERVAL_S = 3600.0
 
 
@@ -38,13 +38,13 @@ class _HeldRequest:
 
     part: Part
     greenlet: Any
-    position: Callable[[], int]  # how many bytes of the part containerd has got
-    unread: Callable[[], int]  # how many more the mirror has for it
+    position: Callable[[], int]  # how many bytes of the part containerd has received
+    unread: Callable[[], int]  # how many more bytes the mirror has ready, which containerd has not read yet
 
 
 @dataclass(slots=True)
 class Attempt:
-    """A try of containerd to pull an image, as the deadline sees it. `Pulls` decides when a new one has begun."""
+    """What the deadline tracks of one attempt to pull an image. `Pulls` decides when a new attempt has begun."""
 
     pull: Pull
     lag: Lag
@@ -53,14 +53,17 @@ class Attempt:
     held_at: float = inf
     released_at: float = 0.0
     received: int = 0  # `Pull.received` at the last tick
-    #: The holder that has completed a body last, and when.
+    #: The holder that has last completed a body for this pull, and when. `app/fetch` sets and reads both.
     holder: Member | None = None
     holder_at: float = -inf
     nodes: int = 1  # the highest number of nodes that have pulled at the same time
 
     @property
     def waits_for_containerd(self) -> bool:
-        """Whether containerd does not read what has arrived, as with a slow disk. The registry would be no faster."""
+        """Whether containerd is slow to read what has arrived, as with a slow disk.
+
+        The deadline does not count such time, since containerd would read no faster from the registry.
+        """
         return any(each.unread() for each in self.held)
 
 
@@ -115,7 +118,11 @@ class Attempts:
         return attempt
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
-        """Return whether a new request goes to the registry. A manifest may just have shown that there is more time."""
+        """Return whether a new request must fall back to the registry because the pull is late.
+
+        An expired deadline is judged again first. containerd may just have received a manifest which shows that the
+        image is larger than was known, and a larger image is allowed more time.
+        """
         if attempt.pull.deadline.state is DeadlineState.EXPIRED:
             self._judge(attempt.pull, attempt)
         return attempt.pull.deadline.state is DeadlineState.EXPIRED
@@ -124,9 +131,14 @@ class Attempts:
     def hold(
         self, attempt: Attempt, part: Part, position: Callable[[], int], unread: Callable[[], int]
     ) -> Iterator[None]:
-        """Count the time in the `with` block as waiting for peers. Raises `DeadlineExceeded` in it."""
-        held, pull = _HeldRequest(part, gevent.getcurrent(), position, unread), attempt.pull
-        part.origin, attempt.held_at = Origin.PEERS, min(attempt.held_at, self.clock())
+        """Count the time in the `with` block as waiting for peers.
+
+        If the pull becomes late meanwhile, `DeadlineExceeded` is raised inside the block.
+        """
+        held = _HeldRequest(part, gevent.getcurrent(), position, unread)
+        pull = attempt.pull
+        part.origin = Origin.PEERS
+        attempt.held_at = min(attempt.held_at, self.clock())
         attempt.held.append(held)
         pull.held += 1
         try:
@@ -144,15 +156,20 @@ class Attempts:
         now = self.clock()
         if now - self._ticked_at < TICK_INTERVAL_S / 2:
             return TICK_INTERVAL_S  # woken by the first request: nothing has happened yet
-        passed_s, self._ticked_at = now - self._ticked_at, now
+        passed_s = now - self._ticked_at
+        self._ticked_at = now
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
                 self.pulls.advance(pull, held.part, held.position())
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
             if pull.silent_s and attempt.waits_for_containerd:
-                pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)  # in a longer tick, the mirror itself stood still
+                # If a tick is much too late, the mirror itself stood still. Don't blame containerd for that time.
+                pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)
         for pull in self.pulls.running:
-            if pull.held or not (pull.is_whole or _is_downloading(pull)):  # otherwise it does not need the mirror
+            # Record how late this tick is, so that a slow pull is blamed on a mirror without CPU time, not on its
+            # peers. A pull that only unpacks, or only downloads from the registry, is not delayed by the mirror.
+            needs_mirror = pull.held or not (pull.is_whole or _is_downloading(pull))
+            if needs_mirror:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
         self.pulls.look()
         self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
@@ -162,7 +179,7 @@ class Attempts:
 
     def _poll_leases(self) -> float:
         began_at = self.clock()
-        if self._is_polling:  # otherwise the first request has woken it, and nothing has happened yet
+        if self._is_polling:  # skip the first round: a pull's first request has only just woken this task
             with suppress(StoreError):  # a containerd that does not respond may only be busy, so no pull ends
                 self.pulls.poll_leases()
         self._is_polling = self.pulls.needs_poll
@@ -174,28 +191,35 @@ class Attempts:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
         for pull, attempt in self._attempts.items():
             attempt.received += received[pull]
-            # Nodes that are done would still be pulling without the mirrors.
+            # Keep the highest count. Nodes that have finished thanks to the peers would still be pulling without them.
             attempt.nodes = max(attempt.nodes, self.exchange.rate(pull.registry).nodes)
             self._measure(pull, attempt, now, passed_s, received)
             self._judge(pull, attempt)
         busy = [pull for pull in self._attempts if pull.held or _is_downloading(pull)]
-        # Other nodes hear nothing of a registry for which no peer is asked (--mirrored-registry, --registry-filter).
+        # Report only the registries for which a pull has asked the peers. Other nodes must learn nothing about one that
+        # is excluded from sharing (--mirrored-registry, --registry-filter).
         for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
             is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
             self.exchange.tell(registry, self.pulls.samples.get(registry), self.pulls.received, is_pulling=is_pulling)
 
     def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
-        """Record how the pull has spent the time since the last tick, in which the pulls have `received` bytes."""
-        if pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS and not attempt.held:
+        """Record how the pull has spent the time since the last tick. `received`: each pull's bytes in that time."""
+        are_slots_taken = pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS
+        if are_slots_taken and not attempt.held:
+            # From containerd 2.1 on, all pulls share the download slots. Other pulls use all of them to wait for peers,
+            # so this pull can't even send a request. The mirror causes that delay too, so it counts as a wait.
             if not any(each.waits_for_containerd for each in self._attempts.values()):
-                attempt.lag.waited(passed_s, received)  # containerd can't send its requests
+                attempt.lag.waited(passed_s, received)
         elif attempt.held_at < inf and not attempt.waits_for_containerd:
-            attempt.lag.waited((now if attempt.held else attempt.released_at) - attempt.held_at, received)
+            held_until = now if attempt.held else attempt.released_at
+            attempt.lag.waited(held_until - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
-        # A layer with all its bytes only waits for fsync. A root would be replaced for that, which costs a second copy.
-        # Case: `test_a_root_waits_for_its_disk`.
+        # A root that downloads slowly is replaced by another node. So only layers with missing bytes count here. A
+        # layer that has all its bytes can wait long for fsync on a slow disk. If that counted as a slow download, the
+        # next root would download a second copy for nothing. Case: `test_a_root_waits_for_its_disk`.
         awaits_registry = any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
-        if self.exchange.rate(pull.registry).alone and not attempt.held and awaits_registry:
+        is_rate_known = self.exchange.rate(pull.registry).alone > 0
+        if is_rate_known and not attempt.held and awaits_registry:
             pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.rate(pull.registry).expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
@@ -215,6 +239,11 @@ class Attempts:
             gevent.get_hub().loop.run_callback(_end, attempt, held)
 
     def _must_leave(self, pull: Pull, attempt: Attempt) -> bool:
+        """Return whether the pull must fall back to the registry.
+
+        It must be late, the registry must work, and the aggregator must admit this node as a canary. A pull that has
+        fallen back already stays at the registry for as long as it is late.
+        """
         if not (pull.missing or attempt.held):
             return False
         late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))
@@ -222,7 +251,11 @@ class Attempts:
             return False
         if pull.deadline.state is DeadlineState.EXPIRED:
             return True
-        # The expected rate may be much too high, but `late_above` falls until even a slow registry is worth it.
+        # Each node that follows a canary to the registry costs up to a copy of the image. So this node follows only
+        # canaries that are clearly faster than its peers, and that get a fair share of the rate that makes it late.
+        # Without the second condition, nodes would keep following when the uplink is full already. It uses
+        # `late_above`, because the expected rate may be much too high for any canary to reach. `late_above` falls
+        # while the pull waits, so in the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
         return self.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
 
@@ -231,7 +264,7 @@ class Attempts:
 
 
 def _end(attempt: Attempt, held: _HeldRequest) -> None:
-    """End a request. This runs in the hub, so the request is waiting for something."""
+    """Cancel a request that is still held. This runs in the hub, so the request's greenlet is suspended."""
     if held in attempt.held:
         held.greenlet.throw(DeadlineExceeded())
 

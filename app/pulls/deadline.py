@@ -9,7 +9,8 @@
                      │           ▼ UNSENT
               UNSENT └───────► WAIVED
 
-`attempts.py` judges the time and the client. `table.py` sees what the registry does with a part that was left to it.
+`attempts.py` sends the events about the time and the client. `table.py` sends `RETURNED` and `UNSENT`, since it sees
+whether the registry delivers a part after a fallback.
 """
 
 from dataclasses import dataclass
@@ -19,10 +20,15 @@ from enum import Enum, auto
 class DeadlineState(Enum):
     """Where the requests of a pull go."""
 
-    RUNNING = auto()  # to the peers, and the wait for them counts
-    EXPIRED = auto()  # to the registry: the pull is *handed back*, and its open requests are cancelled
-    EXEMPT = auto()  # to the peers, however slow they are
-    WAIVED = auto()  # even to unresponsive peers. If the pull fails, its next attempt begins in this state
+    #: To the peers. The time that the pull waits for them counts towards the deadline.
+    RUNNING = auto()
+    #: To the registry. The pull has fallen back, and its open requests are cancelled.
+    EXPIRED = auto()
+    #: To the peers, however slow they are, because the client might not continue at the registry.
+    EXEMPT = auto()
+    #: To the peers, even to unresponsive ones, because the registry has failed to deliver. If the pull fails, its next
+    #: attempt begins in this state.
+    WAIVED = auto()
 
 
 class DeadlineEvent(Enum):
@@ -30,9 +36,9 @@ class DeadlineEvent(Enum):
 
     LATE = auto()  # the pull lags too much, the registry works, and this node may be a canary
     ON_TIME = auto()  # it no longer lags too much: the image is larger than was known, or the registry slower
-    RETURNED = auto()  # containerd is back with a part that the registry has begun to send: a connection broke
-    UNSENT = auto()  # the registry has sent nothing of a part that a peer may have
-    OTHER_CLIENT = auto()  # the client is not containerd, so it may not continue at the registry
+    RETURNED = auto()  # containerd requests a part again after the registry has sent some of it: a connection broke
+    UNSENT = auto()  # containerd comes back without a byte from the registry, for a part that a peer may have
+    OTHER_CLIENT = auto()  # the client is not containerd, so it might not continue at the registry
 
 
 #: For each event: the states that it changes, and the state that follows.
@@ -57,4 +63,5 @@ class Deadline:
         sources, target = _TRANSITIONS[event]
         if self.state in sources:
             self.state = target
-            self.hand_backs += target is DeadlineState.EXPIRED
+            if target is DeadlineState.EXPIRED:
+                self.hand_backs += 1

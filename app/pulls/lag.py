@@ -1,4 +1,4 @@
-"""When a pull is late: the mirror keeps its requests only while the registry could still finish in time. Pure.
+"""Computes when a pull has waited so long for peers that it must fall back to the registry. Pure.
 
     behind  = seconds that the pull has waited for peers - work done in that time
     allowed = (--max-slowdown - 1) * work * `fleet_factor` + `SLACK_S`
@@ -7,9 +7,9 @@ The *work* is the time that the node would download from the registry until the 
 It includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. The *expected rate* is the
 speed that this node would get from the registry if all pulling nodes went there. Speeds are in bytes per second.
 
-While `behind > allowed`, the pull is *late*. If it is then handed back, it takes `--max-slowdown` times as long as
-without the mirror, plus `SLACK_S`. The cause does not matter, so no other part of the mirror has to ask whether a peer
-is too slow.
+While `behind > allowed`, the pull is *late*. If it falls back to the registry at that moment, it takes `--max-slowdown`
+times as long as without the mirror, plus `SLACK_S`. The cause of the delay does not matter, so no other part of the
+mirror has to ask whether a peer is too slow.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,18 +26,20 @@ from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 def fleet_factor(nodes: int) -> float:
     """Return the factor for the allowed time while this many nodes pull: 1 for up to 8, 2 for 16, 3 for 32, and so on.
 
-    Each doubling of a fleet adds a level to its tree, and makes it less likely that the registry can feed all nodes.
+    A fleet needs more time, because each doubling adds a level to the tree in which its nodes pass a layer on. The
+    registry is also less likely to feed all of them. With the usual limit, every large rollout would become late, and
+    its nodes would try the registry at the cost of up to one copy of the image each.
     """
     return 1 + log2(max(1, nodes / settings.MAX_SMALL_ROLLOUT_NODES))
 
 
 @dataclass(slots=True)
 class _Rival:
-    """Another pull of the node, which has run while this one waited."""
+    """Another pull of this node that has run while this one waited. Without the mirror, both would share the link."""
 
-    met_s: float  # `Lag.spent_s` when it was first seen
-    received: int = 0  # while this pull waited
-    head_start: int = 0  # the part of it before this pull had a download slot for a layer
+    met_s: float  # `Lag.spent_s` when the rival was first seen
+    received: int = 0  # the rival's bytes while this pull waited
+    head_start: int = 0  # those of them that arrived before this pull had a download slot for a layer
 
 
 @dataclass(slots=True)
@@ -45,11 +47,12 @@ class Lag:
     """How far one pull is behind."""
 
     pull: Pull
-    spent_s: float = 0.0
-    received: int = 0
+    spent_s: float = 0.0  # how long the pull has waited for peers
+    received: int = 0  # its bytes in that time
     _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(settings.MAX_RIVALS))
-    #: How far a download from the registry is behind `MIN_DOWNLOAD_SHARE` of the expected rate. It is a time, not a
-    #: number of bytes, so that a moment with much too high a rate counts only as a moment.
+    #: How far a download from the registry is behind one at `MIN_DOWNLOAD_SHARE` of the expected rate. It is counted in
+    #: seconds, because the expected rate can be much too high for a moment. Counted in bytes, that moment would leave a
+    #: huge deficit, and a healthy root would be replaced.
     _lost_s: float = 0.0
 
     def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
@@ -60,15 +63,18 @@ class Lag:
         for other, more in received.items():
             if other is self.pull:
                 self.received += more
-            elif other.held or other.active_at >= self.pull.began_at:  # a killed client's pull stays listed
+            elif other.held or other.active_at >= self.pull.began_at:
+                # A pull that has done nothing since this one began is no rival. Its client may have been killed, and
+                # such a pull stays listed as running for a long time.
                 rival = self._rivals.setdefault(other, _Rival(self.spent_s))
                 rival.received += more
-                rival.head_start += more if self.pull.layers_at == inf else 0
+                if self.pull.layers_at == inf:
+                    rival.head_start += more
         self.spent_s += seconds
 
     @property
     def speed(self) -> float:
-        """What the peers have sent while the pull waited for them."""
+        """The average speed of the pull while it waited for peers."""
         return self.received / (self.spent_s or inf)
 
     def late_above(
@@ -78,19 +84,25 @@ class Lag:
 
         `nodes` pull from the same registry. `pulls` are running on this node.
 
-        Without the mirror, a rival would get about as many bytes as this pull while both run. If they share their
-        download slots, a rival that is ahead in containerd's queue goes first until this pull has a slot (case:
-        `test_an_endless_pull_leaves_others_their_deadline`). These bytes count like the pull's own, so it does not
-        matter in which order the peers send the images.
+        Without the mirror, the node's other pulls (*rivals*) would slow this one down too. So their bytes count like
+        its own, both as work and as work done. Otherwise a pull would be late only because the peers send another image
+        first.
+
+        A rival counts only with the bytes that it would get before this pull is complete. That is about as many as this
+        pull gets while both run. If they share their download slots, a rival that is ahead in containerd's queue also
+        counts with all that it gets until this pull has a slot. Without these limits, one endless pull would postpone
+        the deadline of all others for ever. Case: `test_an_endless_pull_leaves_others_their_deadline`.
         """
         if self.spent_s <= settings.SLACK_S:
             return inf
-        pull, expected_rate = self.pull, rate_of(self.pull)
+        pull = self.pull
+        expected_rate = rate_of(pull)
         work_s = own_s = (pull.received + pull.missing) / expected_rate
         done_s = self.received / expected_rate
         max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
         queued_at = min(pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S)
         for other, rival in self._rivals.items():
+            # The most time that this rival may add. One that began late would have overlapped with less of the work.
             max_s = max(0.0, min(own_s, work_s - rival.met_s))
             if pull.shares_slots and other.began_at < queued_at:
                 max_s += inf if pull.layers_at == inf else rival.head_start / rate_of(other)
@@ -104,13 +116,17 @@ class Lag:
     def downloaded(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.
 
-        All its pulls from registries count together, since one may wait for the download slots of another. Each pull
-        from peers may take its share of the link, but its bytes say nothing about the way to the registry.
+        The bytes of all the node's pulls from registries count together. One pull may only be waiting for the download
+        slots of another, and that must not make a healthy root look slow. Bytes from peers don't count, since they say
+        nothing about the connection to the registry. But each pull from peers takes a share of the link, so less is
+        expected of the registry meanwhile.
         """
         minimum = settings.MIN_DOWNLOAD_SHARE * expected_rate
-        share = 1 / (1 + sum(bool(each.held) for each in received))
+        pulls_from_peers = sum(1 for each in received if each.held)
+        share = 1 / (1 + pulls_from_peers)
         direct = sum(more for each, more in received.items() if not each.held)
         self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
         work_s = (self.pull.received + self.pull.missing) / expected_rate
+        # containerd writes its files in pieces, so each download may have received up to a piece more than is seen.
         unseen_s = DOWNLOAD_SLOTS * PIECE_BYTES / minimum
         return self._lost_s > settings.MAX_LOST_S + settings.MAX_LOST_SHARE * work_s + unseen_s

@@ -1,7 +1,8 @@
 """The table of containerd's leases. No other part of the mirror reads them.
 
-The table lists the leases while it holds the first request of a pull. That pull's lease is then alive for certain, so
-not even a pull of a few milliseconds is missed. After that, polls show what each lease lists, and when it ends.
+The table lists the leases before the mirror responds to the first request of a pull. That pull's lease is then alive
+for certain, so not even a pull of a few milliseconds is missed. After that, polls show what each lease lists, and when
+it ends.
 """
 
 from collections.abc import Callable, Collection
@@ -16,9 +17,9 @@ from app.oci.key import Digest, Key
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
 from app.pulls.start import Lease, PullStart
 
-#: Maximum number of starts that one lease remembers. A kubelet makes 185 within `RESOLVE_TIMEOUT_S`.
+#: Maximum number of starts that one lease remembers. A kubelet starts up to 185 pulls within `RESOLVE_TIMEOUT_S`.
 _MAX_STARTS = 256
-#: Maximum number of starts that wait for containerd's list. Further ones stay unclear.
+#: Maximum number of starts that wait for containerd's list of leases. Further ones keep the state `UNCLEAR`.
 _MAX_LISTINGS = 256
 
 
@@ -49,7 +50,10 @@ class Leases:
 
     @property
     def needs_poll(self) -> bool:
-        """Whether the end of a lease is awaited. One that a killed client has left behind stays for a day."""
+        """Whether a pull may still be running under one of the leases.
+
+        A killed client leaves its lease behind for a day, so the polls stop `ABANDONED_TIMEOUT_S` after the last start.
+        """
         since = self._clock() - ABANDONED_TIMEOUT_S
         return bool(self._listings) or any(it.starts and it.starts[-1].at > since for it in self._alive.values())
 
@@ -58,16 +62,19 @@ class Leases:
         return any(not each.digests.isdisjoint(digests) for each in self._alive.values())
 
     def to_clock(self, unix_time: float) -> float:
-        """Convert one of containerd's times."""
+        """Convert a Unix time from containerd to the monotonic clock."""
         return unix_time - self._wall_clock() + self._clock()
 
     def age_s(self, tag: Key, image: Image) -> float:
-        """Return how long ago the earliest pull began that can have stored this record, or 0 if none is known.
+        """Return how long ago the earliest pull began that can have stored this image. 0 if none is known.
 
-        A tenant can delay a pull until the tag has moved, and end it during another attempt. If the image were dated by
-        that attempt, it would look like the latest one, and would win in an outage.
+        The registry has resolved the tag at that time. In an outage, the most recently resolved digest of a tag wins.
+        A tenant could delay a pull until the tag has moved, and let it finish just after a new attempt has begun. If
+        the image got the time of that attempt, the old image would look like the latest one.
         """
-        stored_at, digest, now = self.to_clock(image.updated_at), image.target.digest, self._clock()
+        stored_at = self.to_clock(image.updated_at)
+        digest = image.target.digest
+        now = self._clock()
         leases = (each for each in (*self._alive.values(), *self._ended) if digest in (each.digests or each.awaited))
         starts = (start for each in leases if stored_at <= each.ended_at for start in each.starts)
         return now - min((start.at for start in starts if start.key == tag and start.at <= stored_at), default=now)
@@ -100,7 +107,9 @@ class Leases:
         self._find_awaited()
 
     def _find_leases(self, start: PullStart) -> None:
-        resolved = {lease for lease in self._alive.values() if lease.digests}  # so they are past their start
+        """Find the leases that may belong to this start: the recent ones that did not list anything before it."""
+        # A lease that lists something belongs to a pull that has resolved its name already.
+        resolved = {lease for lease in self._alive.values() if lease.digests}
         try:
             self._list()
         except StoreError:
@@ -108,17 +117,21 @@ class Leases:
         recent = [lease for lease in self._alive.values() if abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S]
         possible = [lease for lease in recent if lease not in resolved and len(lease.starts) < _MAX_STARTS]
         unclaimed = [lease for lease in possible if not lease.is_claimed]
-        # Without claims, a failed pull on a busy node would look alive for as long as its neighbours run. After the
-        # timeout, the client has its response, and its own lease may be gone already.
+        # A pull has failed only when all its possible leases have ended. So a start with only one possible lease claims
+        # it, and later starts ignore it. Otherwise a failed pull on a busy node would look alive for as long as the
+        # pulls around it run. A listing that comes too late claims nothing: the client has its response by then, so
+        # its own lease may be gone, and the remaining one may be another pull's.
         if len(unclaimed) == 1 and self._clock() - start.at < LEASE_LISTING_TIMEOUT_S:
             unclaimed[0].is_claimed = True
-        # If all are claimed, a client without a lease may have taken this one's.
+        # A client without a lease can wrongly claim the lease of this pull. So if all are claimed, all remain possible.
         start.leases = unclaimed or possible
         for lease in start.leases:
             lease.starts.append(start)
 
     def _list(self) -> None:
-        known = list(self._alive.values())  # a lease that another listing adds meanwhile may be missing in this one
+        # Only leases that were known before the call can count as ended. Another greenlet may add a newer one during
+        # the call, which this listing does not have yet.
+        known = list(self._alive.values())
         listed = self._store.leases()
         for name, created_at in listed.items():
             self._alive.setdefault(name, Lease(name, self.to_clock(created_at)))
@@ -133,15 +146,18 @@ class Leases:
         except NotFound:
             self._end(lease)
         except StoreError:
-            lease.may_have_digest = True  # a tenant's lease that is too large to read must not hide the others
+            # A tenant's lease can be too large to read. Treat it as unclear, and go on with the other leases.
+            lease.may_have_digest = True
         else:
             lease.digests |= digests.intersection(wanted) if lease.digests else digests
             lease.may_have_digest |= bool(digests)
 
     def _find_awaited(self) -> None:
+        """For each empty lease, record the manifests of other pulls that it may be waiting for (`Lease.awaited`)."""
         locked = cache(self._store.locked_manifests)
         for lease in list(self._alive.values()):
-            # Later downloads don't count. Otherwise any pull that hangs would make a new image look old.
+            # Only a young lease collects manifests. A pull that hangs would otherwise collect those of all later pulls.
+            # `age_s` would then date a new image by the start of the hanging pull, and make it look old.
             if lease.starts and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
                 with suppress(StoreError):
                     lease.awaited |= locked()

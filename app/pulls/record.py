@@ -53,7 +53,10 @@ class PullState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TagResolution:
-    """Whether the registry has resolved a tag, or why the cluster has. `age_s` is that of the confirmation."""
+    """Who has resolved a tag: the registry, or the cluster for one of three reasons (see `app/upstream/rule.py`).
+
+    If the cluster has, `age_s` says how long ago the registry last confirmed the digest.
+    """
 
     resolver: Literal["registry", "fixed", "fallback", "outage"] = "registry"
     age_s: float | None = None
@@ -61,7 +64,10 @@ class TagResolution:
 
 @dataclass(frozen=True, slots=True)
 class LostPeer:
-    """A peer that was given up, at this time and byte. `reason` is one of `app/peers/errors.py`, or `replaced`."""
+    """A failover: the mirror stopped downloading from this peer, at this time and byte.
+
+    `reason` is one of `app/peers/errors.py`, or `replaced`.
+    """
 
     node: str
     at: float
@@ -71,7 +77,7 @@ class LostPeer:
 
 @dataclass(eq=False, slots=True)
 class Segment:
-    """The bytes of a part between two changes of its origin, or failovers. `failovers` counts those before it."""
+    """A stretch of a part's download without a change of origin or a failover. `failovers` counts the earlier ones."""
 
     origin: Origin
     failovers: int
@@ -97,14 +103,14 @@ class Part:
     from_registry: int = 0
     fallback_reason: FallbackReason | None = None  # None unless the origin is the registry
     requested_at: float | None = None
-    left_at: float = 0.0  # when the mirror last left it to the registry
+    left_at: float = 0.0  # when containerd last requested it, or fell back to the registry for it
     first_byte_at: float | None = None
     complete_at: float | None = None
     segments: list[Segment] = field(default_factory=list)
     #: By node name: the bytes from each peer, the latest sender last, and the seconds spent waiting for them.
     senders: dict[str, int] = field(default_factory=dict)
     waited_s: dict[str, float] = field(default_factory=dict)
-    #: How often a peer was given up, and the latest of these times.
+    #: The number of failovers, and the details of the latest ones.
     failovers: int = 0
     losses: tuple[LostPeer, ...] = ()
 
@@ -148,15 +154,19 @@ class Part:
         last = self.segments[-1] if self.segments else None
         is_same = last is not None and (last.origin, last.failovers) == (self.origin, self.failovers)
         if not is_same and len(self.segments) < _MAX_SEGMENTS:
-            began_at = max(now - TICK_INTERVAL_S, last.ended_at if last else self.requested_at or now)
+            previous_end = last.ended_at if last else (self.requested_at or now)
+            began_at = max(now - TICK_INTERVAL_S, previous_end)
             self.segments.append(Segment(self.origin, self.failovers, began_at, now))
         segment = self.segments[-1]
         segment.gap = max(segment.gap, (now - segment.ended_at, segment.ended_at - segment.began_at))
-        segment.ended_at, segment.received = now, segment.received + count
-        # The first bytes after a failover may still be those of the peer that has failed.
-        is_failed = last is not None and last is not segment and last.peers.issuperset(self.peers[-1:])
-        if self.origin is Origin.PEERS and not is_failed:
-            segment.peers.update(self.peers[-1:])
+        segment.ended_at = now
+        segment.received += count
+        # The first bytes after a failover may still be those of the peer that has failed. Don't list that peer as a
+        # sender of the new segment.
+        latest_sender = self.peers[-1:]
+        is_from_failed_peer = last is not None and last is not segment and last.peers.issuperset(latest_sender)
+        if self.origin is Origin.PEERS and not is_from_failed_peer:
+            segment.peers.update(latest_sender)
 
     @property
     def has_grown(self) -> bool:
@@ -165,7 +175,7 @@ class Part:
 
     @property
     def may_have_holder(self) -> bool:
-        """Whether the mirror has left the part to the registry although a peer may have it."""
+        """Whether the part fell back to the registry although a peer may have it."""
         return self.fallback_reason in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
 
 
@@ -178,10 +188,12 @@ class Pull:
     """
 
     key: Key
-    name: str  # the one that containerd has stored. Until then, that of its start, or `key` if that is unclear
+    #: The image name that containerd has stored. Until then, the name in the pull's first request, or one made from
+    #: `key` if it is unclear which request that was.
+    name: str
     manifest: Digest | None
     began_at: float
-    #: How long before that containerd requested the tag, or 0. In this time, the tag was resolved.
+    #: How long it took to resolve the tag: from containerd's request for the tag to `began_at`. 0 if there was none.
     resolve_s: float = 0.0
     id: str = ""  # eight random hex digits
     resolution: TagResolution = field(default_factory=TagResolution)
@@ -198,27 +210,29 @@ class Pull:
     silent_s: float = 0.0
     #: For how long containerd has read nothing, although the mirror had bytes for it.
     unread_s: float = 0.0
-    #: By how much the mirror's ticks were late while the pull needed the mirror.
+    #: For how long the mirror itself stood still while the pull needed it, measured by how late its ticks were.
     starved_s: float = 0.0
     #: The number of requests that wait for peers, or get a body from them.
     held: int = 0
-    #: False for other clients. The mirror sees only what it sends them itself.
+    #: False for other clients. Of their pulls, the mirror sees only the bytes that it sends itself.
     is_containerd: bool = True
     is_builder: bool = False  # see `Client.is_builder`
     shares_slots: bool = False  # see `Client.shares_slots`
     deadline: Deadline = field(default_factory=Deadline)
-    #: A wait that the pull can afford: half of the time for the missing bytes, or less with a tight deadline.
+    #: How long the pull can afford to wait for a root whose mirror restarts. It is half the time that the missing bytes
+    #: would take from the registry, and less if `--max-slowdown` is below 2.
     spare_s: float = 0.0
-    #: The registry sends this node much less than it usually sends.
+    #: Whether this node downloads from the registry much more slowly than expected; see `Lag.downloaded`.
     is_slow: bool = False
     #: Why containerd got no digest, or no manifest. Without a digest, the pull has no parts, and `key` is its name.
     problem: str | None = None
     #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.
     ready_at: float | None = None
     state: PullState = PullState.RUNNING
-    #: containerd has stored its manifest in the mirror's namespace. Only then does the mirror see its lease and image.
+    #: Whether the manifest is in the containerd namespace that the mirror watches. The mirror sees the leases and
+    #: images of no other namespace.
     is_in_namespace: bool = False
-    #: When a lease last listed its manifest, or 0. For a pull whose lease the mirror can't see, its downloads count.
+    #: When a lease last listed its manifest, or 0. If the mirror can't see its lease: when it last had a download.
     leased_at: float = 0.0
 
     @property
@@ -227,7 +241,7 @@ class Pull:
 
     @property
     def received(self) -> int:
-        """The number of bytes that containerd has got from peers and from the registry."""
+        """The number of bytes that containerd has received from peers and from the registry."""
         return sum(part.from_peers + part.from_registry for part in self.parts.values())
 
     @property
@@ -240,7 +254,11 @@ class Pull:
 
     @property
     def slowest_peer(self) -> str | None:
-        """The node for whose bytes the pull has waited longest, per byte. Small content says little about that."""
+        """The peer for which the pull has waited longest per byte.
+
+        Each peer counts with at least `SMALL_BYTES`. Otherwise the round trip for a small manifest would make its
+        sender the slowest.
+        """
         sent: Counter[str] = Counter()
         for part in self.parts.values():
             sent.update(part.senders)
@@ -263,7 +281,10 @@ class Pull:
 
     @property
     def marks(self) -> Collection[Digest]:
-        """The digests by which its lease is found. Layers count only without a manifest, since images share them."""
+        """The digests that identify the pull's lease: its index and manifest.
+
+        Layers are used only if the manifest is unknown. Images share layers, so they may match another pull's lease.
+        """
         return {self.index or self.manifest, self.manifest} if self.manifest else self.parts.keys()
 
     @property
@@ -278,18 +299,18 @@ class Pull:
 
     @property
     def is_refused(self) -> bool:
-        """Whether the registry has sent nothing of a part that the mirror could have got from a peer."""
+        """Whether the registry has sent nothing of a part that fell back to it although a peer may have it."""
         return any(part.may_have_holder and not part.has_grown for _, part in self.open_parts())
 
     @property
     def awaits_manifest(self) -> bool:
-        """Whether the manifest is left to the registry, which has sent nothing of it."""
+        """Whether the manifest fell back to the registry, which has sent nothing of it."""
         part = self.parts[self.manifest] if self.manifest else Part()
         return part.origin is Origin.REGISTRY and not (part.offset or part.is_complete)
 
     @property
     def is_at_index(self) -> bool:
-        """Whether containerd has got an index, and has requested none of its manifests."""
+        """Whether containerd has received an index, and has requested none of its manifests."""
         return self.is_containerd and bool(self.children) and self.config is None
 
     def open_parts(self) -> Iterator[tuple[Digest, Part]]:

@@ -16,7 +16,7 @@ from app.pulls.record import TagResolution
 class StartState(Enum):
     """Whether a pull has received a digest for its name."""
 
-    UNCLEAR = auto()  # it has one, or may have one
+    UNCLEAR = auto()  # it has a digest, or may have one. Such a pull never counts as a failure of the registry
     WAITING = auto()  # its lease is alive, and lists nothing
     FAILED = auto()  # its lease has ended, has never listed anything, and containerd has stored no image
     UNLEASED = auto()  # the mirror sees no lease, as for a client in another namespace
@@ -28,17 +28,19 @@ class Lease:
 
     id: str
     created_at: float
-    #: The starts that may be its own. A lease has no image name, so only the time connects the two.
+    #: The starts of the pulls that may own this lease. A lease has no image name, so only the time connects the two.
     starts: list["PullStart"] = field(default_factory=list)
-    #: It was the only lease that a start could have, so it belongs to no later one.
+    #: Whether this was the only possible lease of some start. It then belongs to that pull, and not to a later one.
     is_claimed: bool = False
-    #: The first parts that it lists, which include the top manifest. Empty until the pull has opened a download.
+    #: The first parts that the lease has listed, including the top manifest. Empty until the pull opens a download.
     digests: set[Digest] = field(default_factory=set)
-    #: While it lists nothing: the manifests that other pulls download. containerd makes it wait if it needs one.
+    #: The manifests that other pulls were downloading while this lease listed nothing. If this pull needs one of them,
+    #: containerd makes it wait for that download, so the lease stays empty although the pull has its digest.
     awaited: set[Digest] = field(default_factory=set)
-    #: It lists something, or may have waited for a manifest of its own repository.
+    #: Whether the pull may have received a digest: the lease lists something, can't be read, or was empty while another
+    #: pull downloaded a manifest of the same repository.
     may_have_digest: bool = False
-    #: containerd has named an image that it lists.
+    #: Whether containerd has stored an image whose top manifest this lease lists.
     has_image: bool = False
     #: When the mirror found it gone.
     ended_at: float = inf
@@ -55,16 +57,17 @@ class PullStart:
     key: Key
     at: float
     resolution: TagResolution = field(default_factory=TagResolution)
-    #: The leases that may be its own. None while containerd has not listed them.
+    #: The leases of which one may belong to this pull. None while containerd has not listed them.
     leases: list[Lease] | None = None
-    #: A record has taken this name, or containerd has stored an image under it.
+    #: Whether the name was resolved for certain: a download was matched to it, or containerd has stored its image.
     has_digest: bool = False
 
     @property
     def state(self) -> StartState:
         if self.has_digest or self.leases is None:
             return StartState.UNCLEAR
-        # A lease that has ended with an image of another name was that of another pull.
+        # If any of the possible leases may have a digest, so may this pull. The exception is a lease that has ended
+        # with an image. That image has another name, or `has_digest` would be set, so the lease was another pull's.
         if any(each.may_have_digest and (each.is_alive or not each.has_image) for each in self.leases):
             return StartState.UNCLEAR
         if not self.leases:

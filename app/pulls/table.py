@@ -1,13 +1,15 @@
 """The pulls of this node's containerd: those that are running, and the latest finished ones.
 
-The lease says whether a pull is running, the image's event gives its name, and the requests give its bytes.
+A pull's lease says whether it is running, the event of its image gives its name, and its requests show where its bytes
+come from.
 
 containerd does not say which pull a request belongs to. But it stores a manifest before it requests the manifest's
 children, so the table finds a request's pull by reading the manifests. It sees the bytes from the registry in
 containerd's growing files.
 
-A pull has failed if its lease ends without an image. The mirror sees neither of the two for other clients, for builds
-and for other namespaces. These pulls end when they are idle, and their files give the result.
+A pull has failed if its lease ends without an image. For other clients than containerd, for builds and for other
+namespaces, the mirror sees no such lease and no image. These pulls end when they are idle, and their files show whether
+they have succeeded.
 """
 
 import time
@@ -39,20 +41,22 @@ from app.telemetry.metrics import Metrics
 log = structlog.get_logger()
 
 #: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
+#: Until then, a layer without a file does not count as skipped; see `_find_skipped`.
 _INGEST_TIMEOUT_S = 1.0
-#: With many layers, a busy node needs up to this long for each file. Those of the first layers may come last.
+#: With many layers, a busy node needs up to this long for each file. The files of the first layers may come last.
 _LAYER_INGEST_TIMEOUT_S = 0.1
-#: The kubelet repeats a failed pull after five minutes at most.
+#: A pull that begins within this time after a failed one is its retry. The kubelet retries after five minutes at most.
 _FAILED_PULL_TTL_S = 600.0
-_MAX_RUNNING = 256  # if more pulls are running, one of them counts as failed; see `_surplus`
+_MAX_RUNNING = 256  # if more pulls are running, one of them is ended early; see `_pull_to_evict`
 _MAX_FINISHED = 64  # finished pulls that are kept
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
 _MAX_PARTS = 1_000
-#: Maximum number of parts of all running pulls, and of all finished ones. Each takes 700 bytes, and time in each look.
+#: Maximum number of parts of all running pulls, and of all finished ones. Each takes 700 bytes, and time in each tick.
 MAX_TOTAL_PARTS = 6_000
 #: A manifest up to this size, which is about 150 layers, is always parsed at once.
 _MAX_USUAL_MANIFEST_BYTES = 32 * 1024
-#: Larger manifests wait if more than this was parsed in a second. Meanwhile, their blobs form a pull without manifest.
+#: Larger manifests are parsed at this rate at most, so that a tenant's huge manifests can't stall the mirror. While a
+#: manifest waits for its turn, the requests for its blobs are recorded as a pull without a manifest.
 MAX_PARSED_BYTES_PER_S = 1024 * 1024
 
 
@@ -80,13 +84,15 @@ class Pulls:
         #: The pull with the latest request is the last one.
         self.running: list[Pull] = []
         self.finished: list[Pull] = []
-        #: The latest sample of each registry.
+        #: For each registry: the latest measurement of how fast this node downloads from it.
         self.samples: LimitedDict[str, RateSample] = LimitedDict(_MAX_RUNNING, lambda sample: not sample.is_over)
         #: The bytes of all pulls so far, and when the last ones arrived.
-        self.received, self.received_at = 0, 0.0
-        #: The latest start of each name, until containerd stores its image.
+        self.received = 0
+        self.received_at = 0.0
+        #: For each image name: the first request of its latest pull, until containerd stores the image.
         self._starts: LimitedDict[Key, PullStart] = LimitedDict(_MAX_RUNNING)
-        self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)  # pulled blobs that no pull has yet
+        #: Blobs that containerd has pulled without a request to the mirror. They wait for the event of their image.
+        self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)
         self._sample_numbers = count()
         self._looked_at = 0.0
         self._parse_at = -inf  # when the next large manifest may be parsed
@@ -105,19 +111,24 @@ class Pulls:
         return not self._admission.admits(pull.key.registry, pull.key.repository)
 
     def start_of(self, name: Key) -> PullStart:
-        """Return the latest start of a pull with this name. If the table has forgotten it, its state is unclear."""
+        """Return the latest start of a pull with this name, or a new one in the state `UNCLEAR` if none is known."""
         return self._starts.get(name) or PullStart(name, self._clock())
 
     def resolved_by_cluster(self, tag: Key, resolution: TagResolution) -> None:
         """Record that the mirror has responded to the request for this tag with a digest."""
         self.start_of(tag).resolution = resolution
         if self.running and self.running[-1].name == tag.image_name and not self.running[-1].is_containerd:
-            self.running[-1].resolution = resolution  # a GET of the tag has begun this pull
+            # Other clients download the manifest by its tag, so their pull has a record already.
+            self.running[-1].resolution = resolution
 
     def unresolved(self, name: Key, began_at: float, problem: str) -> None:
-        """List an attempt that has failed without a digest. It replaces the one before: the kubelet never gives up."""
+        """List an attempt that has failed because the registry gave no digest.
+
+        It replaces the previous such attempt of this name. The kubelet retries for ever, and would fill the list.
+        """
         if self.start_of(name).leases == []:
-            del self._starts[name]  # no lease would show that it has ended
+            # This start has no lease whose end would show that it is over. A later pull must not take its name.
+            del self._starts[name]
         pull = Pull(name, name.image_name, None, began_at, id=self._new_id(), active_at=began_at, problem=problem)
         log.info("pull has got no digest", image=pull.name, problem=problem)
         self._end(pull, PullState.FAILED)
@@ -130,12 +141,13 @@ class Pulls:
         key = query.key
         if query.kind is Kind.MANIFEST and query.forwarded_by is None and not query.client.is_measuring:
             self._manifest_requested(query)
-        if not query.is_download or not isinstance(digest := key.reference, Digest):
+        digest = key.reference
+        if not query.is_download or not isinstance(digest, Digest):
             return
         if not self.running:
             self._looked_at = self._clock()
         pull = self._of_manifest(key, digest) if query.kind is Kind.MANIFEST else self._of_blob(key, digest)
-        self.running.sort(key=lambda each: each is pull)
+        self.running.sort(key=lambda each: each is pull)  # moves the pull to the end
         pull.is_containerd = query.client.is_containerd
         pull.is_builder = query.client.is_builder
         pull.shares_slots = query.client.shares_slots
@@ -143,39 +155,55 @@ class Pulls:
         self._part_requested(pull, digest, query)
 
     def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
-        key, now = query.key, self._clock()
-        part, start = pull.parts.get(digest) or Part(), query.start or query.skips
-        start = min(start, part.size or start)  # a client can ask for any range
+        key = query.key
+        now = self._clock()
+        part = pull.parts.get(digest) or Part()
+        start = query.start or query.skips
+        # A client can request a range beyond the end of the blob. That must not count as received bytes.
+        start = min(start, part.size or start)
         if part.origin is not None:
             self.advance(pull, part, start)
         if part.fallback_reason is FallbackReason.DEADLINE:
+            # The deadline has sent containerd to the registry for this part, and now it is back. If it has received
+            # bytes there, only a connection broke. If not, the registry does not deliver, and the pull needs the peers.
             pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.UNSENT)
-        pull.active_at, part.requested_at = now, part.requested_at or now
-        pull.layers_at = min(pull.layers_at, now) if part.is_layer else pull.layers_at
-        part.offset, part.left_at, part.is_skipped, part.is_complete = start, now, False, False
+        pull.active_at = now
+        if part.is_layer:
+            pull.layers_at = min(pull.layers_at, now)
+        part.requested_at = part.requested_at or now
+        part.offset = start
+        part.left_at = now
+        part.is_skipped = False
+        part.is_complete = False
         part.origin = Origin.LOCAL if digest in self._store.contents else Origin.REGISTRY
         is_excluded = self._admission.exclusion(key, query.kind is Kind.MANIFEST) is not None
         part.fallback_reason = FallbackReason.NOT_SHARED if is_excluded else None
 
     def advance(self, pull: Pull, part: Part, offset: int) -> None:
         """Record that containerd has this many bytes of a part. New ones count for the part's origin."""
-        more, now = offset - part.offset, self._clock()
+        more = offset - part.offset
+        now = self._clock()
         if more <= 0:
             return
-        part.offset, part.first_byte_at = offset, part.first_byte_at or now
+        part.offset = offset
+        part.first_byte_at = part.first_byte_at or now
         part.add_bytes(more, now)
-        pull.active_at, pull.silent_s = now, 0.0
-        self.received, self.received_at = self.received + more, now
+        pull.active_at = now
+        pull.silent_s = 0.0
+        self.received += more
+        self.received_at = now
         if part.origin is Origin.PEERS:
             part.from_peers += more
             self._metrics.peer_bytes.inc(more)
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self._metrics.registry_bytes.inc(more)
-            # Without its request, nobody knows how long a part took.
+            # If the mirror has missed the request, it does not know when the download began. The layer would seem to
+            # have arrived in a millisecond, and pulls from peers would look late next to such a fast registry.
             if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
                 sample = self._sample(pull.registry, part)
-                sample.received, sample.seen_at = sample.received + more, now
+                sample.received += more
+                sample.seen_at = now
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store gets. Never blocks."""
@@ -189,18 +217,26 @@ class Pulls:
                 self._complete(pull, part, content.size)
 
     def named(self, key: Key, image: Image) -> None:
-        """Call this for each name that an image gets. The store repeats old names, and those change nothing."""
+        """Mark the pulls of this image as ready, and give them its name. Call this for each name that an image gets.
+
+        Each listing of the store repeats all old names. These must not end a pull that downloads the layers of such an
+        image again. So a name counts only for the pulls that began before containerd stored it.
+        """
         self.leases.stored(key, image)
-        stored_at, top = self.leases.to_clock(image.updated_at), image.target.digest
+        stored_at = self.leases.to_clock(image.updated_at)
+        top = image.target.digest
         start = self._starts.pop(key) if key in self._starts and self._starts[key].at <= stored_at else None
-        known = (*self.finished, *self.running) if start else self.running  # each listing repeats all names
+        # A listing can repeat 10,000 names. So the finished pulls are searched only for a name that was just pulled.
+        known = (*self.finished, *self.running) if start else self.running
         pulls = [pull for pull in known if self._has_top(pull, key.registry, top)]
         unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
         for pull in unnamed:
             self._take_name(pull, start or PullStart(key, pull.began_at))
             pull.ready_at = self._clock()
-        if start and not unnamed and (other := _downloaded_for(start, pulls)):
-            self._list_without_requests(start, other)
+        if start and not unnamed:
+            other = _downloaded_for(start, pulls)
+            if other is not None:
+                self._list_without_requests(start, other)
         self._list_unseen(key, top)
 
     def _has_top(self, pull: Pull, registry: str, top: Digest) -> bool:
@@ -208,7 +244,10 @@ class Pulls:
         return pull.registry == registry and (top in (pull.index, pull.manifest) or top in self._targets(pull))
 
     def _list_without_requests(self, start: PullStart, other: Pull) -> None:
-        """Record a pull whose parts others have downloaded. Without a record, users would not find its success."""
+        """Record a pull that has succeeded without a download, because the `other` pull has brought all its parts.
+
+        No request has created a record for it. Users would not find this pull, or would see only its failed attempt.
+        """
         now = self._clock()
         pull = Pull(replace(start.key, reference=other.key.reference), start.key.image_name, other.manifest, start.at)
         pull.id = self._new_id()
@@ -228,20 +267,28 @@ class Pulls:
         pull = Pull(replace(key, reference=top), key.image_name, top, now, parts={top: Part(is_complete=True)})
         self._load_children(pull)
         children = pull.children or ()
-        if pull.config is None and (manifest := next(filter(self._store.contents.__contains__, children), None)):
-            pull.index, pull.manifest, pull.children, pull.parts[manifest] = top, manifest, None, Part(is_complete=True)
-            self._load_children(pull)
-        if unseen := {digest: self._unseen.pop(digest) for digest in pull.parts if digest in self._unseen}:
-            for digest, part in pull.parts.items():
-                part.is_skipped = not part.is_complete
-                pull.parts[digest] = replace(unseen[digest], is_layer=part.is_layer) if digest in unseen else part
-            times = [part.left_at for part in unseen.values()]
-            pull.id = self._new_id()
-            pull.began_at, pull.active_at = min(times), max(times)
-            self._end(pull, PullState.DONE)
+        if pull.config is None:  # `top` may be an index. Then the pull's manifest is the one that the store has.
+            manifest = next((child for child in children if child in self._store.contents), None)
+            if manifest is not None:
+                pull.index = top
+                pull.manifest = manifest
+                pull.children = None
+                pull.parts[manifest] = Part(is_complete=True)
+                self._load_children(pull)
+        unseen = {digest: self._unseen.pop(digest) for digest in pull.parts if digest in self._unseen}
+        if not unseen:
+            return
+        for digest, part in pull.parts.items():
+            part.is_skipped = not part.is_complete
+            pull.parts[digest] = replace(unseen[digest], is_layer=part.is_layer) if digest in unseen else part
+        times = [part.left_at for part in unseen.values()]
+        pull.id = self._new_id()
+        pull.began_at = min(times)
+        pull.active_at = max(times)
+        self._end(pull, PullState.DONE)
 
     def delivered(self, pull: Pull, part: Part, manifest: bytes) -> None:
-        """Record that a client other than containerd has got a whole part. The store may never show it."""
+        """Record that a client other than containerd has received a whole part. It may never appear in the store."""
         self._complete(pull, part, part.size)
         if manifest and pull.manifest is not None and part is pull.parts[pull.manifest]:
             self._load_children(pull, manifest)
@@ -257,12 +304,16 @@ class Pulls:
 
     def look(self) -> None:
         """Update the running pulls from containerd's files, and end those that are over."""
-        now, ingests = self._clock(), set(self._store.ingests())
-        passed_s, self._looked_at = now - self._looked_at, now
+        now = self._clock()
+        ingests = set(self._store.ingests())
+        passed_s = now - self._looked_at
+        self._looked_at = now
+        # By registry: for each layer in download, the bytes that may have arrived but are not in its file yet.
         unseen: dict[str, list[int]] = {}
         self._limit_running(_MAX_RUNNING)
         for pull in self.running[:]:
-            pull.silent_s += passed_s if pull.held else 0.0
+            if pull.held:
+                pull.silent_s += passed_s
             self._find_skipped(pull, ingests)
             for part in self._from_registry(pull, ingests):
                 self._sample(pull.registry, part).seen_at = now
@@ -285,18 +336,25 @@ class Pulls:
         """End the pulls whose leases are gone. Calls containerd; raises `StoreError`."""
         began_at = self._clock()
         idle = [pull for pull in self.running if _has_lease(pull) and began_at - pull.active_at >= LEASE_INTERVAL_S]
-        self.leases.poll({digest for pull in idle if not self.leases.holds(pull.marks) for digest in pull.marks})
+        # A lease is normally read only until it lists something. Before an idle pull counts as ended, read all leases
+        # again: its own may have gained the pull's digests since.
+        missing = {digest for pull in idle if not self.leases.holds(pull.marks) for digest in pull.marks}
+        self.leases.poll(missing)
         for pull in filter(_has_lease, self.running[:]):
             if self.leases.holds(pull.marks):
                 pull.leased_at = began_at
                 pull.is_in_namespace |= pull.manifest is not None
-                if pull.name == pull.key.image_name:
+                if pull.name == pull.key.image_name:  # it is still named by its digest
                     self._guess_name(pull)
             elif pull in idle and not pull.held and began_at - pull.seen_at >= PULL_IDLE_TIMEOUT_S:
                 self._finish(pull)
 
     def _has_unleased_download(self, pull: Pull, ingests: Collection[Digest]) -> bool:
-        """Return whether a build, or a pull into another namespace, has a download. Nothing else shows that it runs."""
+        """Return whether a build, or a pull into another namespace, is downloading one of its parts.
+
+        The mirror can't follow these pulls by a lease. Without this sign of life, they would end as idle in the middle
+        of a long download from the registry.
+        """
         if pull.is_in_namespace and not pull.is_builder:
             return False
         digests = (pull.children or ()) if pull.is_at_index else [digest for digest, _ in pull.open_parts()]
@@ -305,10 +363,13 @@ class Pulls:
     def _ends_without_lease(self, pull: Pull) -> bool:
         """Return whether a pull is over, whatever the leases say."""
         now = self._clock()
-        if pull.ready_at or (not _has_lease(pull) and now - pull.seen_at >= PULL_IDLE_TIMEOUT_S):
+        is_idle = not _has_lease(pull) and now - pull.seen_at >= PULL_IDLE_TIMEOUT_S
+        if pull.ready_at or is_idle:
             return True
-        # While other pulls receive bytes, this one may only be waiting for their download slots.
-        return now - pull.active_at > ABANDONED_TIMEOUT_S and now - self.received_at > RESOLVE_TIMEOUT_S
+        # A client that is killed leaves its lease behind for a day, so a pull also ends after a very long silence. But
+        # not while other pulls receive bytes: it may only be waiting for their download slots.
+        is_silent = now - pull.active_at > ABANDONED_TIMEOUT_S
+        return is_silent and now - self.received_at > RESOLVE_TIMEOUT_S
 
     def _finish(self, pull: Pull) -> None:
         """End a running pull with the result that its image or its files show."""
@@ -331,25 +392,32 @@ class Pulls:
         pull.state = state
         has_result = pull.ready_at or pull.problem or (pull.is_in_namespace and state is PullState.FAILED)
         if not (has_result or pull.received or pull.deadline.hand_backs):
-            return  # any client can request content that does not exist
-        if pull.problem:
+            # Any client can request content that does not exist. Such requests must not show up as pulls.
+            return
+        if pull.problem:  # the kubelet retries for ever, so keep only the latest of these attempts
             self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
         self.finished.append(pull)
-        while surplus := _surplus(self.finished, _MAX_FINISHED):
-            self.finished.remove(surplus)
+        while evicted := _pull_to_evict(self.finished, _MAX_FINISHED):
+            self.finished.remove(evicted)
         self._count(pull)
 
     def _is_done(self, pull: Pull) -> bool:
+        """Return whether a pull that is over has succeeded."""
         if pull.ready_at:
             return True
         if not pull.is_containerd:
+            # The mirror can't watch another client at the registry, and assumes that it succeeds there. So the pull has
+            # failed only if a part from the peers is incomplete.
             return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
-        # If the namespace had the image already, the pull may have been one into another namespace.
+        # A pull into the mirror's namespace has failed if it ends without an image. But the manifest is also in this
+        # namespace if an older image has it. If no lease was seen then, the pull may have gone into another namespace,
+        # whose images the mirror does not see, and the files must decide.
         if _has_lease(pull) and pull.is_in_namespace and (pull.leased_at or not self._targets(pull)):
             return False
         if pull.is_at_index:
+            # containerd does not request a manifest whose file it has, even if that is in another namespace.
             return self._has_any(pull.children or ())
-        # containerd requests no layer at all if it has them unpacked.
+        # Missing parts are no failure if containerd has requested no layer at all: it has them all unpacked.
         return all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
 
     def _problem(self, pull: Pull) -> str | None:
@@ -362,13 +430,19 @@ class Pulls:
 
     def _has_any(self, manifests: Collection[Digest]) -> bool:
         """Return whether containerd has one of these manifests, in any namespace or download."""
-        store, ingests = self._store, set(self._store.ingests())
+        store = self._store
+        ingests = set(store.ingests())
         return any(each in store.contents or each in ingests or store.reader.state(each) for each in manifests)
 
     # -- the name of a pull --
 
     def _manifest_requested(self, query: Query) -> None:
-        """Record the start of an attempt. If containerd still has the manifest, no other request shows a retry."""
+        """Record the start of an attempt, and update the running pulls of the same image that it may be a retry of.
+
+        containerd does not download a manifest that it still has from a failed attempt. The request that resolves the
+        name is then the only sign of the retry. If the table missed it, the retry would inherit the old attempt's
+        expired deadline, and go straight to the registry that has just failed it.
+        """
         key = query.key
         if query.begins_pull or isinstance(key.reference, Tag):
             start = self._starts[key] = PullStart(key, self._clock())
@@ -380,14 +454,22 @@ class Pulls:
                 continue
             if pull.is_refused:
                 pull.deadline.apply(DeadlineEvent.UNSENT)
-            has_lost_lease = _has_lease(pull) and pull.is_in_namespace and pull.leased_at
-            if query.begins_pull and has_lost_lease and not (pull.held or self.leases.holds(pull.marks)):
+            # If the old attempt's lease is gone, end it now. Otherwise the retry's requests would go into its record.
+            had_lease = _has_lease(pull) and pull.is_in_namespace and pull.leased_at
+            if query.begins_pull and had_lease and not (pull.held or self.leases.holds(pull.marks)):
                 self._finish(pull)
 
     def _guess_name(self, pull: Pull) -> None:
-        """Give a running pull the name of its start, if only one fits. The image's event corrects a wrong guess."""
-        now, top = self._clock(), pull.index or pull.manifest
-        starts = [it for it in self._starts.values() if _place(it.key) == _place(pull.key) and it.at <= pull.began_at]
+        """Give a running pull the name that containerd has resolved for it, if only one start fits.
+
+        Downloads name only a repository and a digest, so the tag must come from an earlier request. A start fits if it
+        names the pull's index or manifest, or its lease lists that. Failing that, any tag of the repository fits that
+        has not led to a download yet. The image's event corrects a wrong guess.
+        """
+        now = self._clock()
+        top = pull.index or pull.manifest
+        repository = _repository(pull.key)
+        starts = [it for it in self._starts.values() if _repository(it.key) == repository and it.at <= pull.began_at]
         own = [each for each in starts if top and (each.key.reference == top or each.lists(top))]
         if not own:
             own = [each for each in starts if isinstance(each.key.reference, Tag) and _awaits_record(each, now)]
@@ -396,7 +478,8 @@ class Pulls:
 
     def _take_name(self, pull: Pull, start: PullStart) -> None:
         start.has_digest = True
-        if pull.name != start.key.image_name:  # otherwise this may be the later start of a second pod
+        # If the pull has this name already, `start` may be that of a second pod. Keep the times of the first one.
+        if pull.name != start.key.image_name:
             pull.name = start.key.image_name
             pull.resolve_s = max(0.0, pull.began_at - start.at)
             pull.resolution = start.resolution
@@ -411,23 +494,31 @@ class Pulls:
             if digest in (pull.manifest, pull.index):
                 if not pull.parts[digest].is_complete:
                     return pull
-                self._finish(pull)  # containerd has deleted the manifest, so this is another attempt
+                # containerd has deleted the manifest that it had downloaded, so this request is of a new attempt.
+                self._finish(pull)
             elif not self._has(pull, digest) and digest in (pull.children or ()):
-                pull.index, pull.manifest, pull.key, pull.children = pull.manifest, digest, key, None
+                # What the record took for the manifest is an index, and containerd has now chosen a platform.
+                pull.index = pull.manifest
+                pull.manifest = digest
+                pull.key = key
+                pull.children = None
                 pull.parts[digest] = Part()
                 return pull
         return self._begin(key, digest, self.find(digest, key.registry))
 
     def _of_blob(self, key: Key, digest: Digest) -> Pull:
-        """Return the pull of a requested blob. containerd does not request a manifest that it still has."""
+        """Return the pull of a requested blob, and begin one if no running pull has this blob."""
         found = self.find(digest, key.registry)
         if found is not None and not found.state.is_over:
             return found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
+            # This is a retry. It begins with a blob, because containerd still has the manifest.
             pull = self._begin(replace(key, reference=found.manifest), found.manifest, found)
             self._load_children(pull)
             return pull
-        unknown = (each for each in self.running if each.manifest is None and _place(each.key) == _place(key))
+        # No known manifest lists the blob, as after a restart of the mirror. Such blobs form one pull per repository.
+        repository = _repository(key)
+        unknown = (each for each in self.running if each.manifest is None and _repository(each.key) == repository)
         pull = next(unknown, None) or self._begin(key, None, found)
         if len(pull.parts) < _MAX_PARTS:
             ingest = self._store.ingest(digest)
@@ -436,11 +527,13 @@ class Pulls:
 
     def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None) -> Pull:
         now = self._clock()
-        name = key.image_name if manifest else "/".join(_place(key))
+        name = key.image_name if manifest else "/".join(_repository(key))
         pull = Pull(key, name, manifest, now, id=self._new_id(), active_at=now)
         self._guess_name(pull)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
+        # If the registry did not deliver in the last attempt, the retry has no deadline. Otherwise it would fall back
+        # to the registry again, and fail again, although slow peers have the image.
         is_retry = earlier and earlier.state is PullState.FAILED and now - earlier.active_at < _FAILED_PULL_TTL_S
         if earlier and is_retry and (earlier.is_refused or earlier.deadline.state is DeadlineState.WAIVED):
             pull.deadline.apply(DeadlineEvent.UNSENT)
@@ -449,7 +542,7 @@ class Pulls:
         return pull
 
     def _limit_running(self, maximum: int) -> None:
-        while pull := _surplus(self.running, maximum):
+        while pull := _pull_to_evict(self.running, maximum):
             self._finish(pull)
 
     def _new_id(self) -> str:
@@ -465,7 +558,8 @@ class Pulls:
         if pull.children is not None or pull.manifest is None:
             return
         try:
-            if (content := relayed or self._read(pull.manifest)) is None:
+            content = relayed or self._read(pull.manifest)
+            if content is None:
                 return
             manifest = parse_manifest(content, str(pull.manifest))
         except MalformedManifest:
@@ -482,7 +576,10 @@ class Pulls:
                 pull.parts.setdefault(digest, part)
 
     def _read(self, manifest: Digest) -> bytes | None:
-        """Return a manifest for parsing, or None if it is missing or has to wait. Raises `StoreError`."""
+        """Return a manifest's bytes. None if it is missing, or must wait because of `MAX_PARSED_BYTES_PER_S`.
+
+        Raises `StoreError`.
+        """
         now = self._clock()
         is_due = now >= self._parse_at
         # Read the file, since on a busy machine containerd requests the config before the store lists the manifest.
@@ -490,31 +587,41 @@ class Pulls:
         if content is not None and len(content) > _MAX_USUAL_MANIFEST_BYTES:
             if not is_due:
                 return None
+            # A token bucket with a burst of one second.
             self._parse_at = max(self._parse_at, now - 1) + len(content) / MAX_PARSED_BYTES_PER_S
         return content
 
     # -- progress --
 
     def _is_requested(self, digest: Digest) -> bool:
-        """Return whether the mirror has seen a request for this blob. A finished pull may have missed its arrival."""
+        """Return whether the mirror has seen a request for this blob.
+
+        A pull can end before the store reports its last blob, so the incomplete parts of finished pulls count too.
+        """
         parts = [pull.parts.get(digest) for pull in self.running]
-        parts += [part for pull in self.finished if (part := pull.parts.get(digest)) and not part.is_complete]
+        finished = (pull.parts.get(digest) for pull in self.finished)
+        parts += [part for part in finished if part is not None and not part.is_complete]
         return any(part is not None and part.origin is not None for part in parts)
 
     def _arrived_unseen(self, digest: Digest, size: int) -> None:
         """Record a blob that containerd has pulled without a request to the mirror."""
-        if part := next((pull.parts[digest] for pull in self.running if digest in pull.parts), None):
-            part.origin, part.fallback_reason, part.left_at = Origin.REGISTRY, FallbackReason.UNSEEN, self._clock()
+        part = next((pull.parts[digest] for pull in self.running if digest in pull.parts), None)
+        if part is not None:
+            part.fell_back(FallbackReason.UNSEEN, self._clock())
             part.is_complete = part.is_skipped = False
             return
         part = self._unseen[digest] = Part(size, size, Origin.REGISTRY, is_complete=True, from_registry=size)
-        part.fallback_reason, part.left_at, part.complete_at = FallbackReason.UNSEEN, self._clock(), self._clock()
+        part.fallback_reason = FallbackReason.UNSEEN
+        part.left_at = self._clock()
+        part.complete_at = self._clock()
         self._metrics.registry_bytes.inc(size)
 
     def _complete(self, pull: Pull, part: Part, size: int) -> None:
         if not part.is_complete:
             self.advance(pull, part, size)
-            part.size, part.is_complete, part.complete_at = size, True, self._clock()
+            part.size = size
+            part.is_complete = True
+            part.complete_at = self._clock()
 
     def _from_registry(self, pull: Pull, ingests: Collection[Digest]) -> Iterator[Part]:
         """Update the requested parts, and yield the layers that are on their way from the registry."""
@@ -522,10 +629,15 @@ class Pulls:
             if part.origin is None:
                 continue
             if digest not in ingests:
-                # The store does not report a blob that it had before, or one of another namespace.
-                if (state := self._store.reader.state(digest)) is not None:
-                    is_false = state and not self._store.reader.holds(digest, part.size)  # manifests can claim any size
-                    self._complete(pull, part, part.offset if is_false else part.size or part.offset)
+                # Check the file, since the store does not report a blob that it had before, or one of another
+                # namespace.
+                state = self._store.reader.state(digest)
+                if state is not None:
+                    # A manifest can claim any size. If a huge false size counted as received, this node's total would
+                    # exceed what other nodes accept, and they would refuse its reports.
+                    has_false_size = state and not self._store.reader.holds(digest, part.size)
+                    size = part.offset if has_false_size else (part.size or part.offset)
+                    self._complete(pull, part, size)
             elif part.origin is Origin.REGISTRY and (ingest := self._store.ingest(digest)) is not None:
                 part.size = part.size or ingest.total or 0
                 self.advance(pull, part, ingest.offset)
@@ -533,35 +645,48 @@ class Pulls:
                     yield part
 
     def _find_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
-        """Mark the layers before the first one that containerd downloads: it has them unpacked, but not their blobs."""
+        """Mark the layers before the first one that containerd downloads as skipped.
+
+        containerd does not request the base layers that it has unpacked, even if it has discarded their blobs. They
+        would count as missing for ever. The mark waits until containerd has had time to begin all its downloads: if it
+        came too early on a root, another node would download the same layers from the registry as a second root.
+        """
         files = sum(digest in ingests for digest in pull.parts)
         if self._clock() >= pull.layers_at + max(_INGEST_TIMEOUT_S, files * _LAYER_INGEST_TIMEOUT_S):
             has_begun = False
             for digest, part in pull.parts.items():
-                has_begun = has_begun or (part.is_layer and (part.origin is not None or digest in ingests))
+                if part.is_layer and (part.origin is not None or digest in ingests):
+                    has_begun = True
                 part.is_skipped = part.is_layer and not has_begun
 
     def _count_snapshotter(self, pull: Pull) -> None:
         """Count the layers that a remote snapshotter has downloaded.
 
-        Nobody sees its downloads. So each layer that containerd has not requested counts in full as one from the
-        registry, unless this node had it before. The saving is then too low rather than too high.
+        The mirror can't see its downloads. So each layer that containerd has not requested counts in full as one from
+        the registry, unless this node had it before. The reported saving is then too low rather than too high.
         """
-        targets, images = self._store.inventory.targets, self._targets(pull)
+        targets = self._store.inventory.targets
+        images = self._targets(pull)
         for digest, part in pull.parts.items():
-            was_here = (part.is_complete and part.complete_at is None) or targets(digest) - images
+            was_complete_before = part.is_complete and part.complete_at is None
+            was_here = was_complete_before or targets(digest) - images  # or another image has the layer
             if part.is_layer and part.origin is None and not was_here:
-                part.origin, part.fallback_reason, part.offset = Origin.REGISTRY, FallbackReason.SNAPSHOTTER, 0
+                part.origin = Origin.REGISTRY
+                part.fallback_reason = FallbackReason.SNAPSHOTTER
+                part.offset = 0
                 part.is_complete = part.is_skipped = False
                 self._assume_done(part)
                 pull.active_at = self._clock()
 
     def _targets(self, pull: Pull) -> set[Digest]:
-        """Return the images of the store that have the pull's manifest."""
+        """Return the top digests (index or manifest) of the stored images that contain the pull's manifest."""
         return self._store.inventory.targets(pull.manifest) if pull.manifest else set()
 
     def _sample(self, registry: str, part: Part) -> RateSample:
-        """Return the sample that this part belongs to. A new one begins with the first request that it has."""
+        """Return the running measurement of this registry's speed, or begin one.
+
+        A new one counts from the earliest request among the layers that are now on their way from the registry.
+        """
         sample = self.samples.get(registry)
         if sample is None or sample.is_over:
             waiting = (each for pull in self.running if pull.registry == registry for _, each in pull.open_parts())
@@ -576,12 +701,14 @@ class Pulls:
             part.from_registry += part.missing
             self._metrics.registry_bytes.inc(part.missing)
             part.offset = part.size
-        part.is_skipped, part.is_complete = part.origin is None, part.origin is not None
+        part.is_skipped = part.origin is None
+        part.is_complete = part.origin is not None
 
     def _count(self, pull: Pull) -> None:
         self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.hand_backs else "no").inc()
-        seconds, parts = pull.seconds(self._clock()), pull.parts.values()
-        # Of a pull without requests, only the ends of its downloads are known.
+        seconds = pull.seconds(self._clock())
+        parts = pull.parts.values()
+        # If the mirror has seen no request, it does not know when the pull began, so the duration would be wrong.
         if pull.state is PullState.DONE and any(part.requested_at for part in parts):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)
@@ -606,14 +733,15 @@ class Pulls:
 
 
 def _has_lease(pull: Pull) -> bool:
-    """Return whether a lease shows when this pull ends. That of a build lasts until the whole build is over."""
+    """Return whether a lease shows when this pull ends. A build's lease does not: it lasts for the whole build."""
     return pull.is_containerd and not pull.is_builder
 
 
 def _downloaded_for(start: PullStart, pulls: Sequence[Pull]) -> Pull | None:
-    """Return which of an image's pulls has done the work for a start that has made no request, if any has.
+    """Return the pull that has downloaded the image for a start that made no download of its own.
 
-    That is a pull under another name at the same time, or a failed attempt. Otherwise the node had the image already.
+    `pulls` are the known pulls of the image. The result is one that ran at the same time under another name, or a
+    failed earlier attempt. None if the node had the image already, or a pull with the same name is listed for it.
     """
     concurrent = [pull for pull in pulls if start.at <= (pull.ready_at or -inf)]
     if concurrent:
@@ -622,7 +750,7 @@ def _downloaded_for(start: PullStart, pulls: Sequence[Pull]) -> Pull | None:
 
 
 def _awaits_record(start: PullStart, now: float) -> bool:
-    """Return whether the next manifest of its repository may be that of this start."""
+    """Return whether this start has not led to a download yet, so it may own its repository's next manifest."""
     if start.has_digest:
         return False
     if start.leases:
@@ -630,11 +758,12 @@ def _awaits_record(start: PullStart, now: float) -> bool:
     return now - start.at < RESOLVE_TIMEOUT_S
 
 
-def _surplus(pulls: Sequence[Pull], maximum: int) -> Pull | None:
-    """Return the pull that a list must give up, or None if it has room. The list has its oldest pull first.
+def _pull_to_evict(pulls: Sequence[Pull], maximum: int) -> Pull | None:
+    """Return the pull to evict from a list that is over its limits, or None. The list has its oldest pull first.
 
-    If there are too many parts, that is the largest pull. If there are too many pulls, it is the oldest one of those
-    that fill over a quarter of the list: pulls without a byte of a layer, of one registry, or of one repository.
+    One tenant's flood of pulls must not evict the pulls of all others. So if there are too many parts, the largest pull
+    is evicted. If there are too many pulls, the choice is narrowed to each of these groups that fills over a quarter of
+    the list: pulls without a byte of a layer, pulls of one registry, pulls of one repository. The oldest one goes.
     """
     if sum(map(_count_parts, pulls)) > MAX_TOTAL_PARTS:
         return max(pulls, key=_count_parts)
@@ -653,5 +782,5 @@ def _count_parts(pull: Pull) -> int:
     return max(len(pull.parts), len(pull.children or ()))
 
 
-def _place(key: Key) -> tuple[str, str]:
+def _repository(key: Key) -> tuple[str, str]:
     return key.registry, key.repository
