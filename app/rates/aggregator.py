@@ -1,13 +1,15 @@
 """How fast a node would download from a registry if all nodes that are pulling went there: its *expected rate*. Pure.
 
-**An expected rate counts only as far as it has been seen lately.**
+Nodes report how fast they download from the registry. Each such measurement is a *sample*.
 
-- While several nodes download from the registry, or have just done so, it is what the fastest of them gets.
-- Otherwise it is the highest speed of the last few downloads. That is optimistic: too high a rate only costs traffic,
-  but too low a rate breaks the promise of the deadline.
-- A wrong guess would cost a copy for each node. So one late node tries the registry first, the *canary*. Another one
-  follows only if the canaries get clearly more there than it gets from its peers.
-- A node's own expected rate is at most its `PeakRate`.
+- While several nodes download from the registry, or have just done so, the expected rate is what the fastest one gets.
+- Otherwise it is the highest speed of the last few samples. That is optimistic on purpose. Too high a rate only costs
+  traffic, since pulls fall back to the registry too early. Too low a rate lets them wait longer than the deadline
+  promises.
+- One fast download says little about hundreds at once. If all late nodes fell back together, each would download a copy
+  of the image, and they could fill the uplink. So one late node tries the registry first, the *canary*. Another one
+  follows only if the canaries are clearly faster there than it is with its peers.
+- A node's own expected rate is at most its `PeakRate`, since its own link may be the limit.
 
 All speeds are in bytes per second.
 """
@@ -26,49 +28,58 @@ from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 _DEFAULT_RATE = 10_000_000
 #: A node that pulls reports at this interval, or less often if there are very many; see `Backpressure`.
 RATE_INTERVAL_S = 0.4
-#: A sample of this size shows that the registry is at least that fast. Smaller ones count only if there is no other.
+#: A sample of this size is *solid*: it shows that the registry is at least that fast. Smaller ones count only if there
+#: is no other.
 _MIN_SOLID_BYTES = 4 * PIECE_BYTES
-#: Only a *steady* sample, which takes this long, shows that it is no faster: a short one is mostly round trips.
+#: A sample that lasts this long is *steady*. Only steady samples can lower the expected rate, because a short download
+#: is mostly round trips, and looks slow even at a fast registry.
 MIN_STEADY_S = 2.0
-#: It takes this many slow samples to lower the expected rate, since one or two nodes may just have slow links.
+#: It takes this many slow samples (*witnesses*) to lower the expected rate. One or two nodes may just have slow links.
 _WITNESSES = 3
 #: This many late nodes may follow each canary that is fast enough, and are then canaries too. Each costs up to a copy.
 _FOLLOWERS = 3
-#: A canary keeps its place for this long, so that its sample is steady by then.
+#: A canary keeps its place for at least this long, so that its sample is steady before another node replaces it.
 _CANARY_TTL_S = MIN_STEADY_S + 1.0
-#: A steady sample remains a witness for this long. Canaries go one after another, so the first may end before the last.
+#: A steady sample remains a witness for this long after its end. Canaries go one after another, so three of them rarely
+#: download at once. If only running downloads counted, the expected rate of a registry that has slowed down would stay
+#: too high, and further nodes would fall back to it for nothing.
 _WITNESS_TTL_S = _WITNESSES * _CANARY_TTL_S
 #: A canary with less than this share of the expected rate may have a bad link, or share a full uplink. So nobody
-#: follows it, and it makes room for another node after `_CANARY_TTL_S`.
+#: follows it, and it loses its place to another node after `_CANARY_TTL_S`.
 MIN_CANARY_SHARE = 0.25
 _PEAK_RATE_INTERVAL_S = 1.0  # the peak rate is measured over this long
 _PEAK_RATE_TTL_S = 3600.0  # it limits the expected rate only for this long, since a link may be repaired
-#: No report counts for more, so that the sums fit into a message.
+#: Upper limit for a reported speed. Without it, a false report could make the sums too large for a message.
 _MAX_RATE = 10**11
-MAX_RATED_REGISTRIES = 256  # those without a measured rate are forgotten first
+#: Maximum number of registries. A pod can invent any number of them, so those without a measured rate are evicted
+#: first.
+MAX_RATED_REGISTRIES = 256
 _MAX_NODES = 16_384  # pulling nodes and canaries, for all registries together
 
 
 @dataclass(eq=False, slots=True)
 class RateSample:
-    """A time in which this node downloads layers from one registry without a pause.
+    """One measurement of a registry's speed: a period in which this node downloads layers from it without a pause.
 
     containerd writes 1 MiB at a time, so `unseen` more bytes than `received` may have arrived.
     """
 
     number: int
     began_at: float
-    seen_at: float  # when `received` was true
+    seen_at: float  # when `received` was last read from containerd's files
     received: int = 0
     unseen: int = 0
     is_over: bool = False
 
 
 class RegistryRate(PeerMessage, frozen=True):
-    """What is known of a registry. 0 means unknown. `nodes` are pulling now, and may report again after `pause_ms`.
+    """The aggregator's reply: what it knows of a registry. A rate of 0 means unknown.
 
-    `alone`: what one node has lately got. `shared`: what the fastest node gets now, if several are downloading.
-    `is_canary`: the sender may hand late pulls back.
+    - `alone`: the speed that a node has recently reached, which it can expect if it has the registry to itself.
+    - `shared`: the speed of the fastest node, if several are downloading now.
+    - `nodes`: how many nodes are pulling images of this registry now.
+    - `pause_ms`: how long the reporting node must wait before its next report.
+    - `is_canary`: the late pulls of the reporting node may fall back to the registry.
     """
 
     alone: Count = 0
@@ -84,11 +95,15 @@ class RegistryRate(PeerMessage, frozen=True):
 
 
 class RateReport(PeerMessage, frozen=True):
-    """`node` pulls from `registry`, unless `is_over`. Its latest `sample` has up to `received` bytes in `sample_ms`.
+    """A node's report to the aggregator: `node` is pulling images of `registry`, or has finished if `is_over`.
 
-    `known`: what the node has learned from an earlier aggregator, or as one.
-    `unseen`: so many of the `received` bytes may not have arrived yet.
-    `follows_at`: the node is late, and wants to follow canaries that get this speed. 0 if it is not late.
+    - `sample`: the number of the node's latest sample, or 0 if the report has none.
+    - `received`, `sample_ms`: the bytes of that sample, at most, and its duration.
+    - `unseen`: how many of the `received` bytes are not in containerd's files yet, and so may not have arrived.
+    - `is_downloading`: the sample is still running.
+    - `known`: what the node has learned from an earlier aggregator, or as one. So the rates survive a change of the
+      aggregator.
+    - `follows_at`: the node is late, and wants to follow canaries that get at least this speed. 0 if it is not late.
     """
 
     node: Name
@@ -113,18 +128,19 @@ class RateReport(PeerMessage, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class _Puller:
-    """A node that counts as pulling `until` then."""
+    """A node that is pulling. It is forgotten at the time `until`, unless it reports again."""
 
     until: float
-    #: The speed of its steady sample from the registry, or 0. And the highest sum of all these speeds meanwhile.
+    #: The speed of its running steady sample from the registry, or 0.
     speed: float = 0.0
+    #: The highest total speed of all nodes during that sample.
     together: float = 0.0
 
 
 @dataclass(slots=True)
 class _Canary:
     until: float
-    speed: float = 0.0  # of the bytes that have surely arrived
+    speed: float = 0.0  # counts only the bytes that have arrived for certain
 
 
 @dataclass(slots=True)
@@ -133,7 +149,7 @@ class _Registry:
     samples: LimitedDict[tuple[str, int], tuple[bool, float]] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     nodes: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
     canaries: LimitedDict[str, _Canary] = field(default_factory=lambda: LimitedDict(_MAX_NODES))
-    #: The nodes that have last reported a steady sample.
+    #: The latest nodes that have reported a steady sample; see `_WITNESSES`.
     witnesses: LimitedDict[str, _Puller] = field(default_factory=lambda: LimitedDict(_WITNESSES))
     #: The results of `count`: the total speed of all steady samples, `RegistryRate.shared`, and the canaries' speeds.
     together: float = 0.0
@@ -150,9 +166,11 @@ class _Registry:
         return self.best[1]
 
     def record(self, report: RateReport, until: float) -> None:
-        """Remember the node, and the speed of its sample. A slow sample counts only at its end.
+        """Remember the node, and the speed of its sample.
 
-        If other nodes have downloaded meanwhile, the sample might have had their bytes too.
+        Nodes that download at the same time may share an uplink, so each is slower than it would be alone. That must
+        not lower `alone` for a later single download. So a sample counts with the total speed of all nodes during it,
+        although never with more than the present `alone` unless it was that fast itself.
         """
         together = max(self.together, self.nodes.get(report.node, _Puller(until)).together)
         is_running = report.is_downloading and report.is_steady
@@ -161,19 +179,25 @@ class _Registry:
             self.witnesses[report.node] = _Puller(until + _WITNESS_TTL_S, report.speed)
         if report.is_over:
             del self.nodes[report.node]
-        key, is_solid = (report.node, report.sample), report.received >= _MIN_SOLID_BYTES or report.is_steady
+        key = report.node, report.sample
+        is_solid = report.received >= _MIN_SOLID_BYTES or report.is_steady
         if not report.is_downloading and report.received < PIECE_BYTES:
-            self.samples.pop(key, None)  # the registry has refused it, or there was little to get
+            # The download has ended with hardly a byte: the registry has refused it, or the layers were tiny. That says
+            # nothing about the speed.
+            self.samples.pop(key, None)
         elif key in self.samples or self._counts(report, is_solid=is_solid):
             self.samples[key] = is_solid, max(report.speed, min(together, self.alone))
 
     def _counts(self, report: RateReport, *, is_solid: bool) -> bool:
+        """Return whether to keep a new sample: the best one so far at once, any other when it is steady and over."""
         return (is_solid, report.speed) > self.best or (report.is_steady and not report.is_downloading)
 
     def admit(self, report: RateReport, until: float) -> bool:
         """Return whether the node is a canary. A late node becomes one if a place is free.
 
-        The number of places depends on the node: a canary that gains nothing must not hold up one with worse peers.
+        There is one place, and `_FOLLOWERS` more for each canary that is as fast as this node's `follows_at`. So the
+        number of places depends on the node that asks. A canary may gain nothing over its own peers, and still be much
+        faster than a node with worse peers. That node must not be held back.
         """
         fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.follows_at)
         if report.follows_at and len(self.canaries) <= _FOLLOWERS * fast_canaries:
@@ -185,14 +209,16 @@ class _Registry:
         return canary is not None
 
     def count(self, now: float) -> None:
-        """Forget the nodes that no longer report, and find out what the others get."""
+        """Forget the nodes that no longer report, and compute the speeds of the others."""
         self.counted_at = now
         for table in self.nodes, self.canaries, self.witnesses:
             for node in [node for node, each in table.items() if each.until < now]:
                 del table[node]
         speeds = [each.speed for each in self.nodes.values() if each.speed]
         seen = [each.speed for each in self.witnesses.values()]
-        self.together, self.shared = sum(speeds), max(speeds + seen) if speeds and len(seen) == _WITNESSES else 0.0
+        self.together = sum(speeds)
+        has_enough_witnesses = len(seen) == _WITNESSES
+        self.shared = max(speeds + seen) if speeds and has_enough_witnesses else 0.0
         self.canary_speeds = sorted(each.speed for each in self.canaries.values())
 
 
@@ -209,18 +235,23 @@ class RateAggregator:
         now = self._clock()
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
-            known.samples["", 0] = True, report.known.alone
+            known.samples["", 0] = True, report.known.alone  # an earlier aggregator's rate counts as one solid sample
         pause_s = max(RATE_INTERVAL_S, self._backpressure.next_s(now))
-        if now >= known.counted_at + RATE_INTERVAL_S:  # not for each report of thousands of nodes
+        if now >= known.counted_at + RATE_INTERVAL_S:  # `count` reads all nodes, which is too slow for each report
             known.count(now)
         self._make_room()
         known.record(report, now + 2 * pause_s)
         is_canary = known.admit(report, now + 2 * pause_s)
-        nodes, pause_ms = len(known.nodes), int(1000 * pause_s)
+        nodes = len(known.nodes)
+        pause_ms = int(1000 * pause_s)
         return RegistryRate(int(known.alone), int(known.shared), nodes, pause_ms, is_canary)
 
     def _make_room(self) -> None:
-        """Keep `_MAX_NODES` for all registries together. Those without new reports never forget their nodes."""
+        """Evict nodes until all registries together have at most `_MAX_NODES`.
+
+        A registry's nodes expire only when a new report about it arrives. With a limit for each registry alone, a
+        member could leave that many invented nodes in each one, and they would stay for ever.
+        """
         tables = [table for each in self._registries.values() for table in (each.nodes, each.canaries) if table]
         excess = sum(map(len, tables)) - _MAX_NODES
         for table in tables:
@@ -237,23 +268,27 @@ class RateAggregator:
 class PeakRate:
     """The highest speed at which this node has ever received bytes, from peers and registries together.
 
-    It shows the node's limit only after a steady sample from the registry: until then, the peers may have been slow.
+    A node with a slow link would be no faster at the registry, so this speed limits its expected rate. The limit
+    applies only after a steady sample from the registry. Until then, a low peak may be the fault of slow peers.
     """
 
     def __init__(self) -> None:
         self._highest = 0.0
-        self._began_at, self._received = -inf, 0
+        self._began_at = -inf
+        self._received = 0
         self._tried_at: LimitedDict[str, float] = LimitedDict(MAX_RATED_REGISTRIES)
 
     def measure(self, now: float, received: int) -> None:
         """Call this several times a second while the node pulls. `received`: the bytes of all its pulls so far."""
-        if (passed_s := now - self._began_at) >= _PEAK_RATE_INTERVAL_S:
+        passed_s = now - self._began_at
+        if passed_s >= _PEAK_RATE_INTERVAL_S:
             unseen = DOWNLOAD_SLOTS * PIECE_BYTES  # containerd may not have written them yet
             self._highest = max(self._highest, (received - self._received + unseen) / passed_s)
-            self._began_at, self._received = now, received
+            self._began_at = now
+            self._received = received
 
     def tried(self, registry: str, sample: RateSample) -> None:
-        """Record a sample from the registry. One that has hardly got bytes shows an outage, not a slow node."""
+        """Record a sample from the registry. One with hardly any bytes is ignored: it shows an outage, not the link."""
         if sample.seen_at - sample.began_at >= MIN_STEADY_S and sample.received >= _MIN_SOLID_BYTES:
             self._tried_at[registry] = sample.seen_at
 

@@ -40,7 +40,7 @@ _AGGREGATOR_TIMEOUT_S = 0.5
 #: If this many members don't respond to a report, the cause is probably this node's network. It then decides alone.
 _MAX_TRIED_AGGREGATORS = 3
 _SUCCESSORS = 3  # an aggregator that leaves tells this many members, since they may be leaving too
-_MAX_PASSED_ON = 16  # registries whose rates it tells them
+_MAX_PASSED_ON = 16  # maximum number of registries whose rates it passes on to them
 
 
 @dataclass(slots=True)
@@ -51,13 +51,14 @@ class _Learned:
     aggregator: str = ""
     #: When the next report may be sent. Infinite while one is on its way.
     due_at: float = 0.0
-    #: Until then, `rate` is true. Later, only `rate.alone` is.
+    #: Until this time, all of `rate` is valid. Afterwards only `rate.alone` is: the other fields describe the nodes
+    #: that were pulling then, and a later pull must not count these nodes.
     counted_until: float = 0.0
     #: The number of the latest sample whose end was reported.
     told: int = -1
     #: `RateReport.follows_at` for the next report.
     follows_at: int = 0
-    #: Whether the last report has got no reply.
+    #: Whether no aggregator has replied to the last report. A late pull then falls back without being made a canary.
     is_alone: bool = False
 
 
@@ -83,9 +84,10 @@ class RateExchange:
         return min(self.rate(registry).expected_rate, self._peak_rate.limit(registry, self._clock()))
 
     def may_leave(self, registry: str, follows_at: float) -> bool:
-        """Return whether a late pull may go to the registry. If not, the next report asks for it.
+        """Return whether a late pull may fall back to the registry. The next report asks to make this node a canary.
 
-        `follows_at` is the speed that canaries must get there, so that following them is worth a copy.
+        `follows_at` is the speed that canaries must reach there, so that following them is worth another copy of the
+        image.
         """
         learned = self._learned.setdefault(registry, _Learned(RegistryRate()))
         learned.follows_at = max(1, int(min(follows_at, learned.follows_at or inf)))
@@ -97,20 +99,30 @@ class RateExchange:
         `sample` is this node's latest one, and `received` the bytes of all its pulls so far.
         """
         learned = self._learned.setdefault(registry, _Learned(RegistryRate()))
-        sample = None if sample is None or sample.number == learned.told else sample
+        if sample is not None and sample.number == learned.told:
+            sample = None  # its end has been reported already
         self._peak_rate.measure(self._clock(), received)
         if sample is not None:
             self._peak_rate.tried(registry, sample)
         if self._clock() < learned.due_at or not (is_pulling or sample):
             return
         report = RateReport(self._membership.local().name, registry, is_over=not is_pulling)
-        # At the very beginning of a sample, its unseen bytes would suggest any speed.
+        # Don't report a sample in its first moments. Its `unseen` bytes, divided by a few milliseconds, would give a
+        # huge speed. A healthy root would look slow next to that, and the image would be downloaded twice.
         if sample is not None and (sample.is_over or sample.seen_at - sample.began_at >= RATE_INTERVAL_S):
-            learned.told = sample.number if sample.is_over else learned.told
-            sample_ms = max(1, int(1000 * (sample.seen_at - sample.began_at)))
-            figures = sample.number + 1, sample.received + sample.unseen, sample_ms, not sample.is_over
-            report = RateReport(report.node, registry, *figures, report.is_over, unseen=sample.unseen)
-        report, learned.follows_at, learned.due_at = replace(report, follows_at=learned.follows_at), 0, inf
+            if sample.is_over:
+                learned.told = sample.number
+            report = replace(
+                report,
+                sample=sample.number + 1,  # 0 means that there is no sample
+                received=sample.received + sample.unseen,
+                sample_ms=max(1, int(1000 * (sample.seen_at - sample.began_at))),
+                is_downloading=not sample.is_over,
+                unseen=sample.unseen,
+            )
+        report = replace(report, follows_at=learned.follows_at)
+        learned.follows_at = 0
+        learned.due_at = inf
         self._greenlets.spawn(self._report, report, learned)
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
@@ -133,9 +145,13 @@ class RateExchange:
         pause_s = 0.0
         try:
             for member in self._oldest(_MAX_TRIED_AGGREGATORS) or [self._membership.local()]:
+                # A new aggregator may know nothing yet, so tell it what the previous one has said.
                 known = None if learned.aggregator in ("", member.name) else learned.rate
-                if (rate := self._send(member, replace(report, known=known))) is not None:
-                    learned.rate, learned.aggregator, learned.is_alone = rate, member.name, False
+                rate = self._send(member, replace(report, known=known))
+                if rate is not None:
+                    learned.rate = rate
+                    learned.aggregator = member.name
+                    learned.is_alone = False
                     pause_s = min(max(RATE_INTERVAL_S, rate.pause_ms / 1000), MAX_PAUSE_S)
                     learned.counted_until = self._clock() + 2 * pause_s
                     return

@@ -1,4 +1,7 @@
-"""The check of a registry. containerd makes it, so it has containerd's name servers, proxies and egress rules.
+"""Checks whether a registry works, by letting containerd send the requests.
+
+The mirror's pod has other name servers, proxies, certificates and egress rules than containerd. With an HTTP client of
+its own, the mirror would see outages that pulls don't have, and miss real ones.
 
 The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. The only host of that name is the mirror,
 which redirects containerd to the real tag. The pull always fails, and its error says what the registry has done. It
@@ -28,16 +31,21 @@ from app.upstream.result import CheckReport, CheckResult, read_error, report
 
 log = structlog.get_logger()
 
-#: The header fields that containerd sends by itself. Any other would follow the redirect. That is harmless for those
-#: of its setting `registry.headers`, which go to every registry. But one of a hosts.toml may be a credential.
+#: The header fields that containerd sends by itself. containerd sends any other field on to the target of a redirect.
+#: A field from a hosts.toml may be a credential, which would then leak to the checked registry. So a request with other
+#: fields is redirected only if they can't be from a hosts.toml. They are then from containerd's `registry.headers`,
+#: which go to every registry anyway.
 _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION|TRACEPARENT|TRACESTATE|BAGGAGE)")
-#: After a 404 for the manifest, containerd asks for a blob. The error of this URL does not hide an earlier one.
+#: A redirect target that containerd can't follow. After a 404 for the manifest, containerd requests the digest as a
+#: blob. If the mirror responded 404 to that, containerd could report this 404 instead of the registry's error.
 _NOWHERE = "end:"
-#: The time limit of a check that goes nowhere. It usually takes 20 ms.
+#: The time limit of a *control* check, which only goes from containerd to the mirror. It usually takes 20 ms.
 _CONTROL_TIMEOUT_S = 2.0
-#: containerd refuses longer names, and a check's host may be longer than the image's. The redirect has the whole name.
+#: containerd refuses longer image names. A check's host may be longer than the image's, so the check's name is cut to
+#: this length. That does no harm, since the redirect has the whole repository.
 _MAX_NAME_LENGTH = 255
-_WORKS, _UNKNOWN = CheckReport(CheckResult.WORKS), CheckReport(CheckResult.UNKNOWN)
+_WORKS = CheckReport(CheckResult.WORKS)
+_UNKNOWN = CheckReport(CheckResult.UNKNOWN)
 
 
 @dataclass(slots=True)
@@ -46,11 +54,13 @@ class _RunningCheck:
 
     registry: str
     targets: Mapping[str, str] = field(default_factory=lambda: {"manifests": _NOWHERE, "blobs": _NOWHERE})
-    allows_headers: bool = False  # the hosts.toml of `registry` is known to have none
+    allows_headers: bool = False  # the hosts.toml of `registry` is known to set no header; see `_HARMLESS`
     routes: str = ""  # the request's `ROUTES_HEADER`
     is_redirected: bool = False
-    is_circular: bool = False  # the target is this mirror itself. With `--open`, no token shows that in hosts.toml
-    is_resolved: bool = False  # containerd has got a digest, and so requests the manifest
+    #: The host to check is this mirror itself. The mirror normally recognizes its own entry in a hosts.toml by the
+    #: token, but with `--open` there is none. It would redirect the check to itself, and never notice an outage.
+    is_circular: bool = False
+    is_resolved: bool = False  # containerd has received a digest, and so requests the manifest
 
 
 @dataclass(eq=False)
@@ -68,10 +78,16 @@ class RegistryCheck:
     def __call__(self, key: Key, timeout_s: float) -> CheckReport:
         """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
 
-        A host that may deliver the image decides. Otherwise the last one that responds does. So a cache's 404 hides no
-        server error, and a host that a firewall blocks on purpose is no outage.
+        The results are combined in this order:
+
+        1. If any host gives the digest, the registry works.
+        2. Otherwise a host decides that might still serve a real pull: it demands a credential, or its error is not
+           understood.
+        3. Otherwise the last host that responds decides. So the 404 of a cache does not hide a server error of the
+           registry behind it, and a host that a firewall blocks on purpose does not count as an outage.
         """
-        routes, group = self._routes(), Group()
+        routes = self._routes()
+        group = Group()
         try:
             hosts = _route_of(key.registry, routes).hosts
             asks = [group.spawn(self._ask, host, key, routes, timeout_s) for host in hosts]
@@ -80,23 +96,29 @@ class RegistryCheck:
                 if found == _WORKS:
                     return _WORKS
                 if found and found.result in (CheckResult.DENIES, CheckResult.ERRS):
-                    # Another host may still give the digest. But one that hangs must not delay the verdict for long.
+                    # A cache's quick 401 must not hide a host that gives the digest, or a fallback tag would get the
+                    # old image. So wait for the other hosts, but only briefly, since one of them may hang.
                     others = gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
                     return _WORKS if any(it.get() == _WORKS for it in others) else found
         finally:
             group.kill(block=False)
-        reports = [found for each in asks if (found := each.get())]
+        results = [each.get() for each in asks]
+        reports = [each for each in results if each is not None]
         if not reports or _UNKNOWN in reports:
             return _UNKNOWN
-        return ([each for each in reports if each.result.is_response] or reports)[-1]
+        responses = [each for each in reports if each.result.is_response]
+        return responses[-1] if responses else reports[-1]
 
     def works(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
-        """Return whether all registries can be checked. None is asked."""
+        """Return whether checks are possible for all registries. Sends no request to any registry."""
         routes = self._routes(timeout_s)
         return all(each is not UNREADABLE for each in routes.values()) and self._arrives(routes, timeout_s)
 
     def is_running(self, environ: Mapping[str, Any]) -> bool:
-        """Return whether this request is of a running check. The registry learns the digest too, from `Referer`."""
+        """Return whether this request names the random digest of a running check.
+
+        That does not prove that containerd has sent it: the checked registry learns the digest too, from `Referer`.
+        """
         return environ["PATH_INFO"].rpartition("/")[2] in self._running
 
     def redirect(self, environ: Mapping[str, Any]) -> str | None:
@@ -119,21 +141,26 @@ class RegistryCheck:
         return check.targets.get(rest.rpartition("/")[2])
 
     def _routes(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> Mapping[str, Route]:
-        """Return the routes by directory. If a file is closed to the mirror, containerd brings them."""
+        """Return the upstream hosts of each hosts.toml, by directory.
+
+        On some distributions, only root may read these files. The mirror then lets containerd pull `ROUTES_REGISTRY`,
+        whose hosts.toml makes containerd send all routes in a header.
+        """
         routes = read_routes(self.certs_dir(), self.is_own_token)
         if all(each is not UNREADABLE for each in routes.values()):
             return routes
-        self._run(check := _RunningCheck(ROUTES_REGISTRY), "control", timeout_s)
+        check = _RunningCheck(ROUTES_REGISTRY)
+        self._run(check, "control", timeout_s)
         return decode_routes(check.routes) or routes
 
     def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
-        """Return whether containerd brings a check to this mirror, and ends it in time."""
+        """Run a control check. Return whether its request reaches this mirror, and containerd ends the pull in time."""
         check = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
         error = self._run(check, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
     def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckReport | None:
-        """Return what one host says. None if it is this mirror."""
+        """Check one host of a hosts.toml. Return None if that host is this mirror."""
         name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
         blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
         targets = {"manifests": host.url(key, "manifests"), "blobs": blob}
@@ -144,18 +171,26 @@ class RegistryCheck:
         if error is None:
             return _UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
-        # containerd 2 also requests the manifest after a 403, to read the reason.
+        # A request for the manifest shows that the host has given a digest. The exception is a 403, after which
+        # containerd 2 requests the manifest only to read the reason.
         if check.is_resolved and result is not CheckResult.DENIES:
             return _WORKS
-        # A pull may trust more than this check: containerd verifies no certificate of localhost.
+        # A certificate error says nothing if a real pull would accept more certificates than this check. That is so if
+        # the hosts.toml with this host's CA is missing for checks, and for localhost, which containerd never verifies.
         may_trust_more = host.check_registry not in routes or is_local(key.registry)
         if result in (CheckResult.UNTRUSTED, CheckResult.EXPIRED) and may_trust_more:
             return CheckReport(CheckResult.ERRS)
-        # A timeout does not name its cause. That may be containerd itself, or a further host of `CHECK_REGISTRY`.
-        return _UNKNOWN if result is CheckResult.SILENT and not self._arrives(routes) else report(result, error)
+        # A timeout does not say what hung. It may be containerd itself, or a further host in the hosts.toml of
+        # `CHECK_REGISTRY`. So the registry is blamed only if a control check ends in time.
+        if result is CheckResult.SILENT and not self._arrives(routes):
+            return _UNKNOWN
+        return report(result, error)
 
     def _run(self, check: _RunningCheck, repository: str, timeout_s: float) -> str | None:
-        """Return the error of the pull. None if it is about containerd, or about the way from there to the mirror."""
+        """Let containerd pull the check's name, and return the error of that pull.
+
+        Return None if the error says nothing about the registry: containerd has failed, or has not reached the mirror.
+        """
         digest = f"sha256:{secrets.token_hex(32)}"
         name = f"{check.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
         self._running[digest] = check
@@ -167,11 +202,12 @@ class RegistryCheck:
         finally:
             del self._running[digest]
         log.debug("containerd has checked a registry", url=check.targets["manifests"], error=error[-300:])
-        # Go names the URL of a request that got no response. Only the registry's URL lacks the digest.
+        # Go's error names the URL of a request that got no response. If that URL has the random digest, the request was
+        # one to the mirror, and not to the registry.
         return error if check.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
 
 
 def _route_of(registry: str, routes: Mapping[str, Route]) -> Route:
-    """Containerd uses the first directory that exists."""
+    """Return the route of the hosts.toml that containerd uses for this registry: the first one that exists."""
     names = (*Registry(registry, None).directories, DEFAULT)
     return next((routes[name] for name in names if name in routes), Route())

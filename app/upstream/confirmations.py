@@ -1,7 +1,10 @@
-"""When the registry last confirmed that a tag means a digest. In an outage, the latest confirmation wins.
+"""Records when the registry last resolved a tag to a digest. Such an event is called a *confirmation*.
 
-The time of containerd's record can't tell: an import changes it too, and so does a pull that the cluster has resolved.
-So the mirror saves each confirmation with the manifest, where it outlives the mirror and goes away with the image.
+In an outage, nodes may have different digests for the same tag, and the one with the latest confirmation wins.
+
+The timestamp of containerd's image record can't serve for this. An import changes it too, and so does a pull whose tag
+the cluster has resolved, so an old image could look new. The mirror therefore saves each confirmation with the manifest
+in containerd. There it survives a restart of the mirror, and is deleted with the image.
 """
 
 from collections.abc import Callable
@@ -14,7 +17,7 @@ from app.oci.key import Digest, Key, has_repository
 
 #: The time of a tag that the registry has never confirmed, as far as anybody knows.
 _NEVER = 0.0
-#: Maximum number of confirmations in memory. The store shows the others.
+#: Maximum number of confirmations in memory. The others are read from the store.
 _MAX_KEPT = 4096
 
 
@@ -30,8 +33,11 @@ class Confirmations:
     def seen(self, digest: Digest) -> None:
         """Record that a pull through the mirror names this manifest.
 
-        From now on, its source no longer shows that a tag was pulled. So save the time of its first tag. The
-        source says nothing of later ones, which may be thousands.
+        A tag without a saved confirmation is dated by the download of its manifest; see `_pulled_without_mirror_at`.
+        This pull would mislead that guess: a pull by digest makes even an imported manifest look downloaded, although
+        the registry has confirmed no tag. So the result of the guess is saved now, and it is not made again.
+
+        Only the image's first tag is saved. The guess never applies to later ones, and there may be thousands.
         """
         inventory = self.store.inventory
         tag = min(inventory.tags(digest), key=lambda each: inventory.resolve(each).created_at, default=None)
@@ -41,7 +47,7 @@ class Confirmations:
         self._seen[digest] = None
 
     def add(self, tag: Key, digest: Digest, age_s: float | None) -> None:
-        """Record a confirmation that this node or a peer got `age_s` ago; None if there was none."""
+        """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
         at = _NEVER if age_s is None else self.clock() - age_s
         self._latest[tag, digest] = round(at, 3)  # as exact as the store
         self.seen(digest)
@@ -52,9 +58,14 @@ class Confirmations:
         return (tag, digest) in self._latest or self._saved(tag, digest) is not None
 
     def save(self, tag: Key, digest: Digest) -> None:
-        """Give the store what it lacks. It can't save a confirmation before it has the manifest."""
+        """Write the tag's confirmation to the store, unless the store has it already.
+
+        The store can't save it before it has the manifest, so call this again when containerd has stored the image.
+        """
         saved = self._saved(tag, digest)
-        at = self._latest.get((tag, digest), _NEVER if saved is None and digest in self._seen else saved)
+        # Save "never" explicitly for a manifest in `_seen`. After a restart, the mirror would otherwise guess a time.
+        default = _NEVER if saved is None and digest in self._seen else saved
+        at = self._latest.get((tag, digest), default)
         if at is not None and at != saved:
             self.store.save_confirmation(tag, digest, at)
 
@@ -66,16 +77,18 @@ class Confirmations:
     def _at(self, tag: Key, image: Image) -> float:
         digest = image.target.digest
         at = self._latest.get((tag, digest), self._saved(tag, digest))
-        return round(self._unseen(tag, image), 3) if at is None else at
+        return round(self._pulled_without_mirror_at(tag, image), 3) if at is None else at
 
     def _saved(self, tag: Key, digest: Digest) -> float | None:
         content = self.store.contents.get(digest)
         return None if content is None else content.confirmations.get(tag.fingerprint)
 
-    def _unseen(self, tag: Key, image: Image) -> float:
-        """Return when a pull that no mirror saw has brought the manifest, if it was a pull of this tag.
+    def _pulled_without_mirror_at(self, tag: Key, image: Image) -> float:
+        """Guess the confirmation of a tag whose pull no mirror has seen: the time when its manifest was stored.
 
-        An imported manifest has no source. A tag that somebody has added by hand is not the image's first name.
+        Return `_NEVER` unless a pull of this very tag has brought the manifest. An import is recognized because
+        containerd has recorded no source repository for the manifest. A tag that somebody has added by hand is
+        recognized because it is not the image's first name.
         """
         content = self.store.contents.get(image.target.digest)
         if content is None or content.confirmations or image.target.digest in self._seen:

@@ -2,8 +2,8 @@
 
 The registry is down for a tag only if all three hold:
 
-1. A real pull has lately got no digest from the registry. Its lease must show that: a pull that only waits for a
-   download slot is just as silent.
+1. A real pull has recently received no digest from the registry. The pull's lease must show that. Silence is not
+   enough, since a pull that waits for a download slot sends no requests either.
 2. Checks have failed for `MIN_OUTAGE_S` without a success in between: those of this tag, or all of the registry.
 3. A check of this very tag fails now.
 
@@ -20,36 +20,47 @@ from app.upstream.result import CheckReport, CheckResult
 
 #: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
 ANSWER_TIMEOUT_S = 5.0
-#: A pull without a digest counts for this long: the kubelet's longest pause of five minutes, and a margin.
+#: A pull without a digest counts as evidence for this long. It must last until the kubelet's next attempt, which comes
+#: after five minutes at most.
 REFERRAL_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
 MIN_OUTAGE_S = 10.0
-#: The time limit of a check. It has up to three requests, and a full uplink is no outage.
+#: The time limit of a check. It is generous, because a check makes up to three requests, and a registry that is only
+#: slow because the uplink is full must not count as down.
 CHECK_TIMEOUT_S = 15.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
 #: Maximum number of entries in each table.
 _MAX_ENTRIES = 256
-#: Maximum number of starts of one referral. A kubelet makes 35 within `ANSWER_TIMEOUT_S`.
+#: Maximum number of starts of one referral. A kubelet starts up to 35 pulls within `ANSWER_TIMEOUT_S`.
 _MAX_STARTS = 64
 
 
 @dataclass(slots=True)
 class Referral:
-    """The mirror has left a name to the registry: a tag, or a digest that no node has.
+    """The mirror has sent containerd to the registry to resolve a name: a tag, or a digest that no node has.
 
-    containerd does not say whether it has got a digest. But then it requests the manifest, or stores the image.
+    containerd does not tell the mirror whether the registry gave a digest. The referral counts as *answered* when
+    containerd requests the manifest, or stores the image.
     """
 
     at: float
     starts: list[PullStart]  # several pods may pull the name at once
-    is_held: bool = False  # a node may have the tag, so nobody has just invented it
-    may_leave_no_trace: bool = False  # see `Client.is_builder`
-    attempts: int = 1  # those of its starts that have not been repeated yet
+    #: Whether some node may have the tag. A pod can invent any number of names, so full tables keep these ones first.
+    is_held: bool = False
+    #: Whether the client is BuildKit. It stores no tag, and requests no manifest that it has, so its success can look
+    #: just like a failure. If that counted as failed, the next build of a fallback tag would get an old image.
+    may_leave_no_trace: bool = False
+    #: The number of attempts that share this referral. If they fail, the cluster may resolve one retry for each.
+    attempts: int = 1
     is_answered: bool = False
-    manifests: set[Digest] = field(default_factory=set)  # those that containerd has requested since
-    is_overtaken: bool = False  # another pull of the repository has begun, so a request may be of that one
-    result: CheckResult | None = None  # of the check that was made because there was no answer
+    #: The manifests of the repository that containerd has requested since. One of them may be the answer.
+    manifests: set[Digest] = field(default_factory=set)
+    #: Whether another pull of the repository has begun since. A request for a manifest may then be that pull's, and no
+    #: longer proves that this referral was answered.
+    is_overtaken: bool = False
+    #: The result of the check that was made because no answer came in time.
+    result: CheckResult | None = None
 
     def is_open(self, now: float) -> bool:
         """Return whether it may still turn out that the pull gets no digest."""
@@ -61,7 +72,11 @@ class Referral:
         return is_late and all(each.state is not StartState.UNCLEAR for each in self.starts)
 
     def has_failed(self, now: float) -> bool:
-        """Return whether the pull has ended without a digest. If its lease can't be seen, a check must show that."""
+        """Return whether the pull has ended without a digest.
+
+        If the mirror can't see the pull's lease, its silence proves nothing. It then counts as failed only if a check
+        shows that the registry would give no pull a digest.
+        """
         is_refused = self.result is not None and self.result.is_refusal
         ends = (StartState.FAILED, StartState.UNLEASED) if is_refused else (StartState.FAILED,)
         return self.lacks_digest(now) and all(each.state in ends for each in self.starts)
@@ -80,7 +95,11 @@ class _Streak:
         return self.last_at - self.first_at >= MIN_OUTAGE_S
 
     def lasts_until(self, now: float) -> bool:
-        """Return whether it still counts. Nobody knows what the registry has done in a long pause of the checks."""
+        """Return whether the streak still counts.
+
+        It expires after a long pause between checks, in which the registry may have worked. Otherwise two single errors
+        that are minutes apart would add up to an outage.
+        """
         ttl_s = 2 * OUTAGE_CHECK_INTERVAL_S + CHECK_TIMEOUT_S if self.is_outage else 2 * CHECK_INTERVAL_S
         return now - self.last_at < ttl_s
 
@@ -90,30 +109,36 @@ class RegistryHealth:
 
     def __init__(self) -> None:
         self.referrals: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES, lambda it: it.is_held or it.is_answered)
-        # Failed attempts of a tag that have not been repeated yet, after the cluster has resolved it for others.
-        self._unrepeated: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
-        #: The names that have got no digest since a failed attempt, with the result of its check.
+        # Several pods can fail to pull a tag at once. When the cluster has resolved the first retry, the referral moves
+        # here, so that the retries of the other pods still find their failed attempt.
+        self._awaiting_retry: LimitedDict[Key, Referral] = LimitedDict(_MAX_ENTRIES)
+        #: For each name whose pull received no digest: the result of its check, until a pull of it gets a digest.
         self.causes: LimitedDict[Key, CheckResult] = LimitedDict(_MAX_ENTRIES)
-        #: The latest check of each name, and when it ended, unless the name has got a digest since.
+        #: The latest check of each name, and when it ended, until a pull of the name gets a digest.
         self.reports: LimitedDict[Key, tuple[CheckReport, float]] = LimitedDict(_MAX_ENTRIES)
-        #: When a real pull last got a digest, and when one last began in vain.
+        #: When a real pull last received a digest, and when the latest pull began that received none.
         self.pulled_at = self._unanswered_at = -inf
-        #: When the registry last gave a verdict, to a pull or to a check.
+        #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf
         self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_ENTRIES)  # None: the whole registry
-        #: It has given an image, to this node or another. A pod can name any number of registries that have not.
+        #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
+        #: registries. Those must not evict a real one from the tables, or be reported as down.
         self.is_proven = False
 
     @property
     def priority(self) -> int:
-        """How much a full table needs this entry: most if a tag that a node has is still without a digest."""
+        """The rank of this registry when a table is full; the lowest is evicted first.
+
+        It is 2 if a pull waits for a tag that some node has, since the cluster could resolve that tag in an outage.
+        Otherwise it is 1 for a proven registry, and 0 for one that may be invented.
+        """
         awaits_held = any(each.is_held and not each.is_answered for each in self.referrals.values())
         return 2 if awaits_held else int(self.is_proven)
 
     @property
     def entries(self) -> int:
         """The number of names and digests in all tables."""
-        referrals = (*self.referrals.values(), *self._unrepeated.values())
+        referrals = (*self.referrals.values(), *self._awaiting_retry.values())
         manifests = sum(1 + len(each.manifests) + len(each.starts) for each in referrals)
         return manifests + len(self.causes) + len(self.reports) + len(self._streaks)
 
@@ -124,11 +149,11 @@ class RegistryHealth:
     ) -> None:
         """Record that containerd goes to the registry for this name. Requests in quick succession share a referral."""
         tag = start.key
-        self._settle(now)
+        self._update_unanswered_at(now)
         for each in self._of_repository(tag):
             each.is_overtaken |= now - each.at >= ANSWER_TIMEOUT_S
         self.is_proven |= is_held
-        self._unrepeated.pop(tag, None)
+        self._awaiting_retry.pop(tag, None)
         known = self.referrals.get(tag)
         if known is None or known.is_overtaken:
             self.referrals[tag] = Referral(now, [start], is_held, may_leave_no_trace)
@@ -137,17 +162,25 @@ class RegistryHealth:
             known.attempts += 1
 
     def bypassed(self, key: Key, now: float) -> None:
-        """Record a pull that needs no answer from the registry: it has a digest, or the cluster resolves its tag."""
-        self._settle(now)
-        known = self.referrals.pop(key, None) or self._unrepeated.pop(key, None)
+        """Record a pull that needs no answer from the registry: it names a digest, or the cluster resolves its tag.
+
+        This uses up one failed attempt of the name. So after the retries, the next pull asks the registry again.
+        """
+        self._update_unanswered_at(now)
+        known = self.referrals.pop(key, None) or self._awaiting_retry.pop(key, None)
         if known is not None and known.attempts > 1:
-            self._unrepeated[key] = replace(known, attempts=known.attempts - 1)
+            self._awaiting_retry[key] = replace(known, attempts=known.attempts - 1)
         for each in self._of_repository(key):
             each.is_overtaken = True
 
     def came_back(self, manifest: Key, digest: Digest, now: float) -> None:
-        """Record that containerd downloads a manifest."""
-        if manifest in self.referrals:  # a pull by digest needs no confirmation, so its referral ends here
+        """Record that containerd downloads a manifest, which shows that the registry has resolved some name.
+
+        The request does not say which tag has led to it. So it answers all referrals of the repository, except those
+        whose pull has ended already, and those that another pull has overtaken.
+        """
+        # The referral of a tag stays until the image is stored, to date its confirmation. A digest needs none.
+        if manifest in self.referrals:
             self.pulled(manifest, now)
             del self.referrals[manifest]
         for tag, each in self.referrals.items():
@@ -161,48 +194,65 @@ class RegistryHealth:
 
     def pulled(self, tag: Key, now: float) -> None:
         """Record that the registry has given a digest for this tag. The pull may have looked failed until now."""
-        self.referrals[tag].is_answered, self.pulled_at, self._unanswered_at = True, now, -inf
+        self.referrals[tag].is_answered = True
+        self.pulled_at = now
+        self._unanswered_at = -inf
         self.is_proven = True
         self.causes.pop(tag, None)
         self._responded(tag, now)
 
     def has_named(self, manifest: Key, now: float, within_s: float) -> bool:
-        """Return whether the registry has named this manifest to an unfinished pull, and no check has failed since."""
+        """Return whether the registry has just resolved an unfinished pull's tag to this manifest.
+
+        False if that was more than `within_s` ago, or if the registry's checks are failing now.
+        """
         recent = (each for each in self._of_repository(manifest) if each.is_answered and now - each.at < within_s)
         return any(manifest.reference in each.manifests for each in recent) and not self._streak(None, now)
 
     def unanswered_at(self, now: float) -> float:
-        """Return when the latest pull began that has got no digest."""
-        self._settle(now)
+        """Return when the latest pull began that has received no digest."""
+        self._update_unanswered_at(now)
         return self._unanswered_at
 
     def failed_pull(self, tag: Key, now: float) -> Referral | None:
         """Return the last attempt to pull this tag, if it has ended without a digest."""
-        known = self.referrals.get(tag) or self._unrepeated.get(tag)
+        known = self.referrals.get(tag) or self._awaiting_retry.get(tag)
         return known if known and known.has_failed(now) else None
 
     # -- checks --
 
     def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
         """Record the result of a check that had the time limit `CHECK_TIMEOUT_S`, or has ended within a shorter one."""
-        if result is CheckResult.UNKNOWN or began_at < self.pulled_at:  # a slow registry may outlast the check
+        # If a real pull has received a digest since the check began, the check is outdated. Its failure must not bring
+        # back an outage that the pull has just ended.
+        if result is CheckResult.UNKNOWN or began_at < self.pulled_at:
             return
         if not result.is_failure:
             self._responded(key, now)
             return
-        # An error says nothing about the time before it.
+        # A timeout shows that the registry has failed for the whole length of the check, so one is enough for an
+        # outage. An error shows only one moment, even if it took long to arrive.
         first_at = now - MIN_OUTAGE_S if result is CheckResult.SILENT else now
-        for scope in (key, None) if began_at >= self.responded_at else (key,):
+        # If the registry has responded for another name meanwhile, the failure counts only for this name. One broken
+        # repository, which a tenant may own, is no outage of the whole registry.
+        scopes = (key, None) if began_at >= self.responded_at else (key,)
+        for scope in scopes:
             known = self._streak(scope, began_at)
             since = min(first_at, known.first_at) if known else first_at
             self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_TIMEOUT_S)
 
     def is_suspect(self, tag: Key, now: float) -> bool:
-        """Return whether a request for this tag must wait for a check."""
+        """Return whether the registry may be down for this tag, so that a request for it must wait for a check.
+
+        That needs a recent pull without a digest. Its check must be pending, or checks must be failing.
+        """
         for key, each in self.referrals.items():
-            if each.lacks_digest(now) and (each.result is None or (key == tag and each.result.is_failure)):
+            is_unchecked = each.result is None
+            has_own_check_failed = key == tag and each.result is not None and each.result.is_failure
+            if each.lacks_digest(now) and (is_unchecked or has_own_check_failed):
                 return True
-        return now - self.unanswered_at(now) < REFERRAL_TTL_S and any(self._streak(scope, now) for scope in (tag, None))
+        has_unanswered_pull = now - self.unanswered_at(now) < REFERRAL_TTL_S
+        return has_unanswered_pull and any(self._streak(scope, now) for scope in (tag, None))
 
     def is_down(self, key: Key | None, now: float) -> bool:
         """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
@@ -214,7 +264,10 @@ class RegistryHealth:
         return reports[-1] if reports and self.is_down(None, now) else None
 
     def check_timeout_s(self, tag: Key, now: float) -> float:
-        """Return the time limit for a request's check. It is short if the registry is known to hang."""
+        """Return the time limit for a check that a request waits for.
+
+        It is short if the registry is known to hang. Otherwise each pull in the outage would wait `CHECK_TIMEOUT_S`.
+        """
         streak = self._streak(tag, now) or self._streak(None, now)
         return ANSWER_TIMEOUT_S if streak and streak.is_slow and self.is_down(tag, now) else CHECK_TIMEOUT_S
 
@@ -228,7 +281,8 @@ class RegistryHealth:
         for scope in key, None:
             self._streaks.pop(scope, None)
 
-    def _settle(self, now: float) -> None:
+    def _update_unanswered_at(self, now: float) -> None:
+        """Remember the latest pull without a digest. Call this before its referral may be replaced or removed."""
         failed = (each.at for each in self.referrals.values() if each.lacks_digest(now))
         self._unanswered_at = max((self._unanswered_at, *failed))
 

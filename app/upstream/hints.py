@@ -12,12 +12,13 @@ A pull would then read "not found" although the image exists, and programs that 
 the mirror responds to these requests with a redirect to `rykte:HINT` instead of a 404. containerd can't follow it, and
 goes on to the registry. It shows the hint only if the registry fails too.
 
-A status with the hint as its reason phrase would read better. But it would outrank the registry's own status, which a
-check can't see behind a login: a rate limit or a wrong tag would read as a missing pull secret.
+An error status with the hint as its reason phrase would read better. But containerd 2 would report that status instead
+of the registry's, and the mirror can't supply the registry's: its checks have no credential, so they end at the login.
+A rate limit or a wrong tag would then be reported as a missing pull secret.
 
 A hint is sent before the registry is asked, and containerd logs it also for pulls that work. So it states only what
-an earlier check has seen, and otherwise names possible causes, in the words that programs and people search for. It has
-no text of a registry, and says only what anybody learns who asks the registry without a login.
+an earlier check has seen, and otherwise names possible causes, in the words that programs and people search for. It
+never contains text that a registry has chosen, and reveals only what anybody can learn there without a login.
 """
 
 from app.upstream.result import CheckReport, CheckResult
@@ -36,11 +37,15 @@ def resolve_hint(registry: str, last_check: CheckReport | None) -> str:
 
 
 def download_hint(registry: str, *, is_manifest: bool) -> str:
-    """Return the target of the redirect for content that the registry must send. No check downloads anything."""
+    """Return the target of the redirect for content that the registry must send.
+
+    Checks download nothing, so this hint can only list possible causes.
+    """
     causes = "missing blob, 503 Service Unavailable, certificate or timeout"
     if is_manifest:
         causes = "429 Too Many Requests, a policy's 403 or 412, or an outage"
-    # containerd logs the error of a later host only for HEAD. For a GET, its debug log has a response, but no error.
+    # The hint points to the debug log, because containerd logs the error of a later host only for HEAD requests. For a
+    # GET, the debug log shows the registry's response, but no error if there was no response.
     return _unknown(registry, causes, "debug log, or pull without the mirror")
 
 

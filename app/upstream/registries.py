@@ -1,6 +1,7 @@
 """Follows the pulls that go to the registries, and has containerd check a registry when one of them gets no digest.
 
-`health.py` has the rule. A registry that gives digests is checked only before the deadline hands a pull back to it.
+`health.py` has the rule for an outage. A registry that gives digests is checked only before a late pull falls back to
+it; see `can_deliver`.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,14 +31,14 @@ from app.upstream.result import CheckReport, CheckResult
 
 log = structlog.get_logger()
 
-#: Maximum time for which a request is held. containerd 2 asks the next host after 30 s.
+#: Maximum time that a request for a tag waits for checks. After 30 s, containerd 2 gives up and asks the next host.
 _TAG_HOLD_TIMEOUT_S = 27.0
 #: Maximum number of registries, and of digests that the deadline asks about.
 _MAX_REGISTRIES = 256
 #: Maximum sum of `RegistryHealth.entries`, which then take about 20 MB. Beyond it, the largest registry is forgotten.
 MAX_TOTAL_ENTRIES = 20_000
-#: Maximum number of failing registries that are checked again and again; each takes 0.1 % of a core. The others are
-#: checked only while a request waits for the verdict.
+#: Maximum number of failing registries that are checked regularly. Each takes 0.1 % of a core, and a pod can invent any
+#: number of them. The others are checked only once for each failed pull, and while a request waits for the result.
 _MAX_FOLLOWED = 16
 
 
@@ -93,7 +94,7 @@ class Registries:
         self._of(key).bypassed(key, self.clock())
 
     def proven(self, name: Key) -> None:
-        """Record that a node has delivered this name. So its registry has worked before, and no pod has invented it."""
+        """Record that a node has this name. That shows that its registry has worked before, and is not invented."""
         self._of(name).is_proven = True
 
     def came_back(self, manifest: Key, digest: Digest) -> None:
@@ -102,10 +103,13 @@ class Registries:
     def stored(self, tag: Key, digest: Digest, changed_s_ago: float, committed_s_ago: float) -> float | None:
         """Record that containerd has changed its record of a tag. An import does that too.
 
-        If the change ends a pull that the registry has resolved, return how many seconds ago it did so. The last two
-        arguments say when containerd has changed the record, and when it stored the manifest.
+        If the change completes a pull whose tag the registry has resolved, return how many seconds ago it resolved the
+        tag. Otherwise return None: an import or a new label must not count as a confirmation by the registry.
+
+        `changed_s_ago` is the age of the change, and `committed_s_ago` that of the manifest in the store.
         """
-        health, now = self._of(tag), self.clock()
+        health = self._of(tag)
+        now = self.clock()
         referral = health.referrals.get(tag)
         if referral is None or changed_s_ago > now - referral.at:
             return None
@@ -118,9 +122,17 @@ class Registries:
         return now - referral.at
 
     def may_have_ended(self, tag: Key) -> None:
-        """Record that a pull of this tag may have worked without a request. It then does not count as failed."""
+        """Forget the referral of a tag whose pull may have succeeded without a further request to the mirror.
+
+        Otherwise that pull would count as failed, and the next pull of a fallback tag would get an old image. The
+        referral stays if a check has shown that the registry gives no digest.
+        """
         referrals = self._of(tag).referrals
-        if (known := referrals.get(tag)) and not known.is_answered and not (known.result and known.result.is_refusal):
+        known = referrals.get(tag)
+        if known is None or known.is_answered:
+            return
+        is_refused = known.result is not None and known.result.is_refusal
+        if not is_refused:
             del referrals[tag]
             self._of(tag).causes.pop(tag, None)
 
@@ -131,13 +143,15 @@ class Registries:
         return self._of(tag).failed_pull(tag, self.clock()) is not None
 
     def last_check(self, key: Key) -> CheckResult | None:
-        """Return the result of the check after the last failed attempt, unless the name has got a digest since."""
-        health, now = self._of(key), self.clock()
+        """Return the result of the check after the last failed attempt. None if a pull has received a digest since."""
+        health = self._of(key)
+        now = self.clock()
         return health.causes.get(key) if now - health.unanswered_at(now) < REFERRAL_TTL_S else None
 
     def last_report(self, key: Key) -> CheckReport | None:
         """Return what a recent check of this name has seen, or else the check that shows an outage of its registry."""
-        health, now = self._of(key), self.clock()
+        health = self._of(key)
+        now = self.clock()
         report, at = health.reports.get(key, (None, -inf))
         return report if now - at < REFERRAL_TTL_S else health.outage_report(now)
 
@@ -145,46 +159,56 @@ class Registries:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
         health = self._of(tag)
         result = self._check(health, tag, health.check_timeout_s(tag, self.clock()))
-        return result is not CheckResult.WORKS and self.has_failed_pull(tag)  # the attempt may only have been slow
+        # Ask about the last attempt only now: if it was merely slow, it may have received its digest during the check.
+        return result is not CheckResult.WORKS and self.has_failed_pull(tag)
 
     def is_suspect(self, tag: Key) -> bool:
-        """Return at once whether `confirm_outage` could be true."""
+        """Return whether `confirm_outage` could be true. Does not block."""
         return self._of(tag).is_suspect(tag, self.clock())
 
     def confirm_outage(self, tag: Key) -> bool:
         """Return whether the registry is down for this tag. While that is not decided, wait for up to 27 s."""
-        health, ends = self._of(tag), self.clock() + _TAG_HOLD_TIMEOUT_S
+        health = self._of(tag)
+        ends = self.clock() + _TAG_HOLD_TIMEOUT_S
         if not self.is_suspect(tag):
             return False
         while (left_s := ends - self.clock()) >= ANSWER_TIMEOUT_S:
             was_down = health.is_down(tag, self.clock())
             result = self._check(health, tag, min(left_s, health.check_timeout_s(tag, self.clock())))
-            if not (result.is_failure and self.is_suspect(tag)):  # the pull that looked failed may have been slow
+            # Ask `is_suspect` again: the pull that looked failed may have received its digest during the check.
+            if not (result.is_failure and self.is_suspect(tag)):
                 return False
+            # The last condition in `health.py` needs a failed check that began when the outage was established already.
             if was_down:
                 return health.is_down(tag, self.clock())
             gevent.sleep(0.0 if health.is_down(tag, self.clock()) else CHECK_INTERVAL_S)
         return False
 
     def is_down(self, key: Key) -> bool:
-        """Return whether the checks so far show an outage for this key. Begins none."""
+        """Return whether the checks so far show an outage for this key. Starts no new check."""
         return self._of(key).is_down(key, self.clock())
 
     def can_deliver(self, key: Key) -> bool:
-        """Return at once whether containerd could get this manifest or blob upstream. If in doubt, begins a check.
+        """Return whether the registry could deliver this manifest or blob. Does not block, but may start a check.
 
-        A check of a distant registry takes a second, which a small pull can't spare. Until it ends, the pull's own tag
-        counts, if the registry has just resolved it. If no check is possible, the tag counts for `REFERRAL_TTL_S`.
-        Finished pulls never show that a registry is up: an outage may have begun since.
+        The deadline asks this first, since a late pull that falls back to a dead registry would hang or fail there.
+
+        A check of a distant registry takes a second, and a small pull would miss its deadline if it waited for that. So
+        while the check runs, it is enough that the registry has just resolved this pull's own tag. If no check is
+        possible, the tag counts for `REFERRAL_TTL_S`. Finished pulls never count: an outage may have begun since.
         """
-        health, now = self._of(key), self.clock()
+        health = self._of(key)
+        now = self.clock()
         result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
         if now >= until:
-            result, until = self._results[key] = CheckResult.UNKNOWN, inf
+            result = CheckResult.UNKNOWN
+            until = inf  # marks a running check
+            self._results[key] = result, until
             self._greenlets.spawn(self._check_content, key)
         if result is CheckResult.UNKNOWN:
             return health.has_named(key, now, within_s=ANSWER_TIMEOUT_S if until == inf else REFERRAL_TTL_S)
-        # A check has no credential. The node's last pull shows whether the registry accepts that of the pulls.
+        # A check has no credential, so a private registry always responds 401 or 403 to it. That is good enough, unless
+        # this node's last real pull, which had a credential, received no digest either.
         is_accepted = not result.is_refusal and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted
 
@@ -217,7 +241,8 @@ class Registries:
         report = self.check(key, timeout_s)
         result = report.result
         was_down = health.is_down(None, began_at)
-        # A short silence must not keep an outage alive.
+        # Ignore a timeout if the check had less than the full time. A registry that is back, but slow, would fail each
+        # of the short checks, and the outage would never end.
         if result is not CheckResult.SILENT or timeout_s == CHECK_TIMEOUT_S:
             health.checked(key, result, began_at, self.clock())
         if result is not CheckResult.UNKNOWN and began_at >= health.pulled_at:
@@ -238,7 +263,7 @@ class Registries:
             self._results[key] = result, self.clock() + (CHECK_INTERVAL_S if is_undecided else OUTAGE_CHECK_INTERVAL_S)
 
     def _watch(self, health: RegistryHealth) -> None:
-        """Check each tag that gets no answer. Check the last one that failed again, until the registry responds."""
+        """Check each tag whose pull gets no digest in time. Repeat the last failed check while the failures last."""
         failing: Key | None = None
         again_at = inf
         try:
@@ -251,7 +276,10 @@ class Registries:
                     return
                 if due_at > now:
                     gevent.sleep(min(due_at - now, CHECK_INTERVAL_S))
-                elif (self._check(health, tag) if due_at == again_at else self._inquire(health, tag)).is_failure:
+                    continue
+                is_repeat = due_at == again_at
+                result = self._check(health, tag) if is_repeat else self._find_cause(health, tag)
+                if result.is_failure:
                     failing, again_at = tag, self._again_at(health, tag)
                 elif tag == failing:
                     failing, again_at = None, inf
@@ -261,17 +289,18 @@ class Registries:
             self._watchers.pop(health, None)
 
     def _again_at(self, health: RegistryHealth, tag: Key) -> float:
+        """Return when to repeat a failed check. Never if no recent pull has failed, or `_MAX_FOLLOWED` is reached."""
         now = self.clock()
         rivals = sum(each is not health and each.priority >= health.priority for each in self._watchers)
         if now - health.unanswered_at(now) >= REFERRAL_TTL_S or rivals >= _MAX_FOLLOWED:
             return inf
         if not health.is_down(tag, now):
             return now + CHECK_INTERVAL_S
-        # All nodes see an outage at the same moment, and must not keep asking in step.
+        # All nodes see an outage at the same moment. The jitter keeps their checks from hitting the registry together.
         return now + self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S
 
-    def _inquire(self, health: RegistryHealth, tag: Key) -> CheckResult:
-        """Find out why a pull has got no digest, and record that for the operator."""
+    def _find_cause(self, health: RegistryHealth, tag: Key) -> CheckResult:
+        """Check why a pull has received no digest, and record that for the operator."""
         referral = health.referrals[tag]
         referral.result = self._check(health, tag)
         if not referral.is_answered:
@@ -280,7 +309,10 @@ class Registries:
         return referral.result
 
     def _list_if_failed(self, health: RegistryHealth, tag: Key, referral: Referral) -> None:
-        """Wait for the end of an attempt. A check can't tell whether a slow registry responds to it after all."""
+        """Wait until an attempt has ended without a digest, and then list it as a failed pull.
+
+        The result of the check is not enough for that. A slow registry may still give the attempt its digest.
+        """
         while tag in health.causes and referral.is_open(self.clock()):
             if referral.has_failed(self.clock()):
                 self.pulls.unresolved(tag, referral.at, _problem(referral))
@@ -289,7 +321,11 @@ class Registries:
 
 
 def _next_referral(health: RegistryHealth, now: float) -> tuple[Key | None, float]:
-    """Return the name that needs a check next, and when. While a pull may have a digest, its check is put off."""
+    """Return the name that needs a check next, and when.
+
+    A check is due `ANSWER_TIMEOUT_S` after the referral. It is postponed while the pull's lease shows that the pull may
+    have its digest, as when it waits for a download slot. So a healthy registry gets no checks.
+    """
     due_at = {}
     for tag, each in health.referrals.items():
         if each.is_open(now) and each.result is None:
@@ -299,10 +335,15 @@ def _next_referral(health: RegistryHealth, now: float) -> tuple[Key | None, floa
 
 
 def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool) -> bool:
-    """Return whether the referral can have led to this manifest. containerd does not request one that `was_here`."""
+    """Return whether the referred pull, and not an import, can have stored the image with this manifest.
+
+    `was_here`: containerd had the manifest before the referral, and so had no need to request it.
+    """
     if digest in referral.manifests:
         return referral.is_answered or not (referral.result and referral.result.is_refusal)
-    # Such a pull is quick. The requested manifests may be those of other tags of the repository.
+    # containerd has not requested this manifest, so a pull is possible only if it had the manifest already. Such a pull
+    # is quick, and ends before a check is made. If other manifests were requested meanwhile, they may belong to other
+    # tags of the repository, but that is believed only within `ANSWER_TIMEOUT_S`.
     return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_TIMEOUT_S)
 
 

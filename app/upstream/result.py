@@ -26,12 +26,12 @@ class CheckResult(Enum):
 
     @property
     def is_failure(self) -> bool:
-        """Whether the registry has given no verdict."""
+        """Whether the result counts towards an outage. A refusal such as 401, 404 or 429 does not."""
         return self in (CheckResult.EXPIRED, CheckResult.FAILS, CheckResult.UNREACHABLE, CheckResult.SILENT)
 
     @property
     def is_response(self) -> bool:
-        """Whether a host has responded. A certificate that is not accepted may be that of a firewall."""
+        """Whether the host has responded. An untrusted certificate does not count, since a firewall may present it."""
         return self not in (CheckResult.UNREACHABLE, CheckResult.SILENT, CheckResult.UNTRUSTED, CheckResult.UNKNOWN)
 
     @property
@@ -52,18 +52,20 @@ class CheckReport:
 
 
 EXPIRED_ERROR = "x509: certificate has expired"
-#: The first match counts. A name can't imitate these texts, since it has no spaces.
+#: Patterns for containerd's error; the first match counts. The error contains the image's name, but a tenant can't
+#: choose the result with it: each pattern has a space, and a name has none.
 _ERRORS = {
     r": 40[13]\b|pull access denied|no basic auth credentials": CheckResult.DENIES,
     r": 429\b": CheckResult.LIMITS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,
     r"context deadline exceeded": CheckResult.SILENT,
-    # Go has the same words for a certificate that is not valid yet. That is rather a wrong clock than an outage.
+    # Go uses the same words for a certificate that is not valid yet. That points to a wrong clock and is no outage, so
+    # the pattern also requires "is after".
     rf": {EXPIRED_ERROR} or is not yet valid: current time \S+ is after": CheckResult.EXPIRED,
     r": x509: ": CheckResult.UNTRUSTED,
     r": 5\d\d\b": CheckResult.FAILS,
     r": (dial tcp|proxyconnect tcp|net/http: (TLS handshake )?timeout)": CheckResult.UNREACHABLE,
-    # These are of a proxy.
+    # Go reports a proxy's refusal to connect with only the reason phrase.
     r": (Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
     # The atomic group keeps the time linear if a registry's text repeats these words.
     r"\A(?>.*?failed to resolve ).*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
@@ -96,7 +98,8 @@ _DEFAULT_ERRORS = {CheckResult.UNTRUSTED: "x509: certificate not accepted", Chec
 def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
     """Return what the registry has done, by the error of a check that has reached its redirect.
 
-    A check has no client certificate. So if the host `wants_certificate`, a broken connection is its verdict.
+    A check has no client certificate, and a host that `wants_certificate` may just close the connection. For such a
+    host, a broken connection counts as a demand for a credential. Otherwise a working registry would count as down.
     """
     errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.UNREACHABLE}
     otherwise = CheckResult.ERRS if "failed to resolve" in text else CheckResult.WORKS

@@ -4,12 +4,13 @@ The mirror sends containerd to the registry for each tag, by a 404. So pulls fol
 checks the credential. The cluster resolves a tag only in three cases:
 
 - The tag never moves (`--fixed-tags`).
-- The last attempt has got no digest from the registry, a check gets none either, and the tag is in `--fallback-tags`.
+- The tag is in `--fallback-tags`, the last attempt has received no digest from the registry, and a check gets none.
 - The registry is down; see `health.py`.
 
-Some registries decide and count only when a manifest is downloaded: Harbor blocks vulnerable images and records pulls
-then. For a *policy registry* (`--policy-registry`), only the last case applies. It also resolves the pulls by digest,
-and each pull gets its manifests from whoever has resolved its name.
+Some registries apply their policies only when a manifest is downloaded. Harbor, for example, blocks vulnerable images
+and records pulls at that moment. If peers served the manifests, pulls would bypass these policies. So a *policy
+registry* (`--policy-registry`) resolves all its names, digests too, unless it is down. Each pull then gets its
+manifests from whoever has resolved its name.
 """
 
 import re
@@ -36,11 +37,13 @@ from app.upstream.result import CheckResult
 
 log = structlog.get_logger()
 
-#: If containerd requests content that no node has, and the cluster resolved a tag of the same repository at most this
-#: many seconds ago, the tag probably led to this content. The registry may have deleted it. For as long,
-#: the cluster serves the manifests of a policy registry after it has resolved a name in an outage.
+#: For this long after the cluster has resolved a name, requests for the same repository count as part of that pull.
+#: This decides which tag is a dead end (see below), and lets the cluster serve a policy registry's manifests in an
+#: outage.
 _RESOLUTION_TTL_S = 60.0
-#: If that tag is fixed, it then counts as a fallback tag for this many seconds.
+#: A fixed tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The registry
+#: may have deleted that content, and then every retry would fail in the same way. So for this long, the tag is treated
+#: as a fallback tag, and the registry is asked first.
 _DEAD_END_TTL_S = 600.0
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
@@ -66,9 +69,10 @@ class TagRule:
     metrics: Metrics
     clock: Callable[[], float]  # wall clock in seconds: containerd's timestamps are compared with it
     policy: tuple[str, ...] = ()  # the prefixes of the repositories of policy registries, see `is_listed`
-    #: Anybody can send requests (`--open`). Then only names that a node has may make containerd check a registry.
+    #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
+    #: stranger could make containerd send requests to any host.
     is_open: bool = False
-    #: Is told of each tag that the cluster resolves.
+    #: Called for each tag that the cluster resolves.
     on_resolved: Callable[[Key, TagResolution], None] = lambda _tag, _resolution: None
     #: See `Leases.age_s`.
     pull_age_s: Callable[[Key, Image], float] = lambda _tag, _image: 0.0
@@ -88,8 +92,8 @@ class TagRule:
     def withholds(self, query: Query) -> bool:
         """Return whether this request by digest must go to a policy registry, which has resolved its pull's name."""
         key = query.key
-        # After a 404 for a pull by digest, containerd tries to resolve the digest as a blob. If the mirror confirmed
-        # that, a pull would get past the registry's refusal.
+        # After a 404 for a pull by digest, containerd tries to resolve the same digest as a blob. That request must be
+        # withheld too. If the mirror responded to it, the pull would go on although the registry has refused it.
         may_be_manifest = query.kind is Kind.MANIFEST or query.begins_pull
         return may_be_manifest and self._has_policy(key) and self._last_resolved(key) is None
 
@@ -97,13 +101,16 @@ class TagRule:
         """Decide who resolves this name. After a failed pull, this may wait for checks of the registry."""
         if self._is_fixed(tag):
             return TagRoute.FIRST
-        is_lost = self.registries.gives_no_digest if self._falls_back(tag) else self.registries.confirm_outage
-        return TagRoute.LATEST if self._is_held(tag) and is_lost(tag) else TagRoute.REGISTRY
+        falls_back = self._falls_back(tag)
+        if not self._is_held(tag):
+            return TagRoute.REGISTRY  # the cluster could not resolve the name, so no check is worth the wait
+        is_lost = self.registries.gives_no_digest(tag) if falls_back else self.registries.confirm_outage(tag)
+        return TagRoute.LATEST if is_lost else TagRoute.REGISTRY
 
     def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[TagRoute, str]:
         """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
 
-        `is_held`: a node would give the tag. `is_down`: other nodes have found the registry down.
+        `is_held`: some node could resolve the tag. `is_down`: other nodes have found the registry down.
         """
         is_down |= self.registries.is_suspect(tag) and self.registries.is_down(tag)
         if is_held and self._is_fixed(tag):
@@ -163,37 +170,52 @@ class TagRule:
         key = query.key
         if query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
             self._referred(query)
-        if isinstance(key.reference, Digest) and query.is_download and (tag := self._last_resolved(key)):
-            self._dead_ends[tag] = self.clock()
+        if isinstance(key.reference, Digest) and query.is_download:
+            tag = self._last_resolved(key)
+            if tag is not None:
+                self._dead_ends[tag] = self.clock()
 
     def recorded(self, tag: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name. Returns at once."""
-        now, digest = self.clock(), image.target.digest
+        now = self.clock()
+        digest = image.target.digest
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
-        if isinstance(tag.reference, Digest):  # no request shows that a pull has worked if its manifest was here
+        if isinstance(tag.reference, Digest):
+            # A digest needs no confirmation. But if containerd had the manifest already, it has sent no further
+            # request, and this record is the only sign that the pull has succeeded.
             self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
             return
         pulled_s = self.pull_age_s(tag, image)
-        if (age_s := self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)) is not None:
+        age_s = self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
+        if age_s is not None:
+            # Use the earlier time, so that a delayed pull can't make an old image look new; see `Leases.age_s`.
             self.confirmations.add(tag, digest, max(age_s, pulled_s))
-        elif pulled_s > 0 and not self.confirmations.has(tag, digest):  # another pull has downloaded its manifest
+        elif pulled_s > 0 and not self.confirmations.has(tag, digest):
+            # Another pull has downloaded the manifest, so this one has never requested it. Only its lease shows that it
+            # was a pull, and when it began.
             self.confirmations.add(tag, digest, pulled_s)
         else:
             self.confirmations.save(tag, digest)
 
     def recorded_elsewhere(self, name: str) -> None:
-        """Call this when an image has changed in another namespace. A pull into it needs no manifest that we have."""
+        """Call this when an image has changed in another containerd namespace.
+
+        A pull into that namespace does not request a manifest that the node has, so it would look like a failed pull.
+        """
         with suppress(InvalidName):
             self.registries.may_have_ended(parse_image_name(name))
 
     def _referred(self, query: Query) -> None:
-        """Record that a manifest is left to the registry. If the request resolves a name, follow that attempt."""
-        key, needs_choice = query.key, self.needs_choice(query)
+        """Record that a request for a manifest falls back to the registry. If it begins a pull, follow that attempt."""
+        key = query.key
+        needs_choice = self.needs_choice(query)
         if needs_choice and self._has_policy(key):
-            # The registry may be back. It must then get the requests for the manifests too, or it could not block them.
+            # The registry may be back from an outage. The cluster must stop serving this repository's manifests now, or
+            # the registry could not block this pull.
             self._resolved.pop((key.registry, key.repository), None)
-        # Without a choice, the mirror refuses a digest that this node has only if it is private. No check changes that.
+        # Don't follow a pull by digest whose manifest this node has, unless it is for a policy registry. It gets a 404
+        # only because its repository is private, and no result of a check would change that.
         if query.begins_pull and (needs_choice or key.reference not in self.store.contents):
             is_held = needs_choice and self._is_held(key)
             if is_held or not self.is_open:
@@ -214,7 +236,8 @@ class TagRule:
         return bool(pattern.search(tag.image_name)) and not self._has_policy(tag)
 
     def _is_fixed(self, tag: Key) -> bool:
-        is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S  # the clock may be set back
+        # `abs`, because the wall clock can be set back. The entry would then count until the clock has caught up.
+        is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S
         return self._matches(self.fixed, tag) and not is_dead_end
 
     def _falls_back(self, tag: Key) -> bool:
