@@ -183,7 +183,8 @@ class Inventory:
         if Digest.of(content, digest.algorithm) == digest:  # a damaged file may be replaced
             self._parsed[digest] = manifest
             if digest in self.contents:
-                self._weights[digest], self.read_types[digest] = manifest.weight, manifest.media_type
+                self._weights[digest] = manifest.weight
+                self.read_types[digest] = manifest.media_type
         return manifest
 
     # -- single changes -------------------------------------------------------
@@ -214,7 +215,8 @@ class Inventory:
 
     def put_image(self, image: Image) -> None:
         """Set the target of an image name. A name that is not a valid reference is skipped."""
-        name, entry = image.name, self._entries.get(image.name)
+        name = image.name
+        entry = self._entries.get(image.name)
         if entry is None and max(len(self._entries), len(self.skipped)) >= 2 * MAX_NAMES:
             return
         self._touched.add(name)
@@ -347,7 +349,8 @@ class Inventory:
         return self._trees[target].state is _TreeState.VALID and target in self.contents
 
     def _store(self, digest: Digest, content: ContentInfo) -> None:
-        known, self.contents[digest] = self.contents.get(digest), content
+        known = self.contents.get(digest)
+        self.contents[digest] = content
         if known is None:
             self._changes.append(lambda watcher: watcher.added(digest))
             for tree in self._naming.get(digest, ()):
@@ -373,7 +376,8 @@ class Inventory:
 
     def _attach(self, entry: _Entry) -> None:
         """Add a name to the tree of its target."""
-        target, repository = entry.image.target, (entry.key.registry, entry.key.repository)
+        target = entry.image.target
+        repository = (entry.key.registry, entry.key.repository)
         if (tree := self._trees.get(target.digest)) is None:
             tree = self._trees[target.digest] = _Tree(target)
             self._set_parts(tree, {target.digest: target})
@@ -386,7 +390,8 @@ class Inventory:
 
     def _detach(self, entry: _Entry) -> None:
         """Remove a name from its tree, and the tree with its last name."""
-        tree, repository = self._trees[entry.image.target.digest], (entry.key.registry, entry.key.repository)
+        tree = self._trees[entry.image.target.digest]
+        repository = (entry.key.registry, entry.key.repository)
         del tree.entries[entry.image.name]
         tree.repositories[repository] -= 1
         self._renamed.add(tree.target.digest)
@@ -401,7 +406,8 @@ class Inventory:
 
     def _read(self, tree: _Tree, read: ReadBytes) -> None:
         """Read the manifests of an image, to find out what the image consists of."""
-        room, unreadable = MAX_IMAGE_WEIGHT, set[Digest]()
+        room = MAX_IMAGE_WEIGHT
+        unreadable = set[Digest]()
 
         def read_within_budget(digest: Digest) -> Manifest | None:
             nonlocal room
@@ -414,7 +420,8 @@ class Inventory:
         found = walk(tree.target, read_within_budget)
         if not tree.entries:
             return  # the image was removed while its manifests were read
-        tree.weight, tree.walked = found.weight, tree.walked + found.weight
+        tree.weight = found.weight
+        tree.walked += found.weight
         # A skipped image holds its manifests too. Otherwise each further image that lists them would parse them again.
         self._hold(tree, tuple(found.manifests.values()))
         if found.weight > MAX_IMAGE_WEIGHT:
@@ -445,7 +452,9 @@ class Inventory:
         tree.manifests = manifests
 
     def _set_state(self, tree: _Tree, state: _TreeState, problem: str = "") -> None:
-        tree.state, tree.problem, tree.awaits = state, problem, frozenset()
+        tree.state = state
+        tree.problem = problem
+        tree.awaits = frozenset()
         if problem:  # the image is not served by its name, but its blobs are served by digest
             self._set_parts(tree, {tree.target.digest: tree.target})
         self._renamed.add(tree.target.digest)
@@ -479,7 +488,8 @@ class Inventory:
 
     def _tell(self, entry: _Entry) -> None:
         """Tell the watcher about an image name if it has changed since the watcher was last told."""
-        name, image = entry.image.name, entry.image if self._is_shown(entry) else None
+        name = entry.image.name
+        image = entry.image if self._is_shown(entry) else None
         if image != entry.told:
             entry.told = image
             self._changes.append(lambda watcher: watcher.tagged(name, image))

@@ -161,7 +161,9 @@ class LayoutStore(ContentStore):
         if len(content) > _MAX_INDEX_BYTES:
             raise StoreUnavailable(f"{path} has more than {_MAX_INDEX_BYTES} bytes")
         names = parse_index(content)
-        before, self._images, self._refused = self._images, {}, {}
+        before = self._images
+        self._images = {}
+        self._refused = {}
         for name, target in names.items():
             if isinstance(target, str):
                 self._refused[name] = target

@@ -80,8 +80,12 @@ def walk(target: Descriptor, read: ReadManifest) -> Walk:
     Missing manifests, such as those of other platforms, are parts, but their children are not. The same is true for
     invalid manifests. A child has the media type of a manifest only if it was read as one: anybody can claim that.
     """
-    parts, manifests, missing, weight = {target.digest: target}, {}, set(), 0
-    waiting, queued = deque([target]), {target.digest}
+    parts = {target.digest: target}
+    manifests = {}
+    missing = set()
+    weight = 0
+    waiting = deque([target])
+    queued = {target.digest}
     while waiting:
         descriptor = waiting.popleft()
         if (manifest := read(descriptor.digest)) is None:
@@ -150,9 +154,11 @@ def parse_manifest(content: bytes, what: str) -> Manifest:
         # Clients disagree on how to read a document that is both an index and a manifest (CVE-2021-41190).
         if "config" in document or "layers" in document:
             raise MalformedManifest(f"{what} is both an index and a manifest")
-        is_index, children = True, manifests
+        is_index = True
+        children = manifests
     elif layers is not None and isinstance(document.get("config"), dict):
-        is_index, children = False, [document["config"], *layers]
+        is_index = False
+        children = [document["config"], *layers]
     else:
         raise MalformedManifest(f"{what} is neither an index nor a manifest")
     media_type = document.get("mediaType") or (OCI_INDEX if is_index else OCI_MANIFEST)
@@ -172,14 +178,18 @@ def _list(document: dict[str, Any], name: str) -> list[Any] | None:
     null counts as an empty list, since Go programs write it so.
     """
     value = document.get(name, "")
-    return [] if value is None else value if isinstance(value, list) else None
+    if value is None:
+        return []
+    return value if isinstance(value, list) else None
 
 
 def parse_descriptor(document: object, what: str) -> Descriptor:
     """Read a descriptor. `what` is the name of the document in errors. Raises `MalformedManifest`."""
     if not isinstance(document, dict):
         raise MalformedManifest(f"{what} has a child that is not a descriptor")
-    digest, size, media_type = document.get("digest"), document.get("size"), document.get("mediaType", "")
+    digest = document.get("digest")
+    size = document.get("size")
+    media_type = document.get("mediaType", "")
     if not isinstance(digest, str) or not isinstance(media_type, str):
         raise MalformedManifest(f"{what} has a child without digest or media type")
     if not isinstance(size, int) or isinstance(size, bool) or not 0 <= size <= _MAX_SIZE:
@@ -199,7 +209,8 @@ def manifests_for(target: Digest, platform: str, read: ReadManifest) -> Iterator
 
     Like `walk`, it stops at the image's budget. Raises whatever `read` raises.
     """
-    waiting, weight = [target], 0
+    waiting = [target]
+    weight = 0
     for _ in range(_MAX_READ):
         if not waiting:
             return

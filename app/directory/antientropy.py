@@ -276,7 +276,8 @@ class SyncSchedule:
             if free:
                 peer = self._next if self._next in free else self._rng.choice(free)
                 asks[peer] = self.asked[peer] = SyncReason.ROUND if self.synchronised else SyncReason.JOIN
-                self._next, self._began_at = None, now
+                self._next = None
+                self._began_at = now
             elif peers:
                 self._round_at = now + SYNC_RETRY_DELAYS_S[0]
         for peer, (at, _) in self._gaps.items():

@@ -28,7 +28,8 @@ _MASK = (1 << MAX_LOG2) - 1
 
 def positions(fingerprint: int) -> list[int]:
     """Return the bit positions of a 64-bit fingerprint in the largest filter. Mask them for a smaller one."""
-    at, step = fingerprint & _MASK, fingerprint >> 32 & _MASK
+    at = fingerprint & _MASK
+    step = fingerprint >> 32 & _MASK
     # Position i is at + i * step + (i^3 - i) / 6. Without the last term, a key whose step is a multiple of the filter's
     # size would have only one position. The list is written out, because a loop would make each lookup slower.
     return [

@@ -124,7 +124,8 @@ class Directory:
     def heard(self, origin: Origin, now: float) -> None:
         """Record that the peer itself has confirmed its filter."""
         peer = self.peers[origin]
-        peer.heard_at, peer.expired = now, False
+        peer.heard_at = now
+        peer.expired = False
         entry_hash(origin, peer.replica.version)
         self._update_index(origin)
 
@@ -189,7 +190,8 @@ class Directory:
         origin = origin_of(member.name)
         if origin not in self.present:
             return None
-        peer, has_filter = self.peers[origin], origin in self.index
+        peer = self.peers[origin]
+        has_filter = origin in self.index
         return FilterRow(peer.keys if has_filter else None, max(0.0, now - peer.heard_at), peer.misses)
 
     def fill_and_age(self, now: float) -> tuple[list[float], list[float]]:
@@ -228,7 +230,8 @@ class Directory:
     def _update_index(self, origin: Origin) -> None:
         if origin in self.index:
             peer = self.peers[origin]
-            is_live, version = origin in self.present and not peer.expired, peer.replica.version
+            is_live = origin in self.present and not peer.expired
+            version = peer.replica.version
             self.index.mark(origin, live=is_live, zone=zone(peer.member))
             if is_live and version.epoch:
                 self._vector[origin] = version

@@ -75,7 +75,8 @@ class SlicedFilters(Generic[K]):
 
     def put(self, slot: int, filter_: Bloom, *, merge: bool) -> None:
         """Set a slot's filter, and keep this object. With `merge`, add the bits of the old filter to it."""
-        known, bits = self.filters.get(slot), int.from_bytes(filter_.bits, "little")
+        known = self.filters.get(slot)
+        bits = int.from_bytes(filter_.bits, "little")
         before = 0 if known is None else int.from_bytes(known.bits, "little")
         if merge:
             bits |= before
@@ -94,11 +95,14 @@ class SlicedFilters(Generic[K]):
 
     def add(self, slot: int, positions: list[int]) -> bool:
         """Add a key to a slot's filter. Returns True if the filter changed."""
-        mask, byte, one = self._rows - 1, slot >> 3, 1 << (slot & 7)
+        mask = self._rows - 1
+        byte = slot >> 3
+        one = 1 << (slot & 7)
         changed = False
         for position in positions:
             number = (position & mask) // _BLOCK_ROWS
-            block, at = self._blocks[number], position % _BLOCK_ROWS * self._strides[number] + byte
+            block = self._blocks[number]
+            at = position % _BLOCK_ROWS * self._strides[number] + byte
             if not (held := block[at]) & one:
                 block[at] = held | one
                 changed = True
@@ -106,8 +110,12 @@ class SlicedFilters(Generic[K]):
 
     def match(self, positions: list[int], among: int) -> int:
         """Return the mask of those slots in the mask `among` whose filters have all these bits."""
-        mask, blocks, strides, length = self._rows - 1, self._blocks, self._strides, self._used + 7 >> 3
-        found, number_of = among, int.from_bytes
+        mask = self._rows - 1
+        blocks = self._blocks
+        strides = self._strides
+        length = (self._used + 7) >> 3
+        found = among
+        number_of = int.from_bytes
         for position in positions:
             if not found:
                 break
@@ -221,7 +229,8 @@ def _draw(parts: Sequence[tuple[int, SlicedFilters[K]]], maximum: int, rng: Rand
     counts = [mask.bit_count() for mask, _ in parts]
     total = sum(counts)
     if total > maximum > 0:
-        rank, at = int(rng.random() * total), 0
+        rank = int(rng.random() * total)
+        at = 0
         while rank >= counts[at]:
             rank -= counts[at]
             at += 1
@@ -250,7 +259,11 @@ def _select(mask: int, count: int, rank: int) -> int:
         high = mask >> half
         upper = high.bit_count()
         if rank < upper:
-            mask, count, offset = high, upper, offset + half
+            mask = high
+            count = upper
+            offset += half
         else:
-            mask, count, rank = mask ^ high << half, count - upper, rank - upper
+            mask ^= high << half
+            count -= upper
+            rank -= upper
     return offset + mask.bit_length() - 1

@@ -173,9 +173,11 @@ class DirectoryProtocol:
         return self.own.snapshot() if origin == self.own.origin else self.directory.snapshot(origin)
 
     def _ask(self, peer: Origin, reason: SyncReason) -> None:
-        peers, what = self.directory.peers, FILTERS
+        peers = self.directory.peers
+        what = FILTERS
         if reason is SyncReason.ROUND:
-            what, body = COMPARE, antientropy.encode_compare(self._vector(), self.own.origin)
+            what = COMPARE
+            body = antientropy.encode_compare(self._vector(), self.own.origin)
         elif reason is SyncReason.JOIN:
             body = antientropy.encode_wanted(self._vector(), everything=True)
         else:
@@ -210,7 +212,8 @@ class DirectoryProtocol:
                 self.schedule.closed(snapshot.origin)
             if number % _SLICE == 0:
                 yield
-        reason, peer = self.schedule.asked.get(origin), self.directory.peers.get(origin)
+        reason = self.schedule.asked.get(origin)
+        peer = self.directory.peers.get(origin)
         if reason is SyncReason.GAP and peer is not None:
             if peer.replica.gap:
                 raise DirectoryError("the peer did not send what is missing of its own filter")

@@ -72,7 +72,8 @@ class DirectoryService:
 
     def start(self) -> None:
         """Start the background work. Returns at once."""
-        now, local = self.clock(), self.membership.local()
+        now = self.clock()
+        local = self.membership.local()
         protocol = self._protocol = DirectoryProtocol(local, int(time.time()), self.rng, self.metrics, now)
         self._directory = protocol.directory
         for member in self.membership.members():
@@ -197,7 +198,8 @@ class DirectoryService:
             self._task.wake()
 
     def _request(self, protocol: DirectoryProtocol, fetch: DirectoryRequest) -> None:
-        member, what = fetch.member, fetch.what
+        member = fetch.member
+        what = fetch.what
         try:
             answer = self.fetch(member, what, fetch.body)
             for _ in in_turns(protocol.fetched(member, what, answer, self.clock()), 1):

@@ -153,11 +153,13 @@ class Replica:
         """
         if version.epoch > self.version.epoch:
             self._pending.clear()
-            self.version, self.sequence = version, sequence
+            self.version = version
+            self.sequence = sequence
             return True
         if version.epoch < self.version.epoch or (version <= self.version and sequence <= self.sequence):
             return False
-        self.version, self.sequence = max(self.version, version), max(self.sequence, sequence)
+        self.version = max(self.version, version)
+        self.sequence = max(self.sequence, sequence)
         self._advance()
         return True
 

@@ -55,7 +55,8 @@ class LocalBody:
 
     def _released(self) -> int:
         """Return the end of the bytes that may be sent now. Blocks until there are some. Raises `Interrupted`."""
-        span, check = self.span, self.check
+        span = self.span
+        check = self.check
         if check is None:
             return span.stop
         while check.verdict is None:
@@ -89,7 +90,8 @@ class LocalBody:
 
     def _send_file(self, descriptor: int, client: socket) -> bool:
         """Send the file by sendfile(2). Return False if the file system does not support that."""
-        slice_bytes, advised = SLICE_BYTES, self._offset
+        slice_bytes = SLICE_BYTES
+        advised = self._offset
         if self.span.length > SLICE_BYTES:
             slice_bytes = _FIRST_SLICE_BYTES
             advised += slice_bytes

@@ -232,7 +232,9 @@ class Verifier:
 
     def _hash(self, check: Check) -> tuple[Verdict, str]:
         """Return the verdict and the reason for it."""
-        state, size, step = hashlib.new(check.digest.algorithm), check.blob.size, _READ_BYTES
+        state = hashlib.new(check.digest.algorithm)
+        size = check.blob.size
+        step = _READ_BYTES
         while check.hashed < size:
             began = time.monotonic()
             if self._stopped:

@@ -104,7 +104,8 @@ class Node:
         self._knows_peers = False  # stays true, so that the first node does not get unready when the second joins
         # False if the advertised address belongs to no interface, because it is translated (NAT).
         self._had_address = is_own_address(config.advertise_addr)
-        self.registry_addr, self.metrics_addr = config.registry_addr, config.metrics_addr
+        self.registry_addr = config.registry_addr
+        self.metrics_addr = config.metrics_addr
         self.drain_s = DRAIN_TIMEOUT_S
         self.metrics = Metrics()
         self._admission = config.admission()
@@ -134,7 +135,8 @@ class Node:
         self._api = self._make_api()
         access_layer = self._make_access_layer()
         self.registry_app = RedirectLayer(self._check, access_layer)
-        self.admits, self.refused = self.registry_app.admits, access_layer.refused
+        self.admits = self.registry_app.admits
+        self.refused = access_layer.refused
         self.admin_app: WsgiApp = self._make_admin_app()
 
     # -- the Service that the worker runs --
@@ -372,7 +374,8 @@ class Node:
 
         containerd records the repository of a blob only after the download. Until then, that of its image counts.
         """
-        admits, repositories = self._admission.admits_any, self.store.inventory.repositories
+        admits = self._admission.admits_any
+        repositories = self.store.inventory.repositories
         if not self._admission.restricted or admits(repositories(digest)):
             return True
         return any(pull.manifest and admits(repositories(pull.manifest)) for pull in self.pulls.with_part(digest))
@@ -400,7 +403,8 @@ class Node:
             self._retention.requested(query)
 
     def _make_access_layer(self) -> AccessLayer:
-        config, herd = self._config, self._herd
+        config = self._config
+        herd = self._herd
         local = LocalSource(
             self.store,
             self._verifier,
@@ -490,7 +494,8 @@ class Node:
         if not self.membership.alive:  # the metrics port is open before the gossip has started
             return self._doctor.diagnosis.to_json()
         names = {"node": self._config.node_name, "member": self.membership.local().name}
-        found, registries_in = self._doctor.refresh(max_age_s).to_json(), self._status.registries_in
+        found = self._doctor.refresh(max_age_s).to_json()
+        registries_in = self._status.registries_in
         return {**names, **found, "outages": registries_in("down"), "unreachable": registries_in("unreachable")}
 
     def _has_image_from(self, registry: str) -> bool:
@@ -504,7 +509,8 @@ class Node:
 
     def _check_address(self) -> None:
         """Connect to peers from the gossip address. Warn if a Serf agent announces another than the configured one."""
-        gossiped, advertised = self.membership.local().host, self._config.advertise_addr
+        gossiped = self.membership.local().host
+        advertised = self._config.advertise_addr
         self.peers.source = gossiped if is_own_address(gossiped) else ""
         if ip_address(gossiped) != ip_address(advertised):
             log.warning(

@@ -91,7 +91,8 @@ class Peers:
 
     def post(self, member: Member, path: str, body: bytes, limit: int, timeout_s: float = 5.0) -> bytes:
         """Send `body`, maybe twice. Return the response's body, of at most `limit` bytes. Raises `PeerError`."""
-        deadline, connect_s = time.monotonic() + timeout_s, self.connect_timeout_s
+        deadline = time.monotonic() + timeout_s
+        connect_s = self.connect_timeout_s
         headers = {"Content-Type": "application/octet-stream", CONTENT_DIGEST: content_digest(body)}
         with closing(self._request("POST", member, path, headers, body, timeout_s, connect_s)) as stream:
             head = stream.head
@@ -139,7 +140,8 @@ class Peers:
             connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
             if _is_telling(error, method, timeout_s):
-                is_connected, is_refused = not isinstance(error, NoConnection), error.reason == "refused"
+                is_connected = not isinstance(error, NoConnection)
+                is_refused = error.reason == "refused"
                 self.health.unanswered(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
             raise
         self.health.answered(member.name, None if method == "POST" else time.monotonic() - asked_at)
@@ -170,7 +172,8 @@ class Peers:
 
     def _demand_proof(self, member: Member, timeout_s: float, connect_s: float) -> None:
         """Send a request that reveals nothing. Raises `PeerError` unless the response has a proof."""
-        address, (authorization, message) = address_of(member), self._signed("HEAD", member, "/v2/", {})
+        address = address_of(member)
+        authorization, message = self._signed("HEAD", member, "/v2/", {})
         connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
         self._settle(connection, head.status == 200 and head.keeps_alive and not early)
         self._check(member.name, authorization, head)

@@ -159,7 +159,8 @@ class PeerStream:
 
     def read(self, maximum: int, deadline: float) -> bytes:
         """Return the next `maximum` bytes, or fewer at the end of the body. `deadline` is monotonic."""
-        body, buffer = bytearray(), memoryview(bytearray(_RECEIVE_BYTES))
+        body = bytearray()
+        buffer = memoryview(bytearray(_RECEIVE_BYTES))
         while len(body) < maximum and (self.early or self.left):
             while (count := self.read_into(buffer[: maximum - len(body)])) is None:
                 if time.monotonic() >= deadline:

@@ -171,13 +171,17 @@ class PeerHealth:
             before = record.latency_s
             record.latency_s = latency_s if before is None else before + _WEIGHT * (latency_s - before)
         failures = record.failures
-        failures.is_unanswered, failures.refused_at, failures.is_unreachable = False, inf, False
+        failures.is_unanswered = False
+        failures.refused_at = inf
+        failures.is_unreachable = False
 
     def unanswered(self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False) -> None:
         """Record a request that has got no response. `is_refused`: its port is closed, so the link is not just full."""
         self.failed(name, self._clock() - asked_at)
         record = self._record(name)
-        failures, record.delivering_until = record.failures, 0.0 if is_refused else record.delivering_until
+        failures = record.failures
+        if is_refused:
+            record.delivering_until = 0.0
         failures.is_unanswered = True
         if not is_connected:
             failures.is_unreachable |= asked_at >= failures.refused_at
@@ -191,11 +195,13 @@ class PeerHealth:
     def reported_load(self, name: str, load: int) -> None:
         """Record how many bodies the peer is sending, according to itself."""
         record = self._record(name)
-        record.load, record.load_until = load, self._clock() + _LOAD_TTL_S
+        record.load = load
+        record.load_until = self._clock() + _LOAD_TTL_S
 
     def failed(self, name: str, awaited_s: float = 0.0) -> None:
         """Record any failure, and for how long the peer was awaited in vain before it."""
-        record, now = self._record(name), self._clock()
+        record = self._record(name)
+        now = self._clock()
         if now > record.failures.until + _MAX_BACK_OFF_S:
             record.failures = _Failures()
         failures = record.failures

@@ -79,7 +79,8 @@ def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:
     size = head.content_length
     if size is None:
         return ProbeFailure("answered with 200, but without Content-Length")
-    age_s, load = head.headers.get(TAG_AGE.lower(), ""), head.headers.get(LOAD.lower(), "")
+    age_s = head.headers.get(TAG_AGE.lower(), "")
+    load = head.headers.get(LOAD.lower(), "")
     return Hit(
         Descriptor(digest, offset + size, media_type_in(head)),
         float(age_s) if _SECONDS.fullmatch(age_s) else None,
@@ -88,7 +89,8 @@ def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:
 
 
 def _digest(key: Key, head: ResponseHead) -> Digest | ProbeFailure:
-    text, wanted = head.headers.get("docker-content-digest"), key.reference
+    text = head.headers.get("docker-content-digest")
+    wanted = key.reference
     if text is None:
         if isinstance(wanted, Digest):
             return wanted

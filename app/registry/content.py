@@ -63,7 +63,8 @@ class ContentHandler:
 
     def respond(self, environ: Environ) -> OciResponse:
         """Return the response to a GET or HEAD request, also after an unexpected `Exception`."""
-        method, path = environ["REQUEST_METHOD"], environ["PATH_INFO"][:300]
+        method = environ["REQUEST_METHOD"]
+        path = environ["PATH_INFO"][:300]
         try:
             query = self._parse(environ)
         except OciError as error:
@@ -115,14 +116,16 @@ class ContentHandler:
         self.tag_rule.requested(query)
         reason = self.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:
-            record.refusal, record.is_left = reason, query.forwarded_by is None
+            record.refusal = reason
+            record.is_left = query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
         is_own = query.forwarded_by is None
         resolves = is_own and self.tag_rule.needs_choice(query)
         choice = self.tag_rule.choose(query.key) if resolves else TagRoute.FIRST
         is_tag = isinstance(query.key.reference, Tag)
         if choice is TagRoute.REGISTRY or (is_own and not resolves and self.tag_rule.withholds(query)):
-            record.refusal, record.is_left = _TAG_IS_LEFT if is_tag else _MANIFEST_IS_LEFT, True
+            record.refusal = _TAG_IS_LEFT if is_tag else _MANIFEST_IS_LEFT
+            record.is_left = True
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
         query = replace(query, latest=True) if choice is TagRoute.LATEST and is_tag else query
         for source, content in self._found(query):
@@ -177,7 +180,8 @@ def _lazy_mount(query: Query, environ: Environ) -> str | None:
 def _head(query: Query, content: Content, environ: Environ) -> tuple[str, list[tuple[str, str]], Span | None]:
     """Return the status and the headers of a response, and the bytes to send, if any. Raises `OciError`."""
     descriptor = content.descriptor
-    digest, size = descriptor.digest, descriptor.size
+    digest = descriptor.digest
+    size = descriptor.size
     headers = [("Docker-Content-Digest", str(digest)), ("Accept-Ranges", "bytes"), ("ETag", f'"{digest}"')]
     if query.forwarded_by is not None and content.age_s is not None:
         headers.append((TAG_AGE, f"{content.age_s:.3f}"))

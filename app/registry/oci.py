@@ -91,7 +91,9 @@ def parse_path(path: str, ns: Sequence[str], *, default_registry: str) -> tuple[
     parts = path.rsplit("/", 2)
     if len(parts) != 3 or parts[1] not in _KINDS or not parts[2]:
         raise OciError(OciFault.NO_ENDPOINT, f"/v2/{path[:100]}")
-    repository, kind, reference = parts[0], _KINDS[parts[1]], parts[2]
+    repository = parts[0]
+    kind = _KINDS[parts[1]]
+    reference = parts[2]
     if len(ns) > 1:
         raise OciError(OciFault.NAME_INVALID, "ns is given more than once")
     registry, repository = (ns[0], repository) if ns else split_registry(repository, default_registry)

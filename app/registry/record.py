@@ -120,11 +120,17 @@ class RequestRecord:
         self.recorder.later(partial(self._account, sent, problem, last_byte_s))
 
     def _account(self, sent: int, problem: str | None, last_byte_s: float) -> None:
-        recorder, metrics, query = self.recorder, self.recorder.metrics, self.query
+        recorder = self.recorder
+        metrics = self.recorder.metrics
+        query = self.query
         source, _ = self.found or ("none", None)
         outcome = self._outcome(problem)
-        is_tag = isinstance(query.key.reference, Tag)
-        kind = "blob" if query.kind is Kind.BLOB else "tag" if is_tag else "manifest"
+        if query.kind is Kind.BLOB:
+            kind = "blob"
+        elif isinstance(query.key.reference, Tag):
+            kind = "tag"
+        else:
+            kind = "manifest"
         registry = recorder.label(query.key.registry, outcome)
         is_local_miss = outcome == "miss" and query.forwarded_by is not None  # other nodes may still have it
         metrics.mirror_requests.labels(registry, kind, outcome, "local" if is_local_miss else source).inc()
@@ -138,7 +144,8 @@ class RequestRecord:
         self._log(outcome, sent, problem, last_byte_s)
 
     def _log(self, outcome: str, sent: int, problem: str | None, last_byte_s: float) -> None:
-        recorder, query = self.recorder, self.query
+        recorder = self.recorder
+        query = self.query
         source, content = self.found or ("none", None)
         fields: dict[str, object] = {"method": self.method, "key": str(query.key), "outcome": outcome}
         fields |= {"source": source, "bytes": sent, "ms": round(last_byte_s * 1000, 1)}

@@ -138,7 +138,8 @@ class LayerRetention:
 
     def summary(self) -> Mapping[str, int]:
         """Return the bytes that the links keep, the latest images' dropped layers, and the incomplete images."""
-        contents, inventory = self.store.contents, self.store.inventory
+        contents = self.store.contents
+        inventory = self.store.inventory
         manifests = {digest: each for digest, each in self._discarded.items() if digest in contents}
         # The manifest of a running pull belongs to no image yet.
         pulled = [each for digest, each in manifests.items() if inventory.media_type(digest) is not None]
@@ -306,7 +307,8 @@ class LayerRetention:
 
     def _in_use(self) -> tuple[set[Digest], set[Digest]]:
         """Return the parts of the pulls that download or unpack, and of those that have just ended."""
-        since, pulls = self.clock() - _CONTENT_LEASE_TTL_S, self.pulls
+        since = self.clock() - _CONTENT_LEASE_TTL_S
+        pulls = self.pulls
         held = {digest for pull in pulls.running if pull.ready_at is None for digest in pull.parts}
         ready = (pull for pull in (*pulls.running, *pulls.finished) if (pull.ready_at or -inf) > since)
         return held, {digest for pull in ready for digest in pull.parts}
@@ -330,11 +332,14 @@ class LayerRetention:
         pull holds make no room for it. So they go last, and only for the measured shortage. Dropped layers that
         containerd is going to delete count as freed.
         """
-        contents, (held, released), latest = self.store.contents, self._in_use(), self._latest()
+        contents = self.store.contents
+        held, released = self._in_use()
+        latest = self._latest()
         leaving = {layer: contents[layer].size for layer in self._dropped() - kept.keys() if layer in contents}
         measured -= sum(leaving[layer] for layer in leaving.keys() & held)
         freed = sum(leaving[layer] for layer in (leaving.keys() & released) - held)
-        chosen, idle = set[Digest](), kept.keys() - held
+        chosen = set[Digest]()
+        idle = kept.keys() - held
         for layers, shortage, max_excess in (
             (idle - latest, expected, gap),
             (idle - latest, expected, inf),

@@ -236,7 +236,8 @@ class ContainerdApi:
     def leases(self) -> dict[str, float]:
         """See `ContentStore.leases`. Those from before containerd's start were left by a crash."""
         request = pb.Filters(filters=['labels."containerd.io/gc.expire"'])
-        reply, started_at = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse), self.started_at()
+        reply = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
+        started_at = self.started_at()
         return {each.id: at for each in reply.leases if (at := _seconds(each.created_at)) >= started_at}
 
     def leased(self, lease: str) -> set[Digest]:
@@ -528,7 +529,8 @@ def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequenc
     """Return the first remote snapshotter whose directory CRI uses. containerd 2 does not report its name."""
     directories = [Path(each.fs_id.value) for each in used.image_filesystems]
     for plugin in snapshotters:
-        name, root = f"{_SNAPSHOTTER}.{plugin.id}", Path(plugin.exports.get("root", "/"))
+        name = f"{_SNAPSHOTTER}.{plugin.id}"
+        root = Path(plugin.exports.get("root", "/"))
         if plugin.id not in _UNPACKERS and any(each.name == name or each == root for each in directories):
             return plugin.id
     return None
@@ -536,7 +538,9 @@ def to_remote_snapshotter(used: pb.CriFilesystemsResponse, snapshotters: Sequenc
 
 def to_links(info: pb.Info) -> Links:
     """Convert a manifest's record. Links of other clients count as those of containerd."""
-    by_containerd, by_mirror, dropped = set[Digest](), set[Digest](), set[Digest]()
+    by_containerd = set[Digest]()
+    by_mirror = set[Digest]()
+    dropped = set[Digest]()
     for label in info.labels:
         name = to_text(label.key)
         if (digest := Digest.parse_or_none(to_text(label.value))) is None:

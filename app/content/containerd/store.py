@@ -283,7 +283,8 @@ class ContainerdStore(ContentStore):
                 "--containerd-content-path",
                 reason=problem,
             )
-        self._files, self.files_problem = files, problem
+        self._files = files
+        self.files_problem = problem
         self.reader = files or RemoteContents(self._api)
         if self._files_loop is not None:
             self._files_loop.kill()
@@ -325,7 +326,8 @@ class ContainerdStore(ContentStore):
         recent = time.monotonic() - _RECORD_TIMEOUT_S
         # List images first, so that blobs of listed images are only missing if they were deleted.
         images = self._api.images()
-        targets, loose = {image.target.digest for image in images}, count()
+        targets = {image.target.digest for image in images}
+        loose = count()
         contents = self._api.contents(
             lambda digest: (
                 digest in targets or self.inventory.media_type(digest) is not None or next(loose) < MAX_LOOSE_BLOBS
@@ -347,7 +349,9 @@ class ContainerdStore(ContentStore):
 
     def _present(self, contents: dict[Digest, ContentInfo]) -> dict[Digest, ContentInfo]:
         """Return the blobs that are readable and have the right size. Switches greenlets."""
-        files, present, odd = self._files, {}, set()
+        files = self._files
+        present = {}
+        odd = set()
         for digest, content in in_turns(contents.items()):
             # Without access to the files, each check is a request to containerd. So don't check known blobs again.
             if (files is None and digest in self.contents) or (
@@ -381,7 +385,8 @@ class ContainerdStore(ContentStore):
 
     def _watch(self, files: BlobFiles) -> None:
         """Process the changes in the content root. Raises `StoreUnavailable` if it disappears in the meantime."""
-        ingests, blobs = files.root / "ingest", files.root / "blobs"
+        ingests = files.root / "ingest"
+        blobs = files.root / "blobs"
         try:
             watch = DirectoryWatch([files.root, ingests, blobs, *map(files.directory, ALGORITHMS)])
         except StoreUnavailable as error:
