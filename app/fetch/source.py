@@ -205,7 +205,7 @@ class Relay:
 
         With `tells_herd`, also report the download to the coordinator. Pass it if the plan has not ended the request,
         and so has not done that. Otherwise each late node would download its own copy from the registry.
-        Case: `test_a_pull_that_was_handed_back_is_shared`.
+        Case: `test_a_pull_that_fell_back_is_shared`.
 
         Small layers are not reported: they are complete about as soon as the report arrives. The reports would also
         take a third of the CPU time of a mirror that may be late because it is short of CPU (case
