@@ -8,6 +8,8 @@
 
 If a spliced body is slow, the rest comes in *stripes* from several holders at once. This helps if the client can
 receive faster than one peer can send: with three idle holders at 200 Mbit/s, 96 MB took 2.4 s instead of 5.2 s.
+
+A *holder* has the whole content. A *parent* may still be downloading it, and its *children* copy its growing file.
 """
 
 import hashlib
@@ -67,8 +69,8 @@ class Bodies:
     """Chooses the kind of each body, and limits the memory of all."""
 
     recent: RecentDownloads
-    #: This is 1 if nodes limit their uploads. To switch to stripes, a request closes its body, and so gives up its
-    #: upload slot at the holder. It might not get another one.
+    #: Maximum number of holders that send one body. It is 1 if nodes limit their uploads: to switch to stripes, a
+    #: request closes its body, and so gives up its upload slot at the holder. It might not get another slot.
     max_parallel: int = settings.MAX_PARALLEL
     buffers_bytes: int = settings.MAX_BUFFERED_BYTES
     buffering_s: float = settings.BUFFERING_TIMEOUT_S
@@ -120,8 +122,9 @@ class Bodies:
             # Case: `test_a_small_layer_in_a_chain`.
             is_buffered = not fetch.is_shared and self.blobs.take(size)
             return self._buffered(fetch) if is_buffered else CopiedBody(_hashed(fetch))
-        # containerd asks again for a layer that it has just received, so it has probably rejected the bytes. Find a
-        # source with the right ones first, or this attempt could fail in the same way.
+        # If containerd asks again for a layer that it has just received, it has probably rejected the bytes. So
+        # download and verify the layer once before sending it, to find a source with the right bytes. Otherwise this
+        # attempt could fail in the same way.
         if self.recent.may_be_corrupt(digest):
             if _verified(fetch, keeps=False) is None:
                 return None
@@ -334,8 +337,9 @@ class SplicedBody:
                 count = _move(fetch, partial(PeerStream.splice_to, pipe=pipe.entrance, limit=limit))
                 pipe.drain(client, count)
                 if not self.sent:
-                    # The first bytes wake the client up. Let it run now: on a machine with few processors, it would
-                    # otherwise run after this process has sent all that is there, which takes twice as long (measured).
+                    # Yield the processor after the first bytes, which wake the client up. On a machine with few
+                    # processors, the client would otherwise run only after this process has sent all that has arrived,
+                    # and the transfer would take twice as long (measured).
                     os.sched_yield()  # see `hit at a peer: layer` of `bench.dataplane`
                 self.sent += count
                 if fetch.left:
@@ -353,7 +357,7 @@ class SplicedBody:
         # This must be a generator: a peer can claim any size, and a list of its stripes could fill the memory.
         spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
         downloads = Pool(len(holders))
-        # One stripe less than the budget allows, because the stripe that is being sent is in memory too.
+        # Queue one stripe less than the budget allows, because the stripe that is being sent is in memory too.
         results = downloads.imap(stripes.download, spans, maxsize=len(holders) * settings.STRIPES_PER_HOLDER - 1)
         try:
             for result in results:
@@ -362,7 +366,8 @@ class SplicedBody:
                 fetch.offset += len(result)
                 self._copy(client, result)
         finally:
-            # Release the memory first. The kills below block, and the deadline may interrupt this greenlet there.
+            # Give the memory back before the kills below. They block, and if the deadline interrupted this greenlet
+            # there, the budget would be lost for good.
             self.bodies.stripes.give_back(_memory_for(holders))
             results.kill()
             downloads.kill()

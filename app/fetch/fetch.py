@@ -2,6 +2,9 @@
 
 A source counts as open only when the first bytes of its body have arrived. So a holder that never sends one leads to a
 404, and not to a broken download. If a source fails, the next one continues at the exact same byte.
+
+A source is a *holder*, which has the whole content, or a *parent*, which may still be downloading it. The digest's
+*coordinator* assigns the parents. A *part* is a manifest, config or layer of a pull.
 """
 
 import time
@@ -127,8 +130,8 @@ class Fetch:
         digest = query.key.reference
         ingest = services.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
         size = part.size if pull and pull.manifest and not self.is_manifest else 0
-        # A peer's body must have the size from the manifest. containerd does not enforce that while it downloads: it
-        # would write a longer body to the disk until the disk is full.
+        # A peer's body must have the size that the manifest gives. containerd does not enforce that size while it
+        # downloads, so it would write a longer body until the disk is full.
         self._expected = (ingest and ingest.total) or size
         is_lookup = not (query.is_download or query.client.is_containerd)
         request = steps.ContentRequest(
@@ -303,8 +306,9 @@ class Fetch:
             self._share.adopted(source.parent, self.offset)
             return
         self._share.end_wait(None)
-        # If the holder is sending to other nodes too, offer this download to them as a parent. Otherwise the
-        # coordinator would not know of it, and they would all queue at the holder. Case: `test_children_of_a_holder`.
+        # If the holder is sending to other nodes too, report this download, so that this node can become their parent.
+        # Otherwise the coordinator would not know of the download, and all nodes would queue at the holder.
+        # Case: `test_children_of_a_holder`.
         if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
             self._share.copies(source.name)
 
@@ -393,8 +397,9 @@ class Fetch:
         if self._transfer is None or not isinstance(self.plan.action, steps.Copy):
             return 0 if self.advance() else None
         transfer = self._transfer
-        # The coordinator can tell this node to leave its parent, which then counts as slow. Otherwise all nodes below a
-        # slow one would get only its speed. Case: `test_a_slow_child`.
+        # If the coordinator has told this node to leave its parent, treat the parent as slow, so that the plan looks
+        # for another source. Otherwise all nodes below a slow node would get only that node's speed.
+        # Case: `test_a_slow_child`.
         must_leave = self._share is not None and self.is_shared and self._share.must_leave(transfer.source.name)
         try:
             count = None if must_leave else self._take(transfer, take)
@@ -431,7 +436,8 @@ class Fetch:
             self.waited_s += waited_s
             self.part.waited(node_name(stream.member), waited_s)
         if count is None:
-            # A parent that has sent bytes and then pauses may be waiting for its own source. That is not its failure.
+            # Record the timeout as a failure of the peer, unless the peer is a parent that has sent bytes already. Such
+            # a parent may only be waiting for its own source, and a healthy peer would be blamed.
             if not (transfer.source.parent and stream.received):
                 self._health.failed(name, 0.0 if self._health.is_delivering(name) else waited_s)
             return None
@@ -453,8 +459,8 @@ class Fetch:
             return
         member = transfer.stream.member
         misses = self.services.peers.liveness.misses(member)
-        # A miss is a test connection that has failed. The registry's check begins at the first miss, so that its result
-        # is there at the last one.
+        # Keep the source unless a test connection to it has failed (a miss), and the registry is known to work. Ask
+        # about the registry from the first miss on, so that the answer is ready when `MAX_MISSES` is reached.
         if not (misses and self.check_registry()):
             return
         if misses >= MAX_MISSES and not self._health.is_delivering(member.name):
@@ -529,7 +535,8 @@ class Fetch:
         transfer = self._transfer
         offset = self.offset
         node = self._node_of(source)
-        # On a slow uplink, a parent often pauses after it has sent some bytes. That is no failover worth a warning.
+        # Don't record or log a failover if a parent only pauses after it has sent a useful number of bytes. That
+        # happens often on a slow uplink, and would cause a warning each time.
         is_pause = source.parent is not None and error.reason == "stalled"
         is_normal = is_pause and transfer is not None and transfer.stream.received >= settings.MIN_USEFUL_BYTES
         self._close_transfer()

@@ -7,6 +7,8 @@ their download slots then wait until that time.
 So a layer that is requested much too early is *requeued*: it gets an empty response, and containerd moves it to the end
 of the queue. Every node does this, whatever its source is, so the nodes agree on the order without any message.
 containerd can also begin to unpack earlier, since it unpacks in the manifest's order.
+
+The *root* is the node that downloads the image from the registry, and its *children* copy the layers from it.
 """
 
 from collections.abc import Collection, Container, Sequence
@@ -38,11 +40,12 @@ def rank_of(
     """
     queued = {part, *(each for digest, each in pull.parts.items() if each.origin is not None or digest in ingests)}
     needed = [each for each in pull.parts.values() if each.is_layer and (each in queued or not each.is_complete)]
-    # containerd never requests leading layers that it has already unpacked, so no layer may wait for those. It
-    # downloads all layers from the first queued one on. Case: `test_skipped_base`.
+    # A requested layer may have to wait for the layers before it in the manifest. Leave out of that order all layers
+    # before the first one that is in containerd's download queue: containerd has unpacked those already, and never
+    # requests them. Otherwise later layers would wait for downloads that never happen. Case: `test_skipped_base`.
     layers = list(dropwhile(lambda each: each not in queued, needed))
-    # The first layers are due in any order, so they need not wait until the queue is complete.
-    # Case: `test_incomplete_queue`.
+    # Serve the first layers of the manifest at once, as many as there are download slots. Their order does not matter,
+    # so waiting until containerd has queued all layers would only delay them. Case: `test_incomplete_queue`.
     is_among_first = part in needed[:DOWNLOAD_SLOTS]
     if part in searched or is_among_first or not _is_ordered(layers, pull, others):
         return Rank.DUE
@@ -66,7 +69,8 @@ def _rank_by_place(place: int, layers: Sequence[Part], searched: Container[Part]
 def _is_ordered(layers: Sequence[Part], pull: Pull, others: Sequence[Pull]) -> bool:
     """Return whether to reorder the pull: it is large, and loses little if its layers move behind later pulls."""
     size = sum(each.size for each in layers)
-    # Earlier pulls don't count, since their layers are ahead in the queue anyway. Case: `test_an_earlier_pull`.
+    # Count only the bytes of pulls that began later. The layers of earlier pulls are ahead in containerd's queue
+    # anyway, so a requeued layer loses nothing to them. Case: `test_an_earlier_pull`.
     later = sum(each.missing for each in others if each.began_at > pull.began_at)
     is_large = len(layers) >= settings.MIN_ORDERED_LAYERS and size >= settings.MIN_ORDERED_BYTES
     return is_large and later <= settings.MAX_OVERTAKING_SHARE * size

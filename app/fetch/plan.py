@@ -10,6 +10,9 @@ The plan passes each event to one of two state machines, and returns that machin
 **A time limit only switches to another peer, as long as any peer delivers.** A request falls back to the registry in
 two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
 deadline: then `app/pulls` cancels the request, in any state.
+
+A *holder* has the whole content, and a *parent* may still be downloading it. An *empty response* ends without a byte of
+the body, so that containerd frees the download slot and asks again later.
 """
 
 from collections.abc import Collection
@@ -48,7 +51,8 @@ class Plan:
     def step(self, event: PlanEvent) -> None:
         """Take the result of `action`, and set the next one."""
         self.ended_waits = []
-        # Before the first search, only `_begin` pauses: it waits until the layer's rank is known.
+        # A pause before the first search comes from `_begin`, which waits to learn whether containerd should get other
+        # layers first. So after such a pause, call `_begin` again.
         awaits_rank = isinstance(self.action, steps.Pause) and self.rounds.stage is RoundStage.SEARCH
         if awaits_rank:
             self.action = self._begin()
@@ -66,8 +70,8 @@ class Plan:
             return steps.Pause(settings.QUEUE_INTERVAL_S)
         max_requeues = 1 if rank is Rank.EARLY else settings.MAX_EMPTY
         if rank is not Rank.DUE and context.track_empty().take(max_requeues):
-            # The layer may still have to free its slot later. At offset 0, containerd tolerates one more
-            # empty response, so raise the limit.
+            # Allow this layer one more empty response, which containerd tolerates at offset 0. Otherwise the requeuing
+            # could use up all of them, and the layer could not free its download slot when it later waits for a parent.
             context.track_empty().maximum = settings.MAX_EMPTY + 1
             return steps.SendEmpty(self._request.size)
         return steps.Search(self.rounds.known)
@@ -81,7 +85,8 @@ class Plan:
             case _, steps.Searched() as found:
                 rounds.searched(found, self._acted_at)
                 if wait and not rounds.queue:
-                    # No node can serve the request yet, so an earlier refusal is no reason to end the wait.
+                    # The search has found no holder, so cancel the time limit that a parent's refusal has started. No
+                    # node can serve the request yet, and that old refusal would otherwise end the wait.
                     wait.refused_until = inf
             case steps.Open(opened), steps.Opened():
                 rounds.source = opened
@@ -118,8 +123,9 @@ class Plan:
         request = self._request
         context = self._context
         rounds = self.rounds
-        # containerd times out if the response headers take too long, so a layer without a source gets them early.
-        # That response may never get a body, so it counts as an empty one. containerd tolerates one more at offset 0.
+        # If a layer still has no source after `EARLY_HEAD_DELAY_S`, send the response headers now. Otherwise containerd
+        # would time out on them. This response may never get a body, so it counts towards the limit of empty responses,
+        # which is one higher at offset 0.
         needs_head = request.is_layer and not (context.has_head or rounds.source)
         is_head_due = needs_head and context.now > self._began_at + settings.EARLY_HEAD_DELAY_S
         max_empty = settings.MAX_EMPTY + 1 if context.offset == 0 else settings.MAX_EMPTY

@@ -57,7 +57,8 @@ class Rechecks:
         `was_downloading` is `is_downloading` from before the last byte was sent: containerd may have deleted it since.
         """
         self.recent.sent_unverified(digest, holders)
-        # Without a download in the store, the client is not containerd, or its verdict can't be seen.
+        # Watch for a rejection only if the store shows a download of the blob. Without a download, the client is not
+        # containerd, or its verdict can't be seen, and the missing blob would look like a rejection.
         if (was_downloading or self.is_downloading(digest)) and not self._greenlets.full():
             self._greenlets.spawn(self._watch, digest, frozenset(holders))
 
@@ -68,7 +69,8 @@ class Rechecks:
     def _watch(self, digest: Digest, holders: frozenset[str]) -> None:
         for _ in range(_MAX_POLLS):
             gevent.sleep(_COMMIT_POLL_INTERVAL_S)
-            # Read this before the blob's state. In the other order, a commit in between would look like a rejection.
+            # Check whether the download has ended before checking whether the blob exists. In the other order, a commit
+            # between the two would look like a rejection.
             has_ended = not self.is_downloading(digest)
             if not self.recent.awaits(digest) or self.store.reader.state(digest) is not None:
                 return

@@ -90,7 +90,8 @@ class Resolver:
         """
         health = self.peers.health
         ranked = self._candidates(query.key, known, last)
-        # With a single candidate there is nothing to choose, so a probe would only add a round trip before the GET.
+        # Skip the probe if a whole blob or manifest is requested by digest, and its only candidate is in this zone.
+        # There is nothing to choose, so a probe would only add a round trip before the GET.
         # Case: `test_a_single_candidate`.
         is_whole = query.start == 0 and isinstance(query.key.reference, Digest)
         if is_whole and len(ranked) == 1 and zone(ranked[0]) == self.zone:
@@ -143,9 +144,10 @@ class Resolver:
     def _candidates(self, key: Key, known: Collection[str], last: Member | None) -> list[Member]:
         """Return the candidates, the best one first."""
         matching = self.directory.sample(key.fingerprint, MAX_RANKED)
-        # If a holder pauses for long, the gossip declares it failed, and the directory forgets its content. It may be
-        # back before the gossip knows. Without this rule, the next layer would find no holder, and the pull would fail
-        # if the registry is down. Case: `test_the_only_holder_fails_in_an_outage`.
+        # If the directory has no candidate, try the holder that has just served this pull, provided that the directory
+        # has forgotten it. That happens when a holder pauses for so long that the gossip declares it failed, and the
+        # holder may be back before the gossip knows. Otherwise the next layer would find no holder, and the pull would
+        # fail if the registry is down. Case: `test_the_only_holder_fails_in_an_outage`.
         if not matching and last is not None and not self.directory.has_filter(last):
             matching = [last]
         return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
@@ -169,7 +171,8 @@ class Resolver:
             except Empty:
                 continue
             if isinstance(answer, Hit) and answer.age_s is not None:
-                # The responses don't arrive at the same time. So convert each age to its value when the race began.
+                # Convert the age of each peer's digest to its value when the race began. The responses arrive at
+                # different times, so their ages could not be compared otherwise.
                 answer = replace(answer, age_s=answer.age_s - (self.clock() - now))
             race.answered(member, answer)
         return verdict

@@ -8,6 +8,8 @@ holder is due, the round goes through these stages:
        ▲        ▲                     │
        │        └── the next round ───┘
        └── from any stage: a source fails, or the last holder drops out
+
+A *holder* has the whole content. A *parent* may still be downloading it, and is assigned by the digest's *coordinator*.
 """
 
 from collections import Counter
@@ -49,7 +51,7 @@ class HolderRounds:
         #: A holder is in only one of `queue`, `_far` and `dropped`, and never leaves `dropped`.
         self.queue: list[Candidate] = []
         #: Holders in other zones. Traffic between zones costs money, so the request does not try them by itself. It
-        #: names one to the coordinator, which lets only one node of this zone copy from there.
+        #: names one of them to the coordinator, which lets only one node of this zone copy from that holder.
         self._far: list[Candidate] = []
         self.dropped = dict.fromkeys(excluded)
         #: Only ever changes from None to `BUSY`, and from either to `PEERS_FAILED`.
@@ -58,9 +60,9 @@ class HolderRounds:
         self._breaks: Counter[str] = Counter()
         #: Since when the holders have failed without delivering anything. Infinite if they have not.
         self._stalled_since = inf
-        #: Whether a busy holder must accept the request. If all nodes forced the only holder, its link would be too
-        #: slow for each of them. So a request does not force it in the first round. Case: `test_a_busy_holder_refuses`.
-        #: Nor does it while the coordinator is still looking for a parent. Case: `test_hosts_wait_in_line`.
+        #: Whether a busy holder must accept the request. It is false in the first round: if all nodes forced the only
+        #: holder, its link would be too slow for each of them. Case: `test_a_busy_holder_refuses`. It is also false
+        #: while the coordinator is still looking for a parent. Case: `test_hosts_wait_in_line`.
         self._is_forced = False
 
     @property
@@ -94,8 +96,9 @@ class HolderRounds:
 
     def next_turn(self) -> Open | Copy | None:
         """Give the next due holder its turn. Return None if there is none; then `stage` says what follows."""
-        # Only holders in the queue can be dropped. A dead holder in another zone must get there too. Otherwise this
-        # node would keep naming it, and the coordinator would keep assigning it. Case: `test_the_only_holder_vanishes`.
+        # If a holder in another zone is dead, move the holders of other zones into the queue, since only queued holders
+        # can be dropped. Otherwise this node would keep naming the dead holder to the coordinator, which would keep
+        # assigning it as the parent. Case: `test_the_only_holder_vanishes`.
         if any(self._health.state(each.name) is PeerState.UNRESPONSIVE for each in self._far):
             self._use_far_holders()
         for holder in [each for each in self.queue if each.is_due]:
@@ -114,8 +117,8 @@ class HolderRounds:
         """Begin the next round. The pauses are random, so that many nodes don't ask a busy holder at the same time."""
         self._is_forced = self.stage is not RoundStage.IN_LINE
         self.stage = RoundStage.WAIT
-        # A slow source that still delivers is better than holders that have failed. Each new try of a frozen one would
-        # interrupt the download. Case: `test_only_a_slow_holder_delivers`.
+        # Stay with a slow source as long as it delivers, and don't retry the holders that have failed. Each new try of
+        # a frozen holder would interrupt the download. Case: `test_only_a_slow_holder_delivers`.
         if self.is_delivering:
             return Copy()
         for holder in self.queue:
@@ -127,18 +130,19 @@ class HolderRounds:
         if source.parent is not None:
             return Open(source, 2 * settings.HOLDER_TIMEOUT_S, is_forced=not source.parent.may_refuse)
         others = [each.failure for each in self.queue if each is not source]
-        # While another holder is untried or only busy, the limit stays short. If it grew, each frozen holder would cost
-        # more time than the one before. Case: `test_holders_freeze`.
+        # While another holder is untried or only busy, give this holder only the short time limit. If the limit grew,
+        # each frozen holder would cost more time than the one before. Case: `test_holders_freeze`.
         if None in others or SourceFailure.BUSY in others:
             return Open(source, settings.HOLDER_TIMEOUT_S, self._is_forced)
-        # No better holder is left. The limit grows with the time already lost, or a holder on a congested link could
-        # never respond in time. Case: `test_a_congested_holder`.
+        # No better holder is left, so the time limit grows with the time already lost. Otherwise a holder on a
+        # congested link could never respond in time. Case: `test_a_congested_holder`.
         waited_s = max(0.0, self._context.now - self._stalled_since)
         # The only holder of a download gets twice the time at once, since it may just be short of CPU. The simulation
         # has no CPU limits, so see the case `holder-cpu-50m` of `bench.slowdown`.
         min_s = settings.HOLDER_TIMEOUT_S if self._request.is_lookup or others else 2 * settings.HOLDER_TIMEOUT_S
         limit_s = max(min_s, min(waited_s, settings.LAST_HOLDER_TIMEOUT_S - waited_s))
-        # Connecting may be slow too. Allow that if the holder is evidently alive, or the registry is no alternative.
+        # Allow the whole time limit for connecting too, if the holder is delivering other content or the registry has
+        # failed. Otherwise the short connect timeout could cut off a holder that is alive, or the only source left.
         is_awaited = self._health.is_delivering(source.name) or self._context.registry_has_failed
         return Open(source, limit_s, self._is_forced, is_awaited)
 
@@ -147,9 +151,10 @@ class HolderRounds:
         self.stage = RoundStage.WAIT
         own_zone = self._request.zone
         has_failed = self.fallback_reason is FallbackReason.PEERS_FAILED
-        # Holders in other zones are set aside. Otherwise each node of this zone would fetch its own copy across the
-        # border. Case: `test_a_holder_in_another_zone`. For small content, the detour through the coordinator costs
-        # more than it saves. Case: `test_small_layers_from_another_zone`.
+        # For large content, set holders in other zones aside, so that the coordinator decides who copies from them.
+        # Otherwise each node of this zone would fetch its own copy across the border.
+        # Case: `test_a_holder_in_another_zone`. For small content, ask them directly, since the detour through the
+        # coordinator costs more than it saves. Case: `test_small_layers_from_another_zone`.
         is_large = self._context.total > SMALL_BYTES
         stays_near = self._request.may_share and own_zone and is_large and not has_failed
         for member in event.holders[: settings.MAX_HOLDERS]:
@@ -172,7 +177,8 @@ class HolderRounds:
             self._stalled_since = inf
             began_at = self._context.now
         if source.parent is not None:
-            # A parent may only have run out of bytes, so one failure does not drop it. It may be assigned again.
+            # Don't drop a parent for a single failure, so that the coordinator can assign it again. It may only have
+            # sent all the bytes that it has so far.
             self.source = None
             self.stage = RoundStage.SEARCH
             self._count_break(source, event)
@@ -183,8 +189,8 @@ class HolderRounds:
             return
         self.queue.remove(source)
         self._put_back(source, event, began_at)
-        # A holder that is slow, but delivers, is replaced only by an untried one. Otherwise the request would leave it
-        # again and again for a frozen holder. Case: `test_only_a_slow_holder_delivers`.
+        # Leave a holder that is slow, but delivers, only for a holder that has not failed yet. Otherwise the request
+        # would switch to a frozen holder again and again. Case: `test_only_a_slow_holder_delivers`.
         if event.failure is SourceFailure.SLOW and event.gained >= PROOF_BYTES:
             for holder in self.queue:
                 holder.is_due = holder.failure is None
@@ -204,8 +210,8 @@ class HolderRounds:
             self.fallback_reason = self.fallback_reason or FallbackReason.BUSY
             return
         self.fallback_reason = FallbackReason.PEERS_FAILED
-        # After a real failure, traffic between zones is better than a stalled pull.
-        # Case: `test_the_near_holder_freezes`.
+        # Once a holder has failed, and was not just busy, use the holders in other zones too. Traffic between zones
+        # costs money, but the pull would otherwise stall. Case: `test_the_near_holder_freezes`.
         self._use_far_holders()
         if event.failure in (SourceFailure.CLOSED, SourceFailure.WRONG):
             self._count_break(holder, event)
@@ -217,7 +223,8 @@ class HolderRounds:
         else:
             self._breaks[source.name] += 1
         breaks_too_often = self._breaks[source.name] >= settings.MAX_BREAKS
-        # While the registry is down, dropping a holder could fail the pull. Case: `test_a_holder_breaks_off`.
+        # While the registry is down, keep a holder whose bodies break off. Dropping it could fail the pull.
+        # Case: `test_a_holder_breaks_off`.
         is_spared = source.parent is None and self._context.registry_has_failed
         if event.failure is SourceFailure.WRONG or (breaks_too_often and not is_spared):
             self._drop(source)
@@ -226,20 +233,19 @@ class HolderRounds:
         """Return whether a holder gets another turn. This may begin a check of the registry."""
         context = self._context
         health = self._health
-        # The holder may be busy with another layer for this very node. That is progress, so the timeout starts anew.
-        # Otherwise a layer would go to the registry only because the one before it takes long.
-        # Case: `test_the_own_download_has_the_upload_slot`.
+        # Restart the timeout if a busy holder is sending another layer to this very node. Otherwise a layer would go to
+        # the registry only because the layer before it takes long. Case: `test_the_own_download_has_the_upload_slot`.
         if holder.failure is SourceFailure.BUSY and health.is_delivering(holder.name):
             self._stalled_since = context.now
         if holder.failure is not None and self._has_timed_out:
             return False
-        # A holder that is known to be unreachable would delay each layer anew. So it stays only if the registry is
-        # down, or for a short time while the registry's state is unknown. Case: `test_holders_behind_a_firewall`.
+        # Drop a holder that is known to be unreachable, or it would delay each layer anew. Keep it only if the registry
+        # is down, or for a short time while the registry's state is unknown. Case: `test_holders_behind_a_firewall`.
         if health.state(holder.name) is PeerState.UNRESPONSIVE and holder is not self.source:
             is_recent = health.unresponsive_s(holder.name) < settings.LOST_HOLDER_TIMEOUT_S
             return context.registry_has_failed or (is_recent and not context.check_registry())
-        # A lookup, such as the HEAD request that begins a pull, has no deadline that would end the wait for a slow
-        # holder. So it gives up at once if the registry works. Case: `test_a_frozen_holder_of_the_manifest`.
+        # For a lookup, such as the HEAD request that begins a pull, drop a slow holder at once if the registry works. A
+        # lookup has no deadline that would end the wait for that holder. Case: `test_a_frozen_holder_of_the_manifest`.
         is_slow_lookup = self._request.is_lookup and holder.failure is SourceFailure.SLOW
         return not (is_slow_lookup and context.check_registry())
 
@@ -249,8 +255,8 @@ class HolderRounds:
 
     def _drop(self, source: Candidate) -> None:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:
-            # Tell the health table, or each further layer would wait as long for this holder.
-            # See the case `large-packets-lost` of the fault matrix.
+            # Record the timeout in the peers' health table. Otherwise each further layer would wait just as long for
+            # this holder. See the case `large-packets-lost` of the fault matrix.
             self._health.timed_out(source.name)
         self.queue = [each for each in self.queue if each is not source]
         self.dropped[source.name] = None

@@ -1,4 +1,10 @@
-"""The limits of a request that peers serve. Durations are in seconds."""
+"""The limits of a request that peers serve. Durations are in seconds.
+
+A *holder* has the whole content. A *parent* may still be downloading it, and is assigned by the digest's *coordinator*.
+The *root* downloads the image from the registry for all others. An *empty response* ends without a byte of the body, so
+that containerd frees the download slot and asks again later. A *stripe* is a range of a body that comes from several
+holders at once.
+"""
 
 from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_HOLD_S, PROGRESS_TTL_S
 from app.peers.messages import MAX_PAUSE_S
@@ -29,8 +35,9 @@ MAX_BREAKS = 2
 MIN_USEFUL_BYTES = _MIB
 #: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_HOLDER_TIMEOUT_S`.
 MAX_HOLDERS = 16
-#: The longest random pause between two rounds. A busy holder lets a request wait longer than this for an upload slot.
-#: So a request is waiting there most of the time, and gets a slot that becomes free.
+#: The longest random pause before a request tries its holders again. It is shorter than the time for which a busy
+#: holder lets a request wait for an upload slot. So the request spends most of its time waiting at the holder, and gets
+#: a slot that becomes free.
 MAX_ROUND_DELAY_S = 0.2
 
 # -- when no source is left --
@@ -42,15 +49,16 @@ LAST_HOLDER_TIMEOUT_S = 20.0
 #: If it were dropped at once, a pull would fail during an outage of the registry that nobody has noticed yet.
 #: Case: `test_the_only_holder_fails_in_an_outage`.
 LOST_HOLDER_TIMEOUT_S = 3.0
-#: The wait ends if the parent does not respond for this long. A dead parent stops reporting, and the coordinator would
-#: have replaced it by then. So the cause is probably the network between this node and the parent.
-#: Case: `test_a_root_behind_a_firewall`.
+#: A request stops waiting for a parent that has not responded for this long. A dead parent stops reporting, and the
+#: coordinator would have replaced it by then. So the cause is probably the network between this node and the parent,
+#: and further waiting would not help. Case: `test_a_root_behind_a_firewall`.
 LOST_PARENT_TIMEOUT_S = 2 * PROGRESS_TTL_S
 #: Time limit for a wait for a parent if a source has been dropped, if parents refuse, or if the content is not a layer
 #: of a known manifest. Case: `test_short_wait`. Case: `test_parent_refuses_a_layer`.
 SHORT_WAIT_TIMEOUT_S = 20.0
-#: If a manifest is refused this often, it always will be: the parent has it from a different repository, or from a
-#: private one. Case: `test_the_same_image_in_two_repositories`.
+#: A request stops waiting for a manifest after this many refusals by parents. Further tries would be refused too: the
+#: parent has the manifest from a different repository, or from a private one.
+#: Case: `test_the_same_image_in_two_repositories`.
 MAX_MANIFEST_REFUSALS = 4
 #: After this many refusals, the request stops asking the coordinator about a busy holder. Case: `test_one_upload_slot`.
 MAX_BUSY_REFUSALS = 7
@@ -58,8 +66,9 @@ MAX_BUSY_REFUSALS = 7
 # -- what containerd does --
 
 #: How often a layer may free its download slot with an empty response. containerd fails a pull after four responses in
-#: a row without a byte, or after three at an offset above 0. One would not be enough: if this node takes over another
-#: download, that needs a free slot twice, first for its request to the mirror, and then for that to the registry.
+#: a row without a byte, or after three at an offset above 0. A limit of 1 would be too low: if this node takes over
+#: another download, that download needs a free slot twice, first for its request to the mirror, and then for its
+#: request to the registry.
 MAX_EMPTY = 2
 #: containerd 2.4 goes to the registry if the response headers take 30 s. So a request for a layer gets its headers
 #: after this time, and goes on waiting for the body. Case: `test_all_slots_wait_for_minutes`.
@@ -83,17 +92,18 @@ MIN_ORDERED_LAYERS = 2 * DOWNLOAD_SLOTS
 #: for such a small image.
 #: Case: `test_a_small_pull`.
 MIN_ORDERED_BYTES = 64 * _MIB
-#: A layer may start this many places ahead of one that still waits for a slot. containerd often shuffles neighbouring
-#: layers that far, and a lower limit would waste the few empty responses on them.
+#: A layer may start this many places ahead of an earlier layer that still waits for a slot; beyond that, it is
+#: requeued. containerd often shuffles neighbouring layers that far, and a lower limit would waste the few empty
+#: responses on them.
 MAX_LAYERS_AHEAD = 6
 #: A requeued layer goes behind the layers of all later pulls, and so its pull could miss the deadline. Therefore a pull
 #: is reordered only if later pulls need at most this share of its bytes. Case: `test_a_larger_pull_follows`.
 MAX_OVERTAKING_SHARE = 0.25
-#: A layer's rank is known only when containerd has queued all layers. Requests wait for that for this long after the
-#: first layer's request; a busy node needs 1 s. The simulated containerd queues all layers at once, so only real pulls
-#: need this, such as the case `many-layers` of `bench.herd`.
+#: Requests wait up to this long after the first request for a layer, until containerd has queued all layers. Before
+#: that, the mirror can't tell whether a layer comes too early. A busy node needs 1 s. The simulated containerd queues
+#: all layers at once, so only real pulls need this wait, such as the case `many-layers` of `bench.herd`.
 QUEUE_TIMEOUT_S = 2.0
-#: Time between two polls of that queue.
+#: Time between two polls of containerd's queue of layers.
 QUEUE_INTERVAL_S = 0.02
 
 # -- waiting for a parent --
@@ -122,8 +132,9 @@ MAX_RANKED = 24
 #: is streamed and hashed on its way instead. Otherwise containerd would time out on the response headers.
 #: Case: `test_a_small_layer_takes_long`.
 BUFFERING_TIMEOUT_S = 10.0
-#: The size of each of three memory budgets. If that for small blobs is used up, they are hashed while they are sent.
-#: If that for stripes is, a body comes from one holder only. If that for manifests is, a manifest counts as not found.
+#: The size of each of three memory budgets. Without memory for small blobs, they are hashed while they are sent.
+#: Without memory for stripes, a body comes from one holder only. Without memory for manifests, a manifest counts as not
+#: found.
 MAX_BUFFERED_BYTES = 32 * _MIB
 #: A body may come from this many holders at once. A fourth gains little. Case: `test_two_holders`.
 MAX_PARALLEL = 3

@@ -47,7 +47,9 @@ class PeerSource:
         attempt = self.attempts.of(query)
         digest = query.key.reference
         part = attempt.pull.parts[digest] if attempt is not None and isinstance(digest, Digest) else Part()
-        # A manifest must be verified as a whole. So if the client asks for a range, a parent must not get that offset.
+        # If the client asks for a range of a manifest, fetch the whole manifest anyway, since only the whole can be
+        # verified. Otherwise a parent (a peer that shares its download) would be asked for the bytes from that offset
+        # on.
         rest = replace(query, start=None) if query.kind is Kind.MANIFEST and query.start else query
         fetch = Fetch(self.services, rest, attempt, part, self.herd.share(rest))
         content = Relay(self, query, attempt, fetch).find()
@@ -106,7 +108,8 @@ class Relay:
         key = self.query.key
         if fetch.advance() and not fetch.is_manifest:
             return fetch.descriptor
-        # Only its registry may serve a private manifest. If a peer offers it, its --private-registry is outdated.
+        # Refuse a private manifest even if a peer offers it, since only its registry may serve it. Such a peer has an
+        # outdated --private-registry.
         if fetch.is_manifest and self.source.admission.exclusion(key, is_manifest=True) is not None:
             return None
         if fetch.is_manifest and (manifest := self.source.bodies.manifest(fetch)) is not None:
@@ -146,7 +149,8 @@ class Relay:
         if self._manifest:
             self._body = self.source.bodies.of_manifest(self._manifest, self._span)
             return
-        # If the headers were sent early, the source must match the size that they have announced to the client.
+        # If the headers were sent before a source was found, require the size that they have announced. Otherwise the
+        # body might not match its headers.
         self.fetch.descriptor = self.fetch.descriptor or self._descriptor
         self._body = self.source.bodies.open(self.fetch, self._span)
 
@@ -169,9 +173,9 @@ class Relay:
             fetch.services.pending_fallbacks[fetch.part] = FallbackReason.DEADLINE
             raise Interrupted(_LATE) from None
         except Interrupted:
-            # Remember to refuse containerd's next request for this part, if the plan has given up. Do so too if the
-            # client downloads from the start and skips the bytes that it has: each new body could break off at the same
-            # byte, and that would fail its pull.
+            # If the plan has given up, send containerd's next request for this blob to the registry. Do so too if the
+            # client downloads from the start and skips the bytes that it has. Otherwise each new body could break off
+            # at the same byte, and the pull would fail.
             must_leave = isinstance(fetch.plan.action, Leave) or self.query.skips
             if must_leave and self.query.client.is_containerd and fetch.check_client():
                 fetch.services.pending_fallbacks[fetch.part] = self._fallback_reason

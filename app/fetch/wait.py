@@ -1,7 +1,7 @@
 """The wait for a parent: what a request asks its coordinator, and when it stops waiting. Pure.
 
 A *parent* is a node that sends content which it may still be downloading itself. The *coordinator* of the digest
-assigns the parents; see `app/herd`.
+assigns the parents; see `app/herd`. The *root* downloads the image from the registry for all other nodes.
 
     ┌─► READY ── Ask ──► ADVISED ─┬─ Open ───► REFUSED ─┐
     │                             ├─ Pause ──► PAUSED ──┤
@@ -105,8 +105,9 @@ class ParentWait:
             case WaitState.PAUSED, _ if self.context.needs_slot:
                 self.slot_until = min(self.slot_until, now + settings.SLOT_TIMEOUT_S)
             case WaitState.PAUSED, _ if not self.avoids_parent and len(self.rounds.known) < settings.MAX_HOLDERS:
-                # The coordinator knows only the nodes that report to it. Without a new search, the request could wait
-                # for a stuck root while another node has the whole blob. Case: `test_a_holder_outside_the_herd`.
+                # Search for holders again, since the coordinator knows only the nodes that report to it. Otherwise the
+                # request could wait for a stuck root while another node has the whole blob.
+                # Case: `test_a_holder_outside_the_herd`.
                 return Search(self.rounds.known)
         return None
 
@@ -133,8 +134,9 @@ class ParentWait:
         return Pause(max(wanted_s, rest_of_hold_s))
 
     def _record_refusal(self, parent: UseParent, now: float) -> None:
-        # A parent refuses new content until its containerd has recorded it, which takes a moment. So the request avoids
-        # that parent only briefly, and does not give up. Case: `test_a_parent_is_not_ready`.
+        # After a refusal, avoid that parent for a short time only, and go on waiting. A parent refuses new content
+        # until its containerd has recorded the content, which takes a moment. Giving up would cost a needless download
+        # from the registry. Case: `test_a_parent_is_not_ready`.
         self.avoided[parent.node] = now + self._delay_s
         if not parent.may_refuse:
             self.refusals += 1
@@ -147,10 +149,12 @@ class ParentWait:
         failed_holders = [each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY]
         refusing_parents = [name for name, until in self.avoided.items() if until > context.now]
         avoid = (*rounds.dropped, *failed_holders, *refusing_parents)
-        # The request can't free its download slot while the coordinator holds it. So the hold is minimal if containerd
-        # needs the slot, and otherwise ends with the slot's time limit. Case: `test_waiting_layers_free_their_slots`.
+        # Ask the coordinator to reply almost at once if containerd needs the download slot, and the request can free
+        # it. In other cases, ask for a reply by `slot_until`. A longer hold would block the slot, since the request
+        # can't free it while it waits for the reply. Case: `test_waiting_layers_free_their_slots`.
         wanted_hold_s = 0.0 if self.may_free_slot() else self.slot_until - context.now
-        # An avoided parent may be ready soon, and a full hold would delay each retry by seconds.
+        # While some peer is avoided, let the coordinator hold the request only for the back-off time. An avoided parent
+        # may be ready soon, and a full hold would delay each retry by seconds.
         # Case: `test_the_same_image_in_two_repositories`.
         max_hold_s = self._delay_s if avoid else MAX_HOLD_S
         hold_s = min(max(settings.MIN_HOLD_S, wanted_hold_s), max_hold_s)
@@ -206,46 +210,51 @@ def _is_parent_lost(wait: ParentWait) -> bool:
 #: After `GIVEN_UP`, `NO_COORDINATOR` or `UPSTREAM`, the request tries the holders that are left, and else the registry.
 _ENDS: dict[WaitState, list[EndRule]] = {
     WaitState.READY: [
-        # No parent is needed while the current source still sends bytes. And if holders are left, but none can be named
-        # to the coordinator, it would assume that there are none, and could send this node to the registry.
+        # Don't ask for a parent while the current source still sends bytes. Don't ask either if holders are left, but
+        # none can be named to the coordinator. The coordinator would assume that there is no holder, and could send
+        # this node to the registry.
         EndRule("holder_available", WaitEnd.NOT_NEEDED, _can_use_holders),
-        # containerd needs the download slot, and already has the headers, so the response ends without a body.
-        # Otherwise all slots could wait for layers that the root downloads last, until containerd cancels the pull.
+        # End the response without a body if containerd needs the download slot, and already has the headers. Otherwise
+        # all slots could wait for layers that the root downloads last, until containerd cancels the pull.
         # Case: `test_all_slots_wait_for_minutes`.
         EndRule(
             "slot_freed_after_headers",
             WaitEnd.REQUEUED,
             lambda it: it.is_head_early() and it.may_free_slot(counted=1),
         ),
-        # containerd needs the download slot, but the request can't free it with an empty response. Further waiting
-        # would block the node's other downloads. Case: `test_containerd_needs_its_slot`.
+        # Give up if containerd has needed the download slot for a while, and the request can't free it with an empty
+        # response. Further waiting would block the node's other downloads. Case: `test_containerd_needs_its_slot`.
         EndRule(
             "slot_timeout",
             WaitEnd.GIVEN_UP,
             lambda it: it.context.now >= it.slot_until and it.context.needs_slot,
         ),
-        # The whole pull has received nothing for minutes, and containerd would soon cancel it. A request that has just
-        # begun still gets a few seconds, since a parent may have its layer. Case: `test_other_layers_arrive`.
+        # Give up if the whole pull has received nothing for minutes. Otherwise containerd would soon cancel the pull. A
+        # request that has just begun still gets a few seconds, since a parent may have its layer.
+        # Case: `test_other_layers_arrive`.
         EndRule(
             "pull_idle_timeout",
             WaitEnd.GIVEN_UP,
             lambda it: it.context.idle_s >= settings.IDLE_PULL_TIMEOUT_S and it.is_older(settings.SLOT_TIMEOUT_S),
         ),
-        # Only a layer of a known manifest gets an early head. The wait for any other content must end before containerd
-        # times out on the headers. Case: `test_an_occupied_root`.
+        # Give up after a short wait, unless the content is a layer of a known manifest. Only such a layer gets its
+        # response headers early, so for other content containerd would time out on the headers.
+        # Case: `test_an_occupied_root`.
         EndRule(
             "metadata_timeout",
             WaitEnd.GIVEN_UP,
             lambda it: not it.request.is_layer and it.is_older(settings.SHORT_WAIT_TIMEOUT_S),
         ),
-        # This request no longer uses some peer, but the coordinator may still count on that peer as a source. It would
-        # then neither assign another parent nor send this node to the registry. Case: `test_short_wait`.
+        # Give up after a short wait if this request has dropped a peer. The coordinator may still count on that peer as
+        # a source, and would then neither assign another parent nor send this node to the registry.
+        # Case: `test_short_wait`.
         EndRule(
             "timeout_after_peer_failure",
             WaitEnd.GIVEN_UP,
             lambda it: it.rounds.dropped and it.is_older(settings.SHORT_WAIT_TIMEOUT_S),
         ),
-        # The coordinator keeps assigning parents that refuse. Case: `test_parent_refuses_a_layer`.
+        # Give up if the assigned parents have refused for `SHORT_WAIT_TIMEOUT_S`. Otherwise the coordinator could go on
+        # assigning them, and the layer would not arrive. Case: `test_parent_refuses_a_layer`.
         EndRule("parents_keep_refusing", WaitEnd.GIVEN_UP, lambda it: it.context.now >= it.refused_until),
     ],
     WaitState.ADVISED: [
@@ -253,10 +262,10 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule("no_coordinator", WaitEnd.NO_COORDINATOR, lambda it: it.advice is None),
         # The normal end for the first node that needs new content: it downloads that content for all others.
         EndRule("sent_to_registry", WaitEnd.UPSTREAM, lambda it: isinstance(it.advice, UseRegistry)),
-        # The coordinator has assigned a peer that has already failed here, for example with wrong bytes. The request
-        # can't rely on the coordinator to leave that peer out: both may be the same hostile member.
+        # Give up if the coordinator assigns a peer that this request has dropped, for example for wrong bytes. Asking
+        # again may not help, since the coordinator and that peer may be the same hostile member.
         EndRule("parent_already_failed", WaitEnd.GIVEN_UP, lambda it: it.parent in it.rounds.dropped),
-        # The content ends before the requested byte, so no parent will ever have that byte.
+        # Give up if the content ends before the requested byte, since no parent will ever have that byte.
         EndRule(
             "range_beyond_end",
             WaitEnd.GIVEN_UP,
@@ -264,19 +273,22 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         ),
     ],
     WaitState.REFUSED: [
-        # The parent still reports to the coordinator, which would assign it again and again. But this node can't reach
-        # it, for example through a firewall. Case: `test_a_root_behind_a_firewall`.
+        # Give up if this node can't reach the parent for some seconds, for example because of a firewall. The parent
+        # still reports to the coordinator, which would assign it again and again.
+        # Case: `test_a_root_behind_a_firewall`.
         EndRule("parent_unreachable", WaitEnd.GIVEN_UP, _is_parent_lost),
-        # The response is malformed, or announces another size than containerd expects. A retry would not change that.
+        # Give up if the parent's response is malformed, or announces another size than containerd expects. A retry
+        # would get the same response.
         EndRule("parent_response_invalid", WaitEnd.GIVEN_UP, lambda it: it.failure is SourceFailure.WRONG),
-        # The parent will never serve this manifest; see `MAX_MANIFEST_REFUSALS`.
+        # Give up if a manifest is refused several times. The parent has it from a different or a private repository,
+        # and will never serve it; see `MAX_MANIFEST_REFUSALS`.
         EndRule(
             "manifest_refused",
             WaitEnd.GIVEN_UP,
             lambda it: it.request.is_manifest and it.refusals >= settings.MAX_MANIFEST_REFUSALS,
         ),
-        # The coordinator only assigns the busy holder that this node has named itself, and that holder keeps refusing.
-        # The request goes back to asking the holder directly. Case: `test_one_upload_slot`.
+        # Stop asking the coordinator if it only assigns the busy holder that this node has named itself, and that
+        # holder keeps refusing. The request then asks the holder directly again. Case: `test_one_upload_slot`.
         EndRule(
             "holder_keeps_refusing",
             WaitEnd.GIVEN_UP,
@@ -284,16 +296,16 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         ),
     ],
     WaitState.PAUSED: [
-        # containerd needs the download slot for other content, which would otherwise wait as long as this request.
-        # Case: `test_waiting_layers_free_their_slots`.
+        # Send an empty response if containerd needs the download slot for other content. Otherwise that content would
+        # wait as long as this request. Case: `test_waiting_layers_free_their_slots`.
         EndRule(
             "slot_freed",
             WaitEnd.REQUEUED,
             lambda it: it.size and not it.is_head_early() and it.may_free_slot(),
         ),
-        # The coordinator has no parent yet, and a holder that was busy or slow may have recovered. Without another try,
-        # the request would go on waiting beside an idle holder.
-        # Case: `test_a_holder_thaws`. Case: `test_one_upload_slot`.
+        # Try the holders again while the coordinator has no parent, since a busy or slow holder may have recovered.
+        # Otherwise the request would go on waiting beside an idle holder. Case: `test_a_holder_thaws`.
+        # Case: `test_one_upload_slot`.
         EndRule("retrying_holders", WaitEnd.IN_LINE, lambda it: it.rounds.queue and not it.avoids_parent),
     ],
 }

@@ -24,7 +24,11 @@ Each image has only one root, because containerd 2.1 and later request layers in
 share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
 
 `_ParentSearch` chooses the parent, and `_HerdTable.judge` finds the nodes that delay others. The size of the tables is
-limited, whatever other nodes send. `__init__.py` explains chain, tree and gate, and has the other invariants.
+limited, whatever other nodes send. `__init__.py` has the other invariants.
+
+A *herd* is the nodes that need or have one digest. An image's *root* downloads it from the registry for all of them. In
+a *chain*, each node has one child; in a *tree*, it has more. A zone's *gate* is the one node that brings the content
+into that zone. A node is *overdue* if it has waited too long for a parent; see `_HerdTable.is_overdue`.
 """
 
 from collections import OrderedDict, defaultdict
@@ -45,7 +49,8 @@ from app.source import PIECE_BYTES, SMALL_BYTES
 MAX_DIGESTS = 1024
 #: Maximum number of nodes in all herds together.
 MAX_HERD_ROWS = 20_000
-#: Roots are remembered longer than herds: nodes send no messages about a manifest while they download its layers.
+#: Maximum number of remembered roots. They are kept longer than herds: nodes send no messages about a manifest while
+#: they download its layers, so the root would be forgotten in the middle of the pull.
 _MAX_ROOTS = 4096
 #: Maximum number of possible parents to compare: the oldest ones, which usually have the most bytes.
 _MAX_COMPARED = 16
@@ -110,7 +115,7 @@ class _NodeProgress:
         that piece, in the node's favour.
         """
         since, offset, received_before = self.measured or (now, self.offset, received)
-        # A download that completes within its first interval would otherwise have no speed at all.
+        # Measure a download that completes within its first interval at once. Otherwise it would have no speed at all.
         is_only_sample = self.state is _NodeState.COMPLETE and self.speed is None and now > since
         is_over = is_only_sample or now - since >= settings.SPEED_INTERVAL_S
         if is_over:
@@ -160,7 +165,8 @@ class _Zone:
 
     #: The nodes that have bytes, and fewer than `MAX_CHILDREN` children.
     parents: dict[str, None] = field(default_factory=dict)
-    #: The same with the higher limit `MAX_OVERDUE_CHILDREN`. It is used for overdue nodes, and for the end of a chain.
+    #: The nodes that have bytes, and fewer than `MAX_OVERDUE_CHILDREN` children. The parents of overdue nodes, and the
+    #: end of a chain, are chosen from these.
     reserve: dict[str, None] = field(default_factory=dict)
     #: The node that brings the content into the zone, or has all of it.
     gate: str = ""
@@ -190,8 +196,8 @@ class _HerdTable:
     #: The shortest time that any node has waited for its very first bytes.
     start_s: float = inf
     #: When the last two downloads from the registry failed before their node had received a byte of any content. The
-    #: cause may be a credential or a rate limit. All nodes then go to the registry at once. Otherwise they would find
-    #: that out one after another, each after a wait. Case: `test_all_are_refused`.
+    #: cause may be a credential or a rate limit. After two such failures, all nodes are sent to the registry at once.
+    #: Otherwise they would meet the same refusal one after another, each after a wait. Case: `test_all_are_refused`.
     refused_at: list[float] = field(default_factory=list)
     used_at: float = 0.0
 
@@ -210,8 +216,8 @@ class _HerdTable:
         row = self.rows[node]
         was_waiting = row.awaits_bytes
         row.state = state
-        # A refusal by a parent does not restart the wait's clock, or the node would never become overdue. But the clock
-        # only runs once some node has bytes: before that, there is no parent to wait for.
+        # Keep the start time of a node's wait when a parent is assigned or refuses. Otherwise the node would never
+        # become overdue. But restart the wait as long as no node has bytes, since there is no parent to wait for yet.
         is_same_wait = was_waiting and row.awaits_bytes and self.started_at
         if not is_same_wait:
             row.since = now
@@ -394,19 +400,21 @@ class _ParentSearch:
         herd = self._herd
         if herd.is_small:
             return True
-        # The node has just refused a child. Without a pause, all waiting nodes would ask it again and again.
-        # Case: `test_a_busy_parent_is_left_alone`.
+        # Assign no child to a node that has just refused one, unless the child is overdue. Otherwise all waiting nodes
+        # would ask the busy node again and again. Case: `test_a_busy_parent_is_left_alone`.
         if self._now - row.refused_at < settings.FORK_DELAY_S and not self._is_overdue:
             return False
-        # A child that has just left a slow node would otherwise be sent straight back. Case: `test_a_slow_gate`.
+        # Assign no child to a slow node. Otherwise a child that has just left it would be sent straight back.
+        # Case: `test_a_slow_gate`.
         if row.verdict is _SpeedVerdict.SLOW:
             return False
         if self._keeps_chain:
             return herd.is_end(row, self._zone, self._now)
         if self._stalled_s >= settings.FORK_DELAY_S or not herd.feeds(row, self._zone):
             return True
-        # This would be the node's second child. A small herd is faster as a chain. And if a root has a thin link, a
-        # second child halves the speed of all nodes. Case: `test_a_root_with_a_thin_link`.
+        # Allow a second child only in a large herd, and not for a node that downloads from the registry. A small herd
+        # is faster as a chain. And if the downloading node has a thin link, a second child would halve the speed of all
+        # nodes. Case: `test_a_root_with_a_thin_link`.
         return len(herd.rows) > settings.MAX_SHORT_CHAIN and row.state is not _NodeState.DOWNLOADING
 
 
@@ -451,8 +459,9 @@ class Coordinator:
         if own.state is _NodeState.ASSIGNED:  # it asks again before it has received a byte, so its parent has refused
             herd.rows[own.parent].refused_at = now
         elif own.parent == herd.zones[own.zone].gate:
-            # The node has left its zone's gate, which is slow or has stopped sending. If that stayed the gate, the node
-            # would wait for it, and could not look for a parent in another zone. Case: `test_a_slow_gate`.
+            # The asking node has left its parent, which is slow or has stopped sending. If that parent is the zone's
+            # gate, it loses the role. Otherwise the asking node would wait for the same gate again, and could not look
+            # for a parent in another zone. Case: `test_a_slow_gate`.
             herd.zones[own.zone].gate = ""
         herd.move(ask.node, _NodeState.WAITING, now)
         if parent := _ParentSearch(herd, ask, now).find():
@@ -478,8 +487,9 @@ class Coordinator:
             return self._grant(herd, ask, now)
         if herd.downloader(now) or herd.has_more(herd.rows[ask.node], now):
             return KeepWaiting()
-        # A mirror that has restarted no longer knows the registry of its running downloads, so they are in the herd of
-        # the plain digest. Look there too, or this node would download a second copy. Case: `test_a_forgotten_root`.
+        # A mirror that has restarted no longer knows the registry of its running downloads, so it reports them in the
+        # herd of the plain digest. Look for a downloading node in that herd too. Otherwise the asking node would
+        # download a second copy. Case: `test_a_forgotten_root`.
         expected = self._herds.get(ask.digest, herd).downloader(now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
@@ -557,7 +567,7 @@ class Coordinator:
 
     def report(self, report: Report) -> bool:
         """Record a node's progress. Return whether this may help a node that waits."""
-        # Don't create a herd only to record an end: it could evict one that is in use.
+        # Ignore the end of a download whose herd is unknown. Creating that herd could evict a herd that is in use.
         if report.ended and report.herd not in self._herds:
             return False
         now = self._clock()

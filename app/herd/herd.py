@@ -79,8 +79,9 @@ class Herd:
         if store.files_problem or store.problem or store.is_unshared(digest):
             return None
         pull = self._roots.pull_of(digest, query.key.registry)
-        # A remote snapshotter may fetch the layers itself, and other nodes would wait for them in vain. So with one, a
-        # request for the manifest or config must not make this node a root. Only a request for a layer may.
+        # If this node uses a remote snapshotter, it shares only requests for layers. Sharing a request for the manifest
+        # or config could make it the image's root: the node that downloads the image from the registry for all others.
+        # But the snapshotter may fetch the layers itself, and the other nodes would then wait for them in vain.
         # Case: `test_nobody_waits_for_a_remote_snapshotter`.
         if store.remote_snapshotter and (pull is None or not pull.parts[digest].is_layer):
             return None

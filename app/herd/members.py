@@ -51,14 +51,15 @@ class SharingMembers:
         members = self._membership.members()
         if now < self._refresh_at or members == self._members:
             return
-        # Rebuilding the tables takes 9 ms with 5,000 members. So a large cluster does it less often: it waits 20 ms for
-        # each 1,000 members.
+        # After a rebuild of the tables, allow no other for 20 ms per 1,000 members. A rebuild takes 9 ms with 5,000
+        # members, and would otherwise run at each change of the list.
         self._refresh_at = now + len(members) // 1000 * 0.02
         self._members = members
         self._live = {member.name: member for member in members if member.state.takes_part}
         sharing_times = {name: sharing_since(member) for name, member in self._live.items()}
         sharing = [(since, name) for name, since in sharing_times.items() if since is not None]
-        # After a crash, a node's old and new member are both live for a while. Only the new one counts.
+        # Keep only the newest member of each node. After a crash, the node's old member stays live in the gossip for a
+        # while, and could be chosen as a coordinator although its process is gone.
         newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
         self._eligible = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
         self._sharing = {node: name for node, (_, name) in newest.items()}

@@ -6,6 +6,8 @@
 | `Report` | the coordinator | `ReportReply` |
 | `ReplaceRoot` | the coordinator | `CurrentRoot` |
 | `RootCheck` | a root | `RootCheckReply` |
+
+An image's *root* is the node that downloads it from the registry for all others. `__init__.py` has the other roles.
 """
 
 from functools import lru_cache

@@ -45,7 +45,8 @@ class GrowingSource:
         if not self._may_serve(digest):  # content that is not shared must not be named in a message either
             return None
         ingest = self._store.ingest(digest)
-        # Small content is served only when it is complete.
+        # Serve a download only if it is large and has bytes; small content is served only when it is complete. For
+        # anything else, tell the coordinator that this node lacks the content, unless its download is running.
         if ingest is None or ingest.total is None or ingest.total <= SMALL_BYTES or not ingest.offset:
             self._reporter.withdraw(digest, query.key.registry)
             return None

@@ -1,4 +1,8 @@
-"""Follows the downloads of this node's containerd, and reports them to their coordinators."""
+"""Follows the downloads of this node's containerd, and reports them to their coordinators.
+
+An image's *root* is the node that downloads it from the registry for all others. In a *chain*, each node copies the
+growing file of the node before it, which is its *parent*.
+"""
 
 import os
 from collections.abc import Callable, Sequence
@@ -97,12 +101,14 @@ class Reporter:
         pull = self._roots.pull_of(digest, registry)
         if (size := self._size(digest)) is not None:
             return RootCheckReply(True, size)
-        # The mirror may have restarted since containerd requested the manifest, and so not know the pull. As long as a
-        # download of an unknown image may be running, assume that the digest belongs to that image.
+        # If the pull is unknown, still say yes while a download of an unknown image may be running. The mirror may have
+        # restarted since containerd requested the manifest, and the digest may belong to that image. After a no,
+        # another node would download a second copy.
         if pull is None:
             has_unknown = any(self._roots.pull_of(each, it.registry) is None for each, it in self.downloads.items())
             return RootCheckReply(has_unknown or self._clock() < self._resuming_until)
-        # A download that has bytes, but is not reported, can't become a parent. Nobody should wait for it.
+        # Say no if the download has bytes, but is not reported to the coordinator. This node can't become a parent for
+        # it, so other nodes would wait in vain.
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
         return RootCheckReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
@@ -114,8 +120,9 @@ class Reporter:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
-        # This node switches from a parent to the registry, so its stall timer starts anew. Otherwise the silence of the
-        # old parent would count against it. It would give up at once, and another node would download a further copy.
+        # Restart the stall timer when this node switches from a parent to the registry. Otherwise the silence of the
+        # old parent would count against the new download. This node would give the download up at once, and another
+        # node would download a further copy.
         if download.parent and not parent:
             self._grew_at = self._clock()
         download.registry = registry
@@ -170,7 +177,8 @@ class Reporter:
                 download.pending_at = None
                 self._wait_for_repository(digest)
             finally:
-                # Remove it before the last report, which blocks: containerd may request the digest again meanwhile.
+                # Remove the download before the last report, which blocks. If containerd requested the digest again
+                # meanwhile, `follow` would find the old entry, and nobody would report the new download.
                 del self.downloads[digest]
             if size is None:
                 self._roots.given_up(self._roots.pull_of(digest, download.registry))
@@ -247,7 +255,8 @@ class Reporter:
                 size = offset
                 grew_at = self._grew_at = now
             download.grown_to(offset)
-            # containerd may keep the file of a failed pull, so only the pull's state shows that no byte will come.
+            # Stop reporting when the pull has ended, and no other pull needs the blob. containerd may keep the file of
+            # a failed pull, so other nodes would otherwise go on waiting for bytes that never come.
             has_ended = pull is not None and pull.state.is_over and not any(self._pulls.with_part(ingest.digest))
             if has_ended or self._is_stuck(download, grew_at, timeout_s):
                 return
@@ -263,8 +272,8 @@ class Reporter:
     def _is_stuck(self, download: ReportedDownload, grew_at: float, timeout_s: float) -> bool:
         """Return whether the node has received nothing for `timeout_s`, or this download has begun and stalled."""
         now = self._clock()
-        # Bytes of unreported downloads from peers count too. Those can occupy all download slots, and then this
-        # download is only waiting for its turn.
+        # The node is silent only if none of its pulls receives bytes, including unreported downloads from peers. Those
+        # can occupy all download slots, and this download would be given up although it only waits for its turn.
         is_silent = now - max(self._grew_at, self._pulls.received_at) > timeout_s
         has_stalled = download.pending_at is None and now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
         return is_silent or has_stalled

@@ -1,4 +1,7 @@
-"""Runs this node's coordinator: holds the requests that must wait, and asks roots whether they will download."""
+"""Runs this node's coordinator: holds the requests that must wait, and asks roots whether they will download.
+
+An image's *root* is the node that downloads it from the registry for all others.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -123,8 +126,8 @@ class CoordinatorServer:
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
-                    # Don't wake the other held requests here. If they name different roots, each confirmation would
-                    # replace the last one and wake them again, without end.
+                    # Record the root's agreement, but don't wake the other held requests. If they name different roots,
+                    # each confirmation would replace the previous one and wake the requests again, without end.
                     self._coordinator.confirmed(ask.herd, decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
@@ -166,8 +169,9 @@ class CoordinatorServer:
         """
         sharers = self._sharers
         wants = RootCheck(ask.digest, registry=ask.registry)
-        # A restarted mirror has a new member name, so find the current member of the root's node. If the old member is
-        # unknown here, take the node's name from the member name, which is the node's name with a suffix.
+        # Ask the current gossip member of the root's node, since a restarted mirror has a new member name, and the old
+        # member would never respond. If the old member is unknown here, take the node's name from the member name,
+        # which is the node's name with a suffix.
         old = sharers.member(root)
         node = root.rpartition("-")[0] if old is None else node_name(old)
         member = sharers.member(sharers.member_name(node)) or old
@@ -188,8 +192,9 @@ class CoordinatorServer:
             return self._clock() < until and error.reason in ("refused", "closed", "timeout")
         finally:
             self._confirming.discard(ask.herd)
-        # The root already has the content, for example a base layer, and so will never report a download of it. Record
-        # it as complete, or the waiting nodes would get no parent. Case: `test_the_root_has_the_base`.
+        # If the root already has the content, for example a base layer, record the root as complete. It will never
+        # report a download of that content, so the waiting nodes would otherwise get no parent.
+        # Case: `test_the_root_has_the_base`.
         if reply.size is not None:
             done = Report(ask.digest, member.name, reply.size, reply.size, False, 0, complete=True, ended=False)
             self._coordinator.report(replace(done, registry=ask.registry))

@@ -1,4 +1,9 @@
-"""All durations and limits of shared downloads. Durations are in seconds. Nodes with different values work together."""
+"""All durations and limits of shared downloads. Durations are in seconds. Nodes with different values work together.
+
+An image's *root* downloads it from the registry for all other nodes. A *child* copies a blob from its *parent*. In a
+*chain*, each node has one child; a chain *forks* when a node gets a second. A *piece* is what containerd writes at
+once.
+"""
 
 from app.source import PIECE_BYTES
 
@@ -9,8 +14,8 @@ from app.source import PIECE_BYTES
 #: three large downloads show no growth for 13 s.
 #: Case: `test_the_root_loses_the_registry`. Case: `test_small_layers_on_a_thin_uplink`.
 NODE_STALL_TIMEOUT_S = 15.0
-#: The same limit for a small manifest or config. It can be shorter, since containerd gets these before the layers fill
-#: the uplink. Case: `test_a_config_hangs`.
+#: Replaces `NODE_STALL_TIMEOUT_S` for a small manifest or config. It can be shorter, since containerd gets these before
+#: the layers fill the uplink. Case: `test_a_config_hangs`.
 METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 #: They also stop waiting for a root whose pull stands still for this long.
@@ -93,7 +98,8 @@ MAX_HOLD_S = 2.0
 MAX_HELD_REQUESTS = 512
 #: Time limit for the response of a coordinator, in addition to the hold.
 COORDINATOR_TIMEOUT_S = 1.0
-#: Time limit for a root's response to a coordinator. A frozen root must not make the coordinator look dead.
+#: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that
+#: waits for a frozen root would look dead to the asking node.
 ROOT_CHECK_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
 #: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
 #: a new connection fails quickly, but a request on an old one fails only after the whole hold.

@@ -1,4 +1,7 @@
-"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when."""
+"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when.
+
+An image's *root* is the node that downloads it from the registry for all others.
+"""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
@@ -94,8 +97,8 @@ class Share:
         root = self._roots.root(self.pull)
         if not root and self.pull is not None and not (self._is_manifest or holder):
             root = self.replace_root("")
-        # The root has failed to deliver to this node. If it stayed the root, each further layer would wait for it
-        # again. Case: `test_an_unreachable_root`.
+        # Replace a root that has failed to deliver to this node, unless a holder has the content. Otherwise each
+        # further layer would wait for the same root again. Case: `test_an_unreachable_root`.
         if root in failed and not holder:
             root = self.replace_root(root)
         spare_s = min(self.pull.spare_s, MAX_RESTART_S) if self.pull else 0.0

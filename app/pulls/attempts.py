@@ -1,4 +1,8 @@
-"""Applies the deadline: measures the waits of each pull, and cancels a late one."""
+"""Applies the deadline: measures the waits of each pull, and cancels a late one.
+
+A *tick* is the update of all running pulls that runs every `TICK_INTERVAL_S`. A *part* is a manifest, config or layer
+of a pull. A request is *held* while it waits for peers, or gets a body from them.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -82,7 +86,7 @@ class Attempts:
         self._ticked_at = 0.0
         self._is_polling = False
         self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
-        # A task of its own, so that the deadline never waits for containerd.
+        # Leases are polled in a separate task. Otherwise a slow call of containerd would delay the deadlines.
         self._lease_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
@@ -163,11 +167,13 @@ class Attempts:
                 self.pulls.advance(pull, held.part, held.position())
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
             if pull.silent_s and attempt.waits_for_containerd:
-                # If a tick is much too late, the mirror itself stood still. Don't blame containerd for that time.
+                # Count the time in which containerd has read nothing, but at most two intervals for each tick.
+                # Otherwise containerd would be blamed for time in which the mirror itself stood still.
                 pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)
         for pull in self.pulls.running:
-            # Record how late this tick is, so that a slow pull is blamed on a mirror without CPU time, not on its
-            # peers. A pull that only unpacks, or only downloads from the registry, is not delayed by the mirror.
+            # If this periodic update runs late, the mirror had no CPU time or was frozen. Add the delay to each pull
+            # that needs the mirror right now. Otherwise the diagnosis of a slow pull would blame the peers for that
+            # delay. Skip a pull that only unpacks, or only downloads from the registry: the mirror does not delay it.
             needs_mirror = pull.held or not (pull.is_whole or _is_downloading(pull))
             if needs_mirror:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
@@ -180,7 +186,7 @@ class Attempts:
     def _poll_leases(self) -> float:
         began_at = self.clock()
         if self._is_polling:  # skip the first round: a pull's first request has only just woken this task
-            with suppress(StoreError):  # a containerd that does not respond may only be busy, so no pull ends
+            with suppress(StoreError):  # end no pull if containerd does not respond: it may only be busy
                 self.pulls.poll_leases()
         self._is_polling = self.pulls.needs_poll
         if not self._is_polling:
@@ -191,7 +197,8 @@ class Attempts:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
         for pull, attempt in self._attempts.items():
             attempt.received += received[pull]
-            # Keep the highest count. Nodes that have finished thanks to the peers would still be pulling without them.
+            # Keep the highest number of pulling nodes, on which the allowed lag depends. The current number would be
+            # too low: nodes that have finished thanks to the peers would still be pulling without the mirror.
             attempt.nodes = max(attempt.nodes, self.exchange.rate(pull.registry).nodes)
             self._measure(pull, attempt, now, passed_s, received)
             self._judge(pull, attempt)
@@ -206,17 +213,19 @@ class Attempts:
         """Record how the pull has spent the time since the last tick. `received`: each pull's bytes in that time."""
         are_slots_taken = pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS
         if are_slots_taken and not attempt.held:
-            # From containerd 2.1 on, all pulls share the download slots. Other pulls use all of them to wait for peers,
-            # so this pull can't even send a request. The mirror causes that delay too, so it counts as a wait.
+            # From containerd 2.1 on, all pulls share the download slots. If other pulls use all slots to wait for
+            # peers, count the time as a wait of this pull too, although it has no open request. Otherwise the mirror
+            # could delay this pull without ever making it late.
             if not any(each.waits_for_containerd for each in self._attempts.values()):
                 attempt.lag.waited(passed_s, received)
         elif attempt.held_at < inf and not attempt.waits_for_containerd:
             held_until = now if attempt.held else attempt.released_at
             attempt.lag.waited(held_until - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
-        # A root that downloads slowly is replaced by another node. So only layers with missing bytes count here. A
-        # layer that has all its bytes can wait long for fsync on a slow disk. If that counted as a slow download, the
-        # next root would download a second copy for nothing. Case: `test_a_root_waits_for_its_disk`.
+        # Judge the speed of the download from the registry only while a part still lacks bytes. A layer that has all
+        # its bytes can wait long for fsync on a slow disk. If that wait counted as a slow download, this node would be
+        # replaced as the root (the node that downloads the image for all others), and the next root would download a
+        # second copy for nothing. Case: `test_a_root_waits_for_its_disk`.
         awaits_registry = any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
         is_rate_known = self.exchange.rate(pull.registry).alone > 0
         if is_rate_known and not attempt.held and awaits_registry:
@@ -251,11 +260,12 @@ class Attempts:
             return False
         if pull.deadline.state is DeadlineState.EXPIRED:
             return True
-        # Each node that follows a canary to the registry costs up to a copy of the image. So this node follows only
-        # canaries that are clearly faster than its peers, and that get a fair share of the rate that makes it late.
-        # Without the second condition, nodes would keep following when the uplink is full already. It uses
-        # `late_above`, because the expected rate may be much too high for any canary to reach. `late_above` falls
-        # while the pull waits, so in the end even a slow registry is good enough.
+        # A canary is a late node that has gone to the registry before the others. This node follows the canaries only
+        # if their speed meets two conditions, since each follower costs up to a copy of the image. They must be clearly
+        # faster than this node's peers. And they must reach a share of `late_above`, the rate that makes this pull
+        # late; otherwise nodes would keep following when the uplink is full already. The expected rate can't serve as
+        # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
+        # the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
         return self.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
 

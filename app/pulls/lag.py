@@ -10,6 +10,8 @@ speed that this node would get from the registry if all pulling nodes went there
 While `behind > allowed`, the pull is *late*. If it falls back to the registry at that moment, it takes `--max-slowdown`
 times as long as without the mirror, plus `SLACK_S`. The cause of the delay does not matter, so no other part of the
 mirror has to ask whether a peer is too slow.
+
+A *root* is the node that downloads an image from the registry for all other nodes.
 """
 
 from collections.abc import Callable, Mapping
@@ -64,8 +66,9 @@ class Lag:
             if other is self.pull:
                 self.received += more
             elif other.held or other.active_at >= self.pull.began_at:
-                # A pull that has done nothing since this one began is no rival. Its client may have been killed, and
-                # such a pull stays listed as running for a long time.
+                # Count another pull as a rival only if it has been active since this pull began. A pull whose client
+                # was killed stays listed as running for a long time, and its missing bytes would postpone this pull's
+                # deadline.
                 rival = self._rivals.setdefault(other, _Rival(self.spent_s))
                 rival.received += more
                 if self.pull.layers_at == inf:
@@ -127,6 +130,7 @@ class Lag:
         direct = sum(more for each, more in received.items() if not each.held)
         self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
         work_s = (self.pull.received + self.pull.missing) / expected_rate
-        # containerd writes its files in pieces, so each download may have received up to a piece more than is seen.
+        # Allow for one unseen piece in each download slot. containerd writes its files in whole pieces, so the files
+        # show less than has arrived, and a healthy download would look slow.
         unseen_s = DOWNLOAD_SLOTS * PIECE_BYTES / minimum
         return self._lost_s > settings.MAX_LOST_S + settings.MAX_LOST_SHARE * work_s + unseen_s

@@ -3,6 +3,9 @@
 The table lists the leases before the mirror responds to the first request of a pull. That pull's lease is then alive
 for certain, so not even a pull of a few milliseconds is missed. After that, polls show what each lease lists, and when
 it ends.
+
+A *start* (`PullStart`) is the first request of a pull, which asks for the image's name. A lease *lists* the digests
+that its pull has begun to download.
 """
 
 from collections.abc import Callable, Collection
@@ -108,7 +111,8 @@ class Leases:
 
     def _find_leases(self, start: PullStart) -> None:
         """Find the leases that may belong to this start: the recent ones that did not list anything before it."""
-        # A lease that lists something belongs to a pull that has resolved its name already.
+        # Leave out the leases that list a digest already. Their pulls have resolved their names, so they can't be the
+        # pull that starts now.
         resolved = {lease for lease in self._alive.values() if lease.digests}
         try:
             self._list()
@@ -117,20 +121,22 @@ class Leases:
         recent = [lease for lease in self._alive.values() if abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S]
         possible = [lease for lease in recent if lease not in resolved and len(lease.starts) < _MAX_STARTS]
         unclaimed = [lease for lease in possible if not lease.is_claimed]
-        # A pull has failed only when all its possible leases have ended. So a start with only one possible lease claims
-        # it, and later starts ignore it. Otherwise a failed pull on a busy node would look alive for as long as the
-        # pulls around it run. A listing that comes too late claims nothing: the client has its response by then, so
-        # its own lease may be gone, and the remaining one may be another pull's.
+        # If a start has only one possible lease, it claims that lease, and later starts ignore the lease. A pull has
+        # failed only when all its possible leases have ended, so without claims, a failed pull on a busy node would
+        # look alive for as long as the pulls around it run. A start claims nothing if the list of leases comes too
+        # late: the client has its response by then, so its own lease may be gone, and the remaining lease may be
+        # another pull's.
         if len(unclaimed) == 1 and self._clock() - start.at < LEASE_LISTING_TIMEOUT_S:
             unclaimed[0].is_claimed = True
-        # A client without a lease can wrongly claim the lease of this pull. So if all are claimed, all remain possible.
+        # If all possible leases are claimed, keep them all for this start. A client without a lease may have wrongly
+        # claimed this pull's lease, and the pull would then seem to have no lease.
         start.leases = unclaimed or possible
         for lease in start.leases:
             lease.starts.append(start)
 
     def _list(self) -> None:
-        # Only leases that were known before the call can count as ended. Another greenlet may add a newer one during
-        # the call, which this listing does not have yet.
+        # Only leases that were known before the call can count as ended. Another greenlet may add a newer lease during
+        # the call. This listing lacks that lease, so its running pull would count as ended.
         known = list(self._alive.values())
         listed = self._store.leases()
         for name, created_at in listed.items():
@@ -146,7 +152,8 @@ class Leases:
         except NotFound:
             self._end(lease)
         except StoreError:
-            # A tenant's lease can be too large to read. Treat it as unclear, and go on with the other leases.
+            # If a lease can't be read, assume that its pull may have a digest, and go on. A tenant's lease can be too
+            # large to read, and must not keep the other leases from being polled.
             lease.may_have_digest = True
         else:
             lease.digests |= digests.intersection(wanted) if lease.digests else digests
@@ -156,8 +163,9 @@ class Leases:
         """For each empty lease, record the manifests of other pulls that it may be waiting for (`Lease.awaited`)."""
         locked = cache(self._store.locked_manifests)
         for lease in list(self._alive.values()):
-            # Only a young lease collects manifests. A pull that hangs would otherwise collect those of all later pulls.
-            # `age_s` would then date a new image by the start of the hanging pull, and make it look old.
+            # Record the awaited manifests only for a young lease. The lease of a pull that hangs would otherwise
+            # collect the manifests of all later pulls. `age_s` would then date a new image by the start of the hanging
+            # pull, and make the image look old.
             if lease.starts and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
                 with suppress(StoreError):
                     lease.awaited |= locked()

@@ -1,4 +1,8 @@
-"""The record of one pull. Pure. Times are those of a monotonic clock, in seconds."""
+"""The record of one pull. Pure. Times are those of a monotonic clock, in seconds.
+
+A *part* is a manifest, config or layer of a pull. A *root* is the node that downloads an image from the registry for
+all other nodes. A *tick* is the periodic update of the running pulls; see `attempts.py`.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -161,8 +165,8 @@ class Part:
         segment.gap = max(segment.gap, (now - segment.ended_at, segment.ended_at - segment.began_at))
         segment.ended_at = now
         segment.received += count
-        # The first bytes after a failover may still be those of the peer that has failed. Don't list that peer as a
-        # sender of the new segment.
+        # Don't list the previous segment's peer as a sender of a segment that has just begun. The first bytes after a
+        # failover may still come from the peer that has failed.
         latest_sender = self.peers[-1:]
         is_from_failed_peer = last is not None and last is not segment and last.peers.issuperset(latest_sender)
         if self.origin is Origin.PEERS and not is_from_failed_peer:

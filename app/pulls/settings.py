@@ -1,10 +1,15 @@
-"""The limits for following pulls, and of their deadline. Users choose only its factor, `--max-slowdown`."""
+"""The limits for following pulls, and of their deadline. Users choose only its factor, `--max-slowdown`.
+
+A *tick* is one update of all running pulls. A *part* is a manifest, config or layer. A *root* is the node that
+downloads an image from the registry for all other nodes. A *canary* is a late node that may try the registry before the
+others.
+"""
 
 #: Time between two updates of the running pulls. New bytes and expired deadlines are noticed at most this much later.
 TICK_INTERVAL_S = 0.2
 #: Time between two polls of containerd's leases while a pull runs. The end of a failed pull is exact to this time.
 LEASE_INTERVAL_S = 0.5
-#: These polls take at most this share of the time, even if a tenant's pulls have huge leases.
+#: The polls of the leases take at most this share of the time, even if a tenant's pulls have huge leases.
 MAX_LEASE_POLL_SHARE = 0.25
 #: The first request of a pull waits at most this long for the list of leases. That usually takes 2 to 3 ms.
 LEASE_LISTING_TIMEOUT_S = 0.25
@@ -36,6 +41,6 @@ MAX_RIVAL_PARTS = 20_000
 MIN_DOWNLOAD_SHARE = 0.25
 #: A download counts as slow when it has lost this much time. If its node is the root, another node then replaces it.
 MAX_LOST_S = 2.0
-#: On top of that, a download may lose this share of its expected duration. A long download meets longer pauses, and a
-#: root that is replaced for one of them costs a second download of much of the image (case `huge-layer`).
+#: On top of `MAX_LOST_S`, a download may lose this share of its expected duration. A long download meets longer pauses.
+#: Replacing the root because of such a pause would cost a second download of much of the image (case `huge-layer`).
 MAX_LOST_SHARE = 0.05

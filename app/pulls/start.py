@@ -66,8 +66,9 @@ class PullStart:
     def state(self) -> StartState:
         if self.has_digest or self.leases is None:
             return StartState.UNCLEAR
-        # If any of the possible leases may have a digest, so may this pull. The exception is a lease that has ended
-        # with an image. That image has another name, or `has_digest` would be set, so the lease was another pull's.
+        # The state is unclear if any of the possible leases may have a digest, since that lease may be this pull's.
+        # Otherwise a working pull could count as a failure of the registry. A lease that has ended with an image is
+        # ignored: the image has another name, or `has_digest` would be set, so the lease was another pull's.
         if any(each.may_have_digest and (each.is_alive or not each.has_image) for each in self.leases):
             return StartState.UNCLEAR
         if not self.leases:

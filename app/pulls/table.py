@@ -10,6 +10,9 @@ containerd's growing files.
 A pull has failed if its lease ends without an image. For other clients than containerd, for builds and for other
 namespaces, the mirror sees no such lease and no image. These pulls end when they are idle, and their files show whether
 they have succeeded.
+
+A *part* is a manifest, config or layer of a pull. A *start* (`PullStart`) is a pull's first request, which asks for the
+image's name. A *tick* is one call of `look`. A *namespace* is always one of containerd, not of Kubernetes.
 """
 
 import time
@@ -40,10 +43,11 @@ from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
-#: containerd begins several layers at once. After its first request, it needs up to this long to create their files.
-#: Until then, a layer without a file does not count as skipped; see `_find_skipped`.
+#: How long containerd may need to create the files of all layers, after its first request for a layer. Until then, a
+#: layer without a file does not count as skipped; see `_find_skipped`.
 _INGEST_TIMEOUT_S = 1.0
-#: With many layers, a busy node needs up to this long for each file. The files of the first layers may come last.
+#: With many layers, `_INGEST_TIMEOUT_S` is extended to this time for each file. A busy node needs that long, and may
+#: create the files of the first layers last.
 _LAYER_INGEST_TIMEOUT_S = 0.1
 #: A pull that begins within this time after a failed one is its retry. The kubelet retries after five minutes at most.
 _FAILED_PULL_TTL_S = 600.0
@@ -118,7 +122,8 @@ class Pulls:
         """Record that the mirror has responded to the request for this tag with a digest."""
         self.start_of(tag).resolution = resolution
         if self.running and self.running[-1].name == tag.image_name and not self.running[-1].is_containerd:
-            # Other clients download the manifest by its tag, so their pull has a record already.
+            # Update the pull's record too. Clients other than containerd download the manifest by its tag, so their
+            # record exists already, and would go on saying that the registry has resolved the tag.
             self.running[-1].resolution = resolution
 
     def unresolved(self, name: Key, began_at: float, problem: str) -> None:
@@ -127,7 +132,8 @@ class Pulls:
         It replaces the previous such attempt of this name. The kubelet retries for ever, and would fill the list.
         """
         if self.start_of(name).leases == []:
-            # This start has no lease whose end would show that it is over. A later pull must not take its name.
+            # Forget the start now, since it has no lease whose end would show that it is over. Otherwise a later pull
+            # of the repository could be given this start's name.
             del self._starts[name]
         pull = Pull(name, name.image_name, None, began_at, id=self._new_id(), active_at=began_at, problem=problem)
         log.info("pull received no digest", image=pull.name, problem=problem)
@@ -159,13 +165,15 @@ class Pulls:
         now = self._clock()
         part = pull.parts.get(digest) or Part()
         start = query.start or query.skips
-        # A client can request a range beyond the end of the blob. That must not count as received bytes.
+        # Limit the offset to the blob's size. A client can request a range beyond the end, and the excess would count
+        # as received bytes.
         start = min(start, part.size or start)
         if part.origin is not None:
             self.advance(pull, part, start)
         if part.fallback_reason is FallbackReason.DEADLINE:
-            # The deadline has sent containerd to the registry for this part, and now it is back. If it has received
-            # bytes there, only a connection broke. If not, the registry does not deliver, and the pull needs the peers.
+            # The deadline has sent containerd to the registry for this part, and now containerd is back. If it has
+            # received bytes there, only a connection broke, so the deadline runs again. If not, the registry does not
+            # deliver, so the deadline is waived. Otherwise the pull would be sent to the failing registry again.
             pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.UNSENT)
         pull.active_at = now
         if part.is_layer:
@@ -198,8 +206,9 @@ class Pulls:
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self._metrics.registry_bytes.inc(more)
-            # If the mirror has missed the request, it does not know when the download began. The layer would seem to
-            # have arrived in a millisecond, and pulls from peers would look late next to such a fast registry.
+            # Measure the registry's speed only with layers whose request the mirror has seen. For other layers, it does
+            # not know when the download began. They would seem to have arrived in a millisecond, and pulls from peers
+            # would look late next to such a fast registry.
             if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
                 sample = self._sample(pull.registry, part)
                 sample.received += more
@@ -226,7 +235,8 @@ class Pulls:
         stored_at = self.leases.to_clock(image.updated_at)
         top = image.target.digest
         start = self._starts.pop(key) if key in self._starts and self._starts[key].at <= stored_at else None
-        # A listing can repeat 10,000 names. So the finished pulls are searched only for a name that was just pulled.
+        # Search the finished pulls only for a name that was just pulled. A listing of the store can repeat 10,000 old
+        # names, and each would cost such a search.
         known = (*self.finished, *self.running) if start else self.running
         pulls = [pull for pull in known if self._has_top(pull, key.registry, top)]
         unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
@@ -336,8 +346,9 @@ class Pulls:
         """End the pulls whose leases are gone. Calls containerd; raises `StoreError`."""
         began_at = self._clock()
         idle = [pull for pull in self.running if _has_lease(pull) and began_at - pull.active_at >= LEASE_INTERVAL_S]
-        # A lease is normally read only until it lists something. Before an idle pull counts as ended, read all leases
-        # again: its own may have gained the pull's digests since.
+        # If no lease lists the digests of an idle pull, read all leases again before the pull is ended. A lease is
+        # normally read only until it lists something, so the pull's lease may have gained these digests unnoticed, and
+        # a running pull would be ended.
         missing = {digest for pull in idle if not self.leases.holds(pull.marks) for digest in pull.marks}
         self.leases.poll(missing)
         for pull in filter(_has_lease, self.running[:]):
@@ -366,8 +377,9 @@ class Pulls:
         is_idle = not _has_lease(pull) and now - pull.seen_at >= PULL_IDLE_TIMEOUT_S
         if pull.ready_at or is_idle:
             return True
-        # A client that is killed leaves its lease behind for a day, so a pull also ends after a very long silence. But
-        # not while other pulls receive bytes: it may only be waiting for their download slots.
+        # End a pull after a very long silence, even if its lease is alive: a client that is killed leaves its lease
+        # behind for a day. But keep the pull while other pulls receive bytes, since it may only be waiting for their
+        # download slots.
         is_silent = now - pull.active_at > ABANDONED_TIMEOUT_S
         return is_silent and now - self.received_at > RESOLVE_TIMEOUT_S
 
@@ -392,7 +404,8 @@ class Pulls:
         pull.state = state
         has_result = pull.ready_at or pull.problem or (pull.is_in_namespace and state is PullState.FAILED)
         if not (has_result or pull.received or pull.deadline.fallbacks):
-            # Any client can request content that does not exist. Such requests must not show up as pulls.
+            # Don't list or count a pull that has no result, no bytes and no fallback. Any client can request content
+            # that does not exist, and each such request would show up as a pull.
             return
         if pull.problem:  # the kubelet retries for ever, so keep only the latest of these attempts
             self.finished[:] = [each for each in self.finished if not (each.problem and each.key == pull.key)]
@@ -409,15 +422,19 @@ class Pulls:
             # The mirror can't watch another client at the registry, and assumes that it succeeds there. So the pull has
             # failed only if a part from the peers is incomplete.
             return all(part.origin is not Origin.PEERS for _, part in pull.open_parts())
-        # A pull into the mirror's namespace has failed if it ends without an image. But the manifest is also in this
-        # namespace if an older image has it. If no lease was seen then, the pull may have gone into another namespace,
-        # whose images the mirror does not see, and the files must decide.
+        # The mirror has seen no image for this pull. The pull counts as failed if its manifest is in the containerd
+        # namespace that the mirror watches, since a successful pull would have left an image there. The exception is
+        # that an older image already has that manifest, and no lease of the pull was seen. The pull may then have gone
+        # into another namespace, whose images the mirror can't see, and a success would be reported as a failure. The
+        # rules below count such a pull as done if containerd has all the blobs that it needed.
         if _has_lease(pull) and pull.is_in_namespace and (pull.leased_at or not self._targets(pull)):
             return False
         if pull.is_at_index:
-            # containerd does not request a manifest whose file it has, even if that is in another namespace.
+            # A pull that has requested only the index has succeeded if containerd has one of the index's manifests.
+            # containerd does not request a manifest whose file it has, even if that file is in another namespace.
             return self._has_any(pull.children or ())
-        # Missing parts are no failure if containerd has requested no layer at all: it has them all unpacked.
+        # The pull has succeeded if no part is missing. Parts that were never requested may be missing if containerd has
+        # requested no layer at all, since it then has all layers unpacked already.
         return all(part.origin is None and pull.layers_at == inf for _, part in pull.open_parts())
 
     def _problem(self, pull: Pull) -> str | None:
@@ -478,7 +495,8 @@ class Pulls:
 
     def _take_name(self, pull: Pull, start: PullStart) -> None:
         start.has_digest = True
-        # If the pull has this name already, `start` may be that of a second pod. Keep the times of the first one.
+        # Leave a pull unchanged if it has this name already. `start` may be a second pod's request for the same name,
+        # and would overwrite the times of the first pod.
         if pull.name != start.key.image_name:
             pull.name = start.key.image_name
             pull.resolve_s = max(0.0, pull.began_at - start.at)
@@ -494,7 +512,8 @@ class Pulls:
             if digest in (pull.manifest, pull.index):
                 if not pull.parts[digest].is_complete:
                     return pull
-                # containerd has deleted the manifest that it had downloaded, so this request is of a new attempt.
+                # End the old pull: containerd requests a manifest again that it had downloaded, so it has deleted the
+                # manifest, and this request belongs to a new attempt.
                 self._finish(pull)
             elif not self._has(pull, digest) and digest in (pull.children or ()):
                 # What the record took for the manifest is an index, and containerd has now chosen a platform.
@@ -582,7 +601,8 @@ class Pulls:
         """
         now = self._clock()
         is_due = now >= self._parse_at
-        # Read the file, since on a busy machine containerd requests the config before the store lists the manifest.
+        # Read the manifest's file, without waiting for the store to list it. On a busy machine, containerd requests the
+        # config before that, and the request would not be matched to its pull.
         content = self._store.reader.read(manifest, 1 + (MAX_MANIFEST_BYTES if is_due else _MAX_USUAL_MANIFEST_BYTES))
         if content is not None and len(content) > _MAX_USUAL_MANIFEST_BYTES:
             if not is_due:
@@ -629,12 +649,13 @@ class Pulls:
             if part.origin is None:
                 continue
             if digest not in ingests:
-                # Check the file, since the store does not report a blob that it had before, or one of another
-                # namespace.
+                # The part is not being downloaded, so mark it complete if its file exists. The store does not report a
+                # blob that it had before, or a blob of another namespace, and such a part would stay open.
                 state = self._store.reader.state(digest)
                 if state is not None:
-                    # A manifest can claim any size. If a huge false size counted as received, this node's total would
-                    # exceed what other nodes accept, and they would refuse its reports.
+                    # If the file does not have the size that the manifest claims, count only the bytes that were seen.
+                    # If a huge false size counted as received, this node's total would exceed what other nodes accept,
+                    # and they would refuse its reports.
                     has_false_size = state and not self._store.reader.holds(digest, part.size)
                     size = part.offset if has_false_size else (part.size or part.offset)
                     self._complete(pull, part, size)
@@ -708,7 +729,8 @@ class Pulls:
         self._metrics.pulls.labels(pull.state, "yes" if pull.deadline.fallbacks else "no").inc()
         seconds = pull.seconds(self._clock())
         parts = pull.parts.values()
-        # If the mirror has seen no request, it does not know when the pull began, so the duration would be wrong.
+        # Record the duration only if the mirror has seen a request of the pull. Otherwise it does not know when the
+        # pull began, and the duration would be wrong.
         if pull.state is PullState.DONE and any(part.requested_at for part in parts):
             source = Origin.PEERS if pull.from_peers >= pull.from_registry else Origin.REGISTRY
             self._metrics.pull_duration.labels(source).observe(seconds)

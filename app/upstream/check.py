@@ -1,4 +1,4 @@
-"""Checks whether a registry works, by letting containerd send the requests.
+"""Checks whether a registry works, by letting containerd send the requests. Each such test pull is called a *check*.
 
 The mirror's pod has other name servers, proxies, certificates and egress rules than containerd. With an HTTP client of
 its own, the mirror would see outages that pulls don't have, and miss real ones.
@@ -31,13 +31,14 @@ from app.upstream.result import CheckReport, CheckResult, read_error, report
 
 log = structlog.get_logger()
 
-#: The header fields that containerd sends by itself. containerd sends any other field on to the target of a redirect.
-#: A field from a hosts.toml may be a credential, which would then leak to the checked registry. So a request with other
-#: fields is redirected only if they can't be from a hosts.toml. They are then from containerd's `registry.headers`,
-#: which go to every registry anyway.
+#: The header fields that containerd sends by itself. A request with any other field is redirected only if the check's
+#: hosts.toml is known to set no header. containerd sends such fields on to the target of a redirect, so a credential
+#: from a hosts.toml would leak to the checked registry. Fields from containerd's `registry.headers` do no harm, since
+#: they go to every registry anyway.
 _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION|TRACEPARENT|TRACESTATE|BAGGAGE)")
-#: A redirect target that containerd can't follow. After a 404 for the manifest, containerd requests the digest as a
-#: blob. If the mirror responded 404 to that, containerd could report this 404 instead of the registry's error.
+#: A redirect target that containerd can't follow; the mirror sends it instead of a 404. After the registry's 404 for
+#: the manifest, containerd requests the digest as a blob. If the mirror responded 404 to that request, containerd could
+#: report the mirror's 404 instead of the registry's error.
 _NOWHERE = "end:"
 #: The time limit of a *control* check, which only goes from containerd to the mirror. It usually takes 20 ms.
 _CONTROL_TIMEOUT_S = 2.0
@@ -57,8 +58,9 @@ class _RunningCheck:
     allows_headers: bool = False  # the hosts.toml of `registry` is known to set no header; see `_HARMLESS`
     routes: str = ""  # the request's `ROUTES_HEADER`
     is_redirected: bool = False
-    #: The host to check is this mirror itself. The mirror normally recognizes its own entry in a hosts.toml by the
-    #: token, but with `--open` there is none. It would redirect the check to itself, and never notice an outage.
+    #: Whether the host to check is this mirror itself. Such a host is left out of the result. The mirror normally
+    #: recognizes its own entry in a hosts.toml by the token, but with `--open` there is no token. Without this flag, it
+    #: would redirect the check to itself, and never notice an outage.
     is_circular: bool = False
     is_resolved: bool = False  # containerd has received a digest, and so requests the manifest
 
@@ -96,8 +98,9 @@ class RegistryCheck:
                 if found == _WORKS:
                     return _WORKS
                 if found and found.result in (CheckResult.DENIES, CheckResult.ERRS):
-                    # A cache's quick 401 must not hide a host that gives the digest, or a fallback tag would get the
-                    # old image. So wait for the other hosts, but only briefly, since one of them may hang.
+                    # After a refusal or an unknown error, wait for the other hosts, but only briefly, since one of them
+                    # may hang. Otherwise a cache's quick 401 would hide a host that gives the digest, and a tag in
+                    # `--fallback-tags` would get the old image.
                     others = gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
                     return _WORKS if any(it.get() == _WORKS for it in others) else found
         finally:
@@ -171,17 +174,20 @@ class RegistryCheck:
         if error is None:
             return _UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
-        # A request for the manifest shows that the host has given a digest. The exception is a 403, after which
-        # containerd 2 requests the manifest only to read the reason.
+        # The host works if containerd has gone on to request the manifest, since it needs the host's digest for that.
+        # The exception is a 403, after which containerd 2 requests the manifest only to read the reason.
         if check.is_resolved and result is not CheckResult.DENIES:
             return _WORKS
-        # A certificate error says nothing if a real pull would accept more certificates than this check. That is so if
-        # the hosts.toml with this host's CA is missing for checks, and for localhost, which containerd never verifies.
+        # Report a certificate error as an unknown error if a real pull might accept the certificate. Otherwise a
+        # registry that works for real pulls could count as down or untrusted. A real pull trusts more than this test
+        # pull in two cases: the hosts.toml that gives test pulls this host's CA does not exist, or the registry is on
+        # localhost, where containerd verifies no certificate.
         may_trust_more = host.check_registry not in routes or is_local(key.registry)
         if result in (CheckResult.UNTRUSTED, CheckResult.EXPIRED) and may_trust_more:
             return CheckReport(CheckResult.ERRS)
-        # A timeout does not say what hung. It may be containerd itself, or a further host in the hosts.toml of
-        # `CHECK_REGISTRY`. So the registry is blamed only if a control check ends in time.
+        # Blame the registry for a timeout only if a control check, which goes only from containerd to the mirror, ends
+        # in time. Otherwise a containerd that hangs, or a further host in the hosts.toml of `CHECK_REGISTRY`, would
+        # look like an outage of the registry.
         if result is CheckResult.SILENT and not self._arrives(routes):
             return _UNKNOWN
         return report(result, error)
@@ -202,8 +208,8 @@ class RegistryCheck:
         finally:
             del self._running[digest]
         log.debug("containerd has checked a registry", url=check.targets["manifests"], error=error[-300:])
-        # Go's error names the URL of a request that got no response. If that URL has the random digest, the request was
-        # one to the mirror, and not to the registry.
+        # Discard the error if it is about a request to the mirror, or the registry would be blamed for it. Go's error
+        # names the URL of a request that got no response, and only the mirror's URL has the random digest.
         return error if check.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
 
 

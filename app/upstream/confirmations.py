@@ -63,7 +63,8 @@ class Confirmations:
         The store can't save it before it has the manifest, so call this again when containerd has stored the image.
         """
         saved = self._saved(tag, digest)
-        # Save "never" explicitly for a manifest in `_seen`. After a restart, the mirror would otherwise guess a time.
+        # If a pull through the mirror has named this manifest, and no confirmation is known, save "never" explicitly.
+        # After a restart, the mirror would otherwise take the time of the manifest's download for a confirmation.
         default = _NEVER if saved is None and digest in self._seen else saved
         at = self._latest.get((tag, digest), default)
         if at is not None and at != saved:

@@ -8,6 +8,9 @@ The registry is down for a tag only if all three hold:
 3. A check of this very tag fails now.
 
 `RegistryHealth` decides the first two, and `Registries` makes the checks.
+
+A *check* is a test pull without a credential; see `check.py`. A *referral* records that the mirror has sent containerd
+to the registry to resolve a name. A *start* is the first request of a pull.
 """
 
 from dataclasses import dataclass, field, replace
@@ -46,10 +49,12 @@ class Referral:
 
     at: float
     starts: list[PullStart]  # several pods may pull the name at once
-    #: Whether some node may have the tag. A pod can invent any number of names, so full tables keep these ones first.
+    #: Whether some node may have the tag. A full table evicts other referrals first, since a pod can invent any number
+    #: of names, which would otherwise evict the real ones.
     is_held: bool = False
-    #: Whether the client is BuildKit. It stores no tag, and requests no manifest that it has, so its success can look
-    #: just like a failure. If that counted as failed, the next build of a fallback tag would get an old image.
+    #: Whether the client is BuildKit, which stores no tag, and requests no manifest that it has. Its success can look
+    #: just like a failure, so its referrals never count as failed. Otherwise the next build of a tag in
+    #: `--fallback-tags` would get an old image.
     may_leave_no_trace: bool = False
     #: The number of attempts that share this referral. If they fail, the cluster may resolve one retry for each.
     attempts: int = 1
@@ -122,7 +127,8 @@ class RegistryHealth:
         self.responded_at = -inf
         self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_ENTRIES)  # None: the whole registry
         #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
-        #: registries. Those must not evict a real one from the tables, or be reported as down.
+        #: registries. Without this flag, invented registries would evict real ones from the tables, and be reported as
+        #: down.
         self.is_proven = False
 
     @property
@@ -179,7 +185,8 @@ class RegistryHealth:
         The request does not say which tag has led to it. So it answers all referrals of the repository, except those
         whose pull has ended already, and those that another pull has overtaken.
         """
-        # The referral of a tag stays until the image is stored, to date its confirmation. A digest needs none.
+        # Remove the referral of a pull by digest now. The referral of a tag stays until the image is stored, because
+        # its time is then saved as the moment at which the registry confirmed the tag.
         if manifest in self.referrals:
             self.pulled(manifest, now)
             del self.referrals[manifest]
@@ -223,18 +230,18 @@ class RegistryHealth:
 
     def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
         """Record the result of a check that had the time limit `CHECK_TIMEOUT_S`, or has ended within a shorter one."""
-        # If a real pull has received a digest since the check began, the check is outdated. Its failure must not bring
-        # back an outage that the pull has just ended.
+        # Ignore a check that has no result, or that began before a real pull received a digest. The failure of such an
+        # outdated check would bring back an outage that the pull has just ended.
         if result is CheckResult.UNKNOWN or began_at < self.pulled_at:
             return
         if not result.is_failure:
             self._responded(key, now)
             return
-        # A timeout shows that the registry has failed for the whole length of the check, so one is enough for an
-        # outage. An error shows only one moment, even if it took long to arrive.
+        # Date a timeout back, so that a single timeout is enough for an outage: the registry has failed for the whole
+        # length of the check. An error counts from now, since it shows only one moment, even if it took long to arrive.
         first_at = now - MIN_OUTAGE_S if result is CheckResult.SILENT else now
-        # If the registry has responded for another name meanwhile, the failure counts only for this name. One broken
-        # repository, which a tenant may own, is no outage of the whole registry.
+        # If the registry has responded for another name during the check, count the failure only for this name.
+        # Otherwise one broken repository, which a tenant may own, would count as an outage of the whole registry.
         scopes = (key, None) if began_at >= self.responded_at else (key,)
         for scope in scopes:
             known = self._streak(scope, began_at)

@@ -2,6 +2,9 @@
 
 `health.py` has the rule for an outage. A registry that gives digests is checked only before a late pull falls back to
 it; see `can_deliver`.
+
+A *check* is a test pull without a credential; see `check.py`. A *referral* records that the mirror has sent containerd
+to the registry to resolve a name.
 """
 
 from collections.abc import Callable, Mapping
@@ -159,7 +162,8 @@ class Registries:
         """Return whether neither the last attempt, nor a check now, gets a digest for the tag. Waits for up to 15 s."""
         health = self._of(tag)
         result = self._check(health, tag, health.check_timeout_s(tag, self.clock()))
-        # Ask about the last attempt only now: if it was merely slow, it may have received its digest during the check.
+        # Look at the last attempt only after the check. An attempt that was merely slow may have received its digest
+        # meanwhile, and the cluster would then resolve a tag although the registry works.
         return result is not CheckResult.WORKS and self.has_failed_pull(tag)
 
     def is_suspect(self, tag: Key) -> bool:
@@ -175,10 +179,12 @@ class Registries:
         while (left_s := ends - self.clock()) >= ANSWER_TIMEOUT_S:
             was_down = health.is_down(tag, self.clock())
             result = self._check(health, tag, min(left_s, health.check_timeout_s(tag, self.clock())))
-            # Ask `is_suspect` again: the pull that looked failed may have received its digest during the check.
+            # Report no outage if the check has not failed, or if the pull that looked failed has received its digest
+            # during the check.
             if not (result.is_failure and self.is_suspect(tag)):
                 return False
-            # The last condition in `health.py` needs a failed check that began when the outage was established already.
+            # Confirm the outage only if it was established before this failed check began; otherwise check once more.
+            # This is the third condition in `health.py`: a check of this very tag fails now.
             if was_down:
                 return health.is_down(tag, self.clock())
             gevent.sleep(0.0 if health.is_down(tag, self.clock()) else CHECK_INTERVAL_S)
@@ -207,8 +213,9 @@ class Registries:
             self._greenlets.spawn(self._check_content, key)
         if result is CheckResult.UNKNOWN:
             return health.has_named(key, now, within_s=ANSWER_TIMEOUT_S if until == inf else REFERRAL_TTL_S)
-        # A check has no credential, so a private registry always responds 401 or 403 to it. That is good enough, unless
-        # this node's last real pull, which had a credential, received no digest either.
+        # Count a 401, a 403 or an unknown error as "can deliver". A check has no credential, so a late pull could
+        # otherwise never fall back to a private registry. The exception is that this node's last real pull, which had a
+        # credential, received no digest either.
         is_accepted = not result.is_refusal and health.pulled_at >= health.unanswered_at(now)
         return result is CheckResult.WORKS or is_accepted
 
@@ -341,9 +348,10 @@ def _explains(referral: Referral, digest: Digest, now: float, *, was_here: bool)
     """
     if digest in referral.manifests:
         return referral.is_answered or not (referral.result and referral.result.is_refusal)
-    # containerd has not requested this manifest, so a pull is possible only if it had the manifest already. Such a pull
-    # is quick, and ends before a check is made. If other manifests were requested meanwhile, they may belong to other
-    # tags of the repository, but that is believed only within `ANSWER_TIMEOUT_S`.
+    # containerd has not requested this manifest. Credit the image to the pull only if containerd had the manifest
+    # already, and no check has been made yet, since such a pull is quick. Otherwise an import could count as the
+    # registry's confirmation of the tag. If containerd has requested other manifests meanwhile, the image must also be
+    # stored within `ANSWER_TIMEOUT_S`; only then are those requests taken for pulls of other tags.
     return was_here and referral.result is None and (not referral.manifests or now - referral.at < ANSWER_TIMEOUT_S)
 
 

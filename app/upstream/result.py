@@ -1,6 +1,8 @@
 """What a registry has done in a check, and how containerd's error shows that. Pure.
 
 The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/real/test_check.py` pins them.
+
+A *check* is a test pull without a credential; see `check.py`.
 """
 
 import re
@@ -59,8 +61,8 @@ _ERRORS = {
     r": 429\b": CheckResult.LIMITS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,
     r"context deadline exceeded": CheckResult.SILENT,
-    # Go uses the same words for a certificate that is not valid yet. That points to a wrong clock and is no outage, so
-    # the pattern also requires "is after".
+    # The pattern requires "is after", because Go uses the same first words for a certificate that is not valid yet.
+    # Such an error points to a wrong clock, and would otherwise count as an outage.
     rf": {EXPIRED_ERROR} or is not yet valid: current time \S+ is after": CheckResult.EXPIRED,
     r": x509: ": CheckResult.UNTRUSTED,
     r": 5\d\d\b": CheckResult.FAILS,

@@ -11,6 +11,8 @@ Some registries apply their policies only when a manifest is downloaded. Harbor,
 and records pulls at that moment. If peers served the manifests, pulls would bypass these policies. So a *policy
 registry* (`--policy-registry`) resolves all its names, digests too, unless it is down. Each pull then gets its
 manifests from whoever has resolved its name.
+
+A *check* is a test pull without a credential; see `check.py`. A name is *held* if this node or a peer may have it.
 """
 
 import re
@@ -37,9 +39,9 @@ from app.upstream.result import CheckResult
 
 log = structlog.get_logger()
 
-#: For this long after the cluster has resolved a name, requests for the same repository count as part of that pull.
-#: This decides which tag is a dead end (see below), and lets the cluster serve a policy registry's manifests in an
-#: outage.
+#: For this long after the cluster has resolved a name, requests for the same repository count as part of that pull. If
+#: such a request finds no content, the name becomes a dead end (see below). And if the name is a policy registry's, the
+#: cluster may serve the manifests, which the pull needs in an outage.
 _RESOLUTION_TTL_S = 60.0
 #: A fixed tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The registry
 #: may have deleted that content, and then every retry would fail in the same way. So for this long, the tag is treated
@@ -92,8 +94,9 @@ class TagRule:
     def withholds(self, query: Query) -> bool:
         """Return whether this request by digest must go to a policy registry, which has resolved its pull's name."""
         key = query.key
-        # After a 404 for a pull by digest, containerd tries to resolve the same digest as a blob. That request must be
-        # withheld too. If the mirror responded to it, the pull would go on although the registry has refused it.
+        # Also withhold a request for a blob if it begins a pull. After a 404 for a pull by digest, containerd tries to
+        # resolve the same digest as a blob. If the mirror served that request, the pull would go on although the
+        # registry has refused it.
         may_be_manifest = query.kind is Kind.MANIFEST or query.begins_pull
         return may_be_manifest and self._has_policy(key) and self._last_resolved(key) is None
 
@@ -182,18 +185,19 @@ class TagRule:
         content = self.store.contents.get(digest)
         committed_at = (content and content.committed_at) or now
         if isinstance(tag.reference, Digest):
-            # A digest needs no confirmation. But if containerd had the manifest already, it has sent no further
-            # request, and this record is the only sign that the pull has succeeded.
+            # For a pull by digest, record only that it has succeeded; a digest needs no confirmation. If containerd had
+            # the manifest already, it has sent no further request, and the pull would otherwise look failed.
             self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
             return
         pulled_s = self.pull_age_s(tag, image)
         age_s = self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
         if age_s is not None:
-            # Use the earlier time, so that a delayed pull can't make an old image look new; see `Leases.age_s`.
+            # Date the confirmation by the earliest pull that can have stored the image, if that began before the latest
+            # request for the tag. Otherwise a delayed pull could make an old image look new; see `Leases.age_s`.
             self.confirmations.add(tag, digest, max(age_s, pulled_s))
         elif pulled_s > 0 and not self.confirmations.has(tag, digest):
-            # Another pull has downloaded the manifest, so this one has never requested it. Only its lease shows that it
-            # was a pull, and when it began.
+            # Date the confirmation by the pull's lease. Another pull has downloaded the manifest, so this pull has
+            # never requested it, and only the lease shows that the image was pulled and not imported.
             self.confirmations.add(tag, digest, pulled_s)
         else:
             self.confirmations.save(tag, digest)
@@ -211,15 +215,17 @@ class TagRule:
         key = query.key
         needs_choice = self.needs_choice(query)
         if needs_choice and self._has_policy(key):
-            # The registry may be back from an outage. The cluster must stop serving this repository's manifests now, or
-            # the registry could not block this pull.
+            # This pull goes to its policy registry, which may be back from an outage. So stop serving the repository's
+            # manifests from the cluster. Otherwise the registry could not block this pull.
             self._resolved.pop((key.registry, key.repository), None)
-        # Don't follow a pull by digest whose manifest this node has, unless it is for a policy registry. It gets a 404
-        # only because its repository is private, and no result of a check would change that.
+        # Don't watch a pull by digest for failure if this node has its manifest, unless the pull is from a policy
+        # registry. Such a pull gets a 404 only because its repository is private, and no result of a check would change
+        # that.
         if query.begins_pull and (needs_choice or key.reference not in self.store.contents):
             is_held = needs_choice and self._is_held(key)
             if is_held or not self.is_open:
-                # A pod can put a known digest behind any name, so only a held tag shows that the registry exists.
+                # Only a tag that some node has counts as proof that the registry exists. A pod can put a known digest
+                # behind any name, and an invented registry would then count as a real one.
                 is_held = is_held and isinstance(key.reference, Tag)
                 self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
 
@@ -236,7 +242,8 @@ class TagRule:
         return bool(pattern.search(tag.image_name)) and not self._has_policy(tag)
 
     def _is_fixed(self, tag: Key) -> bool:
-        # `abs`, because the wall clock can be set back. The entry would then count until the clock has caught up.
+        # Use `abs`, because the wall clock can be set back. Otherwise the tag would stay a dead end until the clock has
+        # caught up.
         is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S
         return self._matches(self.fixed, tag) and not is_dead_end
 
