@@ -315,8 +315,10 @@ class _Inquiry:
         if len(sampled) < 2 or _stalled_s(segments) or self._suppliers(self._whole, _MIN_SUPPLIER_SHARE):
             return None
         compared = list(chain([pull], *self._herd.values()))
-        # If no other node pulled at the same time, compare with other times. That is fair only after a fallback: the
-        # node was then slow with the registry too, and not only with peers that happened to be busy.
+        # This node's speed is compared with that of nodes that pulled the image at the same time. If there are none,
+        # use pulls of the image from other times, but only if this pull fell back to the registry. The registry is then
+        # one of the senders that must have been slow for this node. Without that condition, peers that were only busy
+        # for a moment would make this node look slow.
         if pull.fell_back and not self._herd:
             compared += [each for each in self._others if each.digest == pull.digest]
         for its in sampled:

@@ -189,8 +189,9 @@ class HolderRounds:
             return
         self.queue.remove(source)
         self._put_back(source, event, began_at)
-        # Leave a holder that is slow, but delivers, only for a holder that has not failed yet. Otherwise the request
-        # would switch to a frozen holder again and again. Case: `test_only_a_slow_holder_delivers`.
+        # If the current peer is slow but does send bytes, switch only to a peer that has not failed this request.
+        # Otherwise the request would give up its one working source again and again, for a peer that sends nothing.
+        # Case: `test_only_a_slow_holder_delivers`.
         if event.failure is SourceFailure.SLOW and event.gained >= PROOF_BYTES:
             for holder in self.queue:
                 holder.is_due = holder.failure is None

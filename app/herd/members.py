@@ -58,8 +58,9 @@ class SharingMembers:
         self._live = {member.name: member for member in members if member.state.takes_part}
         sharing_times = {name: sharing_since(member) for name, member in self._live.items()}
         sharing = [(since, name) for name, since in sharing_times.items() if since is not None]
-        # Keep only the newest member of each node. After a crash, the node's old member stays live in the gossip for a
-        # while, and could be chosen as a coordinator although its process is gone.
+        # A mirror joins the gossip under a new member name at each start. Keep only the member of each node that
+        # started last. After a crash, the old member stays live in the gossip for a while. If it were chosen to
+        # coordinate a download, the nodes would send their requests to a process that is gone.
         newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
         self._eligible = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
         self._sharing = {node: name for node, (_, name) in newest.items()}

@@ -120,9 +120,9 @@ class Reporter:
                 return
             self._greenlets.spawn(self._follow, digest)
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
-        # Restart the stall timer when this node switches from a parent to the registry. Otherwise the silence of the
-        # old parent would count against the new download. This node would give the download up at once, and another
-        # node would download a further copy.
+        # Restart the stall timer when this node switches from a peer to the registry. Otherwise the old peer's silence
+        # would make the new download look stalled at once. This node would stop offering it to the others, and the
+        # coordinator would send another node to the registry for a second copy.
         if download.parent and not parent:
             self._grew_at = self._clock()
         download.registry = registry

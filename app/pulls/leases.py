@@ -128,8 +128,10 @@ class Leases:
         # another pull's.
         if len(unclaimed) == 1 and self._clock() - start.at < LEASE_LISTING_TIMEOUT_S:
             unclaimed[0].is_claimed = True
-        # If all possible leases are claimed, keep them all for this start. A client without a lease may have wrongly
-        # claimed this pull's lease, and the pull would then seem to have no lease.
+        # A lease has no image name, so the mirror matches leases to pulls only by their time, and can be wrong. It may
+        # have given this pull's lease to an earlier request of a client that has no lease. So if all recent leases are
+        # given to other pulls, still consider all of them for this pull. Otherwise the mirror could not see from the
+        # lease whether this pull is still waiting or has failed.
         start.leases = unclaimed or possible
         for lease in start.leases:
             lease.starts.append(start)

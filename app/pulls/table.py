@@ -171,9 +171,11 @@ class Pulls:
         if part.origin is not None:
             self.advance(pull, part, start)
         if part.fallback_reason is FallbackReason.DEADLINE:
-            # The deadline has sent containerd to the registry for this part, and now containerd is back. If it has
-            # received bytes there, only a connection broke, so the deadline runs again. If not, the registry does not
-            # deliver, so the deadline is waived. Otherwise the pull would be sent to the failing registry again.
+            # The pull was too slow, so the mirror made containerd fall back to the registry for this blob. Now
+            # containerd requests it from the mirror again. If its download has grown meanwhile, the registry works and
+            # only a connection broke, so the pull's deadline still applies. If it has not grown, waive the deadline.
+            # Without the waiver, the mirror would send containerd to the failing registry again, although peers have
+            # the blob.
             pull.deadline.apply(DeadlineEvent.RETURNED if part.has_grown else DeadlineEvent.UNSENT)
         pull.active_at = now
         if part.is_layer:
