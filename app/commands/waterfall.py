@@ -54,7 +54,9 @@ def pull_steps(pull: PullInfo) -> list[Step]:
     """Return the steps of a whole pull, in the order in which they cover each other."""
     layers = [step for part in pull.parts if part.kind == "layer" for step in part_steps(pull, part)]
     steps = [("waiting", start_of(pull), pull.began_at + pull.seconds), *layers]
-    return sorted(steps + [unpacking_step(pull)] * bool(pull.unpacking_s), key=lambda it: list(_MARKS).index(it[0]))
+    if pull.unpacking_s:
+        steps.append(unpacking_step(pull))
+    return sorted(steps, key=lambda it: list(_MARKS).index(it[0]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -199,7 +199,7 @@ class ContentStore:
         return {}
 
     def leased(self, lease: str) -> set[Digest]:
-        """Return what the pull with this lease has got or is downloading. Calls containerd; raises `StoreError`."""
+        """Return what the pull with this lease has or is downloading. Calls containerd; raises `StoreError`."""
         raise NotFound(f"there is no lease {lease}")
 
     def sandboxes(self) -> Sequence[Sandbox]:

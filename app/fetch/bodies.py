@@ -216,7 +216,8 @@ def _move(fetch: Fetch, take: Take) -> int:
 
 def _interrupted(fetch: Fetch, problem: str) -> Interrupted:
     fetch.services.metrics.relay_interrupted.inc()
-    digest, peers = str(fetch.query.key.reference), dict(fetch.bytes_by_peer)
+    digest = str(fetch.query.key.reference)
+    peers = dict(fetch.bytes_by_peer)
     log.warning("body ends early", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
     return Interrupted(f"{digest}: {problem}")
 

@@ -2,7 +2,7 @@
 
 | `PeerState` | The peer | It is asked |
 | --- | --- | --- |
-| `HEALTHY` | has not failed lately | first |
+| `HEALTHY` | has no recent failure | first |
 | `FAILING` | has missed a time limit, broken off or sent an invalid response | last |
 | `UNRESPONSIVE` | can't be connected to, or has reached `UNRESPONSIVE_TIMEOUT_S` | only if the registry can't deliver |
 
@@ -69,7 +69,7 @@ class _Failures:
     #: For how long the peer was awaited in vain, up to `counted_at`. Requests that wait at the same time count once.
     awaited_s: float = 0.0
     counted_at: float = -inf
-    #: Since its last response: whether a request has got none, when the first connection failed, and whether a later
+    #: Since its last response: whether a request got none, when the first connection failed, and whether a later
     #: one failed too. A single one may have lost a packet.
     is_unanswered: bool = False
     refused_at: float = inf
@@ -112,14 +112,14 @@ class PeerHealth:
         return max(failures.awaited_s, self._clock() - failures.refused_at)
 
     def responds(self, member: Member) -> bool:
-        """Return False if the latest request has got no response, for the back-off or while the gossip suspects it."""
+        """Return False if the latest request got no response, for the back-off or while the gossip suspects it."""
         failures = self._records.get(member.name, _UNKNOWN).failures
         return not (failures.is_unanswered and (self._clock() < failures.until or member.state is MemberState.SUSPECT))
 
     def rank(self, candidates: Iterable[Member], own_zone: str, rng: Random) -> list[Member]:
         """Return the candidates in the order in which to ask them.
 
-        Suspect peers, and those that failed lately, come last. Then the order is by zone, transfers to this node, load,
+        Suspect and recently failed peers come last. Then the order is by zone, transfers to this node, load,
         and latency. Equal candidates are shuffled, so that nodes with the same view don't all ask the same peers.
         """
 
@@ -145,12 +145,12 @@ class PeerHealth:
         return self._records.get(name, _UNKNOWN).latency_s
 
     def load(self, name: str) -> int:
-        """Return how many large bodies the peer is sending to mirrors, or 0 if it has not reported this lately."""
+        """Return how many large bodies the peer is sending to mirrors, or 0 if it has sent no recent report."""
         record = self._records.get(name, _UNKNOWN)
         return record.load if self._clock() < record.load_until else 0
 
     def excluded(self, digest: Digest) -> tuple[str, ...]:
-        """Return the peers that must not be asked for this digest, since they lately sent wrong bytes of it."""
+        """Return the peers that must not be asked for this digest, since they recently sent wrong bytes of it."""
         now = self._clock()
         return tuple(name for (name, each), until in self._excluded.items() if each == digest and now < until)
 
@@ -159,7 +159,7 @@ class PeerHealth:
         return self._clock() < self._records.get(name, _UNKNOWN).delivering_until
 
     def on_probation(self, name: str) -> bool:
-        """Return whether the peer lately sent wrong bytes for any digest, or ended a body early."""
+        """Return whether the peer recently sent wrong bytes for any digest, or ended a body early."""
         return self._clock() < self._records.get(name, _UNKNOWN).suspect_until
 
     # -- requests --
@@ -176,7 +176,7 @@ class PeerHealth:
         failures.is_unreachable = False
 
     def unanswered(self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False) -> None:
-        """Record a request that has got no response. `is_refused`: its port is closed, so the link is not just full."""
+        """Record a request that got no response. `is_refused`: its port is closed, so the link is not just full."""
         self.failed(name, self._clock() - asked_at)
         record = self._record(name)
         failures = record.failures

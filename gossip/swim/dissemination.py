@@ -140,7 +140,7 @@ class Dissemination(Component):
     def _round(self, urgent: Sequence[BroadcastQueue], order: Callable[[], Sequence[BroadcastQueue]]) -> bool:
         """Send packets to random members while something `urgent` is queued. Return False if there are no members.
 
-        Members that died lately get packets too, so that they can refute.
+        Members that died recently get packets too, so that they can refute.
         """
         own = self._own
         receivers = self._table.choose(

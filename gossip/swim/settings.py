@@ -62,10 +62,10 @@ class Settings:
     """Time for a whole exchange on a stream (memberlist's `TCPTimeout`)."""
     stream_limit: int = 128
     """Maximum number of accepted streams at a time (memberlist's `maxPushPullRequests`). Ours: the host with the most
-    streams makes way.
+    streams is evicted first.
     """
     stream_buffer_bytes: int = 32 << 20
-    """Ours: limit for the incomplete messages of all streams together. The host with the most bytes makes way."""
+    """Ours: limit for the incomplete messages of all streams together. The host with the most bytes is evicted."""
 
     eager_delay_s: float = 0.0
     """Ours: a new user event is sent to `gossip_nodes` members after this time, instead of in the next round. Of 500
