@@ -7,12 +7,15 @@ hint. These rules keep a healthy node from being blamed:
 - A mirror that lacks CPU time sees every peer as slow. So its speeds and failovers say nothing about its peers.
 - A peer can't send what it has not received yet. Such peers are the pull's *suppliers*, and the cause is found by
   following them back to where their bytes came from.
+- The mirror sees containerd's downloads from the registry only in whole pieces. So their time counts from the request.
 - The registry is compared with earlier pulls. The deadline's expected rate is only an estimate, and so no evidence.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import chain, pairwise
+from math import inf
 from statistics import median
 
 from msgspec.structs import replace
@@ -158,15 +161,44 @@ class _Inquiry:
     """Explains the time of one pull, with the help of the others."""
 
     def __init__(self, pull: PullInfo, others: Sequence[PullInfo]) -> None:
-        self._pull = pull
         self._others = others
+        self._by_node: defaultdict[str, list[PullInfo]] = defaultdict(list)
+        for each in others:
+            self._by_node[each.node].append(each)
+        self._pull = self._from_request(pull)
         self._node = _name(pull.node)
         self._whole: _Period = (0, pull.seconds)
         #: The pulls of the same image that ran at the same time, by node.
         self._herd: defaultdict[str, list[PullInfo]] = defaultdict(list)
         for each in others:
-            if each.digest == pull.digest and each.node != pull.node and self._overlap_s(each, self._whole) > 0:
-                self._herd[each.node].append(each)
+            if each.digest == pull.digest and each.node != pull.node and _overlap_s(self._pull, each, self._whole) > 0:
+                self._herd[each.node].append(self._from_request(each))
+
+    def _from_request(self, pull: PullInfo) -> PullInfo:
+        """Return the pull, in which each download from the registry begins at its fallback, and not at its first byte.
+
+        containerd writes 1 MiB at once. So a very slow registry looks like a long silence, and then a fast download.
+        Without this correction, the registry would seem fast, and a healthy root would be blamed for the silence.
+        Case: `test_a_slower_registry_is_not_blamed_on_a_root`.
+
+        Time in which containerd may have waited for a download slot does not count, since the registry had no request
+        yet. That is while peers were sending, or while the node had another pull that shares the slots.
+        """
+        neighbours = (each for each in self._by_node[pull.node] if each.id != pull.id)
+        if pull.shares_slots and any(_overlap_s(pull, each, (0, pull.seconds)) > 0 for each in neighbours):
+            return pull
+        from_peers = _segments(pull, "peers")
+        parts = []
+        for part in pull.parts:
+            segments = list(part.segments)
+            if segments and segments[-1].source == "registry" and part.fell_back_s is not None:
+                last = segments[-1]
+                busy_until = [each.ended_s for each in (*from_peers, *segments[:-1]) if each.began_s < last.began_s]
+                began_s = min(last.began_s, max([part.fell_back_s, *busy_until]))
+                gap_s, gap_after_s = last.gap
+                segments[-1] = replace(last, began_s=began_s, gap=(gap_s, gap_after_s + last.began_s - began_s))
+            parts.append(replace(part, segments=segments))
+        return replace(pull, parts=parts)
 
     def delay(self) -> Cause:
         """Return what cost the pull most time."""
@@ -235,8 +267,8 @@ class _Inquiry:
         middle_at = pull.began_at + sum(period) / 2
         busy = [
             other.image
-            for other in self._others
-            if other.node == pull.node and other.id != pull.id
+            for other in self._by_node[pull.node]
+            if other.id != pull.id
             for part in other.parts
             if 0 < (part.requested_s or 0) < middle_at - other.began_at < _end_s(other, part)
         ]
@@ -318,7 +350,7 @@ class _Inquiry:
         # If no other node pulled at the same time, compare with other times. That is fair only after a fallback: the
         # node was then slow with the registry too, and not only with peers that happened to be busy.
         if pull.fell_back and not self._herd:
-            compared += [each for each in self._others if each.digest == pull.digest]
+            compared += [self._from_request(each) for each in self._others if each.digest == pull.digest]
         for its in sampled:
             best, _ = _fastest(compared, its[0].source)
             if _total_speed(segments, _period_of(its)) > _MAX_SLOW_SHARE * best:
@@ -340,21 +372,18 @@ class _Inquiry:
             return None
         first_byte_s = min(each.began_s for each in last_segments)
         at_s = min((part.fell_back_s for part in parts if part.fell_back_s is not None), default=first_byte_s)
+        origin = self._origin((0, at_s))
         before = [each for each in _segments(pull, "peers") if each.began_s < at_s]
         evidence = [f"{self._node} fell back to the registry after {duration(at_s)} (--max-slowdown)."]
         if before:
             evidence.append(f"Until then, it had received {size(_bytes(before))} from {_senders(before)}.")
             silent_s = at_s - max(each.ended_s for each in before)
-            if silent_s > _MIN_CAUSE_SHARE * at_s:
+            if origin is None and silent_s > _MIN_CAUSE_SHARE * at_s:
                 evidence.append(f"No data had arrived for the last {duration(silent_s)}.")
         else:
             evidence.append("Until then, it had received nothing from its peers.")
         found = Cause(CauseKind.DEADLINE, "The pull reached its deadline and fell back to the registry", evidence)
-        origin = self._origin((0, at_s))
         found = _extended(found, _evidence(origin))
-        if first_byte_s - at_s >= _MIN_SAMPLE_S:
-            wait = duration(first_byte_s - at_s)
-            found = _extended(found, [f"The registry's first bytes arrived {wait} after the fallback."])
         after = [each for each in _segments(pull, "registry") if each.ended_s >= at_s]
         rest = self._registry_download(after, [pull.node])
         found = _extended(found, rest.evidence)
@@ -374,17 +403,21 @@ class _Inquiry:
         if not _solid_speed(segments) or _moving_s(segments) < _MIN_SAMPLE_S:
             return found
         speed = _speed(segments)
-        usual = self._usual_speed()
-        meanwhile = self._registry_segments(_period_of(segments))
-        best, fastest = max(((_solid_speed(its), node) for node, its in meanwhile.items()), default=(0.0, ""))
+        usual = self._usual_speed
+        period = _period_of(segments)
         if stalled_s := _stalled_s(segments):
-            # A faster node proves nothing here: it may have been fast only before or after the stall.
             found = _extended(found, [f"That download stalled for {duration(stalled_s)}."])
-        elif speed <= _MAX_SLOW_SHARE * best and best >= _MAX_SLOW_SHARE * usual:
-            return _extended(found, [f"Meanwhile, the registry sent {rate(best)} to {_name(fastest)}."])
+            # A node that was fast only before or after the stall does not show that the registry worked.
+            period = _longest_gap(segments)
+        speeds = ((_solid_speed(its), node) for node, its in self._registry_segments(period).items())
+        best, fastest = max(speeds, default=(0.0, ""))
+        if speed <= _MAX_SLOW_SHARE * best and best >= _MAX_SLOW_SHARE * usual:
+            found = _extended(found, [f"Meanwhile, the registry sent {rate(best)} to {_name(fastest)}."])
+            return replace(found, hint=f"Check the network between the registry and {join_names(nodes)}.")
         if speed > _MAX_SLOW_SHARE * usual:
             return found
         # Nodes that download at the same time share the uplink. Each is then slow, although the registry is not.
+        meanwhile = self._registry_segments(_period_of(segments))
         total = _total_speed(list(chain(*meanwhile.values())), _period_of(segments))
         if total > _MAX_SLOW_SHARE * usual:
             return _extended(found, [f"Meanwhile, it sent {rate(total)} to {len(meanwhile)} nodes together."])
@@ -408,22 +441,22 @@ class _Inquiry:
 
     def _rivals(self, count: int) -> list[str]:
         """Return the other images of which registries sent over half as many bytes meanwhile. They may share a link."""
-        others = (each for each in self._others if each.digest != self._pull.digest)
-        return list(
-            {it.image for it in others if it.from_registry * self._overlap_s(it, self._whole) > it.seconds * count / 2}
-        )
+        images = set()
+        for other in self._others:
+            overlap_s = _overlap_s(self._pull, other, self._whole)
+            if other.digest != self._pull.digest and other.from_registry * overlap_s > other.seconds * count / 2:
+                images.add(other.image)
+        return list(images)
 
+    @cached_property
     def _usual_speed(self) -> float:
-        """Return the median speed at which the same registry sent earlier pulls, or 0."""
+        """The median speed at which the same registry sent earlier pulls, or 0."""
         earlier = (each for each in self._others if each.began_at + each.seconds < self._pull.began_at)
-        timed = (each for each in earlier if each.took_s and _registry(each) == _registry(self._pull))
+        same = (each for each in earlier if each.took_s and _registry(each) == _registry(self._pull))
+        timed = (self._from_request(each) for each in same if each.parts)
         return median([speed for each in timed if (speed := _solid_speed(_segments(each, "registry")))] or [0.0])
 
     # -- the suppliers --
-
-    def _overlap_s(self, other: PullInfo, period: _Period) -> float:
-        began_s = other.began_at - self._pull.began_at
-        return min(period[1], began_s + other.seconds) - max(period[0], began_s)
 
     def _during(self, other: PullInfo, segments: Iterable[SegmentInfo], period: _Period) -> Iterator[SegmentInfo]:
         """Yield those segments of another pull that overlap the period, with their times counted from this pull."""
@@ -439,7 +472,9 @@ class _Inquiry:
         A root counts even if it has sent nothing, since the others wait for it.
         """
         min_s = min_share * (period[1] - period[0])
-        unseen = {node: [it for it in its if self._overlap_s(it, period) > min_s] for node, its in self._herd.items()}
+        unseen = {
+            node: [it for it in its if _overlap_s(self._pull, it, period) > min_s] for node, its in self._herd.items()
+        }
         wanted = {part.digest for part in self._pull.parts if not _is_root(part) and part.state != "present"}
         parts = ((node, part) for node, its in unseen.items() for each in its for part in each.parts)
         roots = [node for node, part in parts if _is_root(part) and part.digest in wanted]
@@ -474,9 +509,7 @@ class _Inquiry:
         download = self._registry_download(inflow, receivers)
         if download.kind is CauseKind.SLOW_REGISTRY:
             return download
-        return replace(
-            waited, headline="The pull waited for a shared download from the registry", evidence=download.evidence
-        )
+        return replace(download, kind=waited.kind, headline="The pull waited for a shared download from the registry")
 
     def _inflow(self, supplier: PullInfo, period: _Period, inside: set[str]) -> Iterator[SegmentInfo]:
         """Yield what a supplier was receiving during the period, but not from the nodes `inside`."""
@@ -515,8 +548,24 @@ class _Inquiry:
             for each in part.latest_failovers:
                 theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
                 at = pull.began_at + each.at_s
-                if not any(_was_held_up(other, part.digest, each.reason, at - other.began_at) for other in theirs):
-                    yield part, each
+                if any(_was_held_up(other, part.digest, each.reason, at - other.began_at) for other in theirs):
+                    continue
+                # A root that still waits for its first piece is at fault only if the registry works for another node.
+                is_waiting = any(_awaits_registry(other, at - other.began_at) for other in theirs)
+                if each.reason == "replaced" and is_waiting and not self._has_served(at - self._pull.began_at):
+                    continue
+                yield part, each
+
+    def _has_served(self, since_s: float) -> bool:
+        """Return whether the registry has sent the image to any node at about its usual speed since this time."""
+        by_node = self._registry_segments((since_s, inf))
+        return any(_solid_speed(its) > _MAX_SLOW_SHARE * self._usual_speed for its in by_node.values())
+
+
+def _awaits_registry(pull: PullInfo, since_s: float) -> bool:
+    """Return whether a part that fell back to the registry before this time is still incomplete."""
+    incomplete = (part for part in pull.parts if part.state not in ("complete", "present"))
+    return any(part.fell_back_s is not None and part.fell_back_s < since_s for part in incomplete)
 
 
 def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
@@ -614,6 +663,12 @@ def _is_root(part: PartInfo) -> bool:
     return part.fallback_reason == "first"
 
 
+def _overlap_s(pull: PullInfo, other: PullInfo, period: _Period) -> float:
+    """Return for how long the other pull ran during a period of `pull`. Negative if it did not."""
+    began_s = other.began_at - pull.began_at
+    return min(period[1], began_s + other.seconds) - max(period[0], began_s)
+
+
 def _end_s(pull: PullInfo, part: PartInfo) -> float:
     """Return when the part was complete, or the end of the pull if it never was."""
     if part.state not in ("complete", "present"):
@@ -677,6 +732,14 @@ def _stalled_s(segments: Sequence[SegmentInfo]) -> float:
     unseen_bytes = PIECE_BYTES * sum(each.gap[0] > 0 for each in segments)
     is_real = seconds >= _MIN_SAMPLE_S and unseen_bytes < _MAX_SLOW_SHARE * seconds * _speed(segments)
     return seconds if is_real else 0.0
+
+
+def _longest_gap(segments: Iterable[SegmentInfo]) -> _Period:
+    """Return the longest time without new bytes in one of the segments, without its inexact ends."""
+    longest = max(segments, key=lambda each: each.gap)
+    gap_s, after_s = longest.gap
+    began_s = longest.began_s + after_s
+    return began_s + _MIN_SAMPLE_S, began_s + gap_s - _MIN_SAMPLE_S
 
 
 def _moving_s(segments: Iterable[SegmentInfo]) -> float:

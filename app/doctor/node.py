@@ -100,7 +100,7 @@ class CheckedNode:
             yield Finding("mirror-open", f"{self.name} serves every client")
         if self.foreign:
             about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
-            yield Finding("gossip-foreign", f"{self.foreign} recent packets and streams of others were refused", about)
+            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were just refused", about)
         if self.throttled_s >= _MIN_THROTTLED_S:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:

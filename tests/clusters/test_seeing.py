@@ -231,10 +231,32 @@ def test_a_random_fault_is_named(simulator: Simulator, seed: int) -> None:
     outcome = simulator.run(scenario)
     assert not outcome.errors
     explained = [each for each in outcome.seen[70, "n2"]["finished"] if each["cause"] and "/app" in each["image"]]
-    print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {it['cause']}" for it in explained), sep="\n")
+    print(mishap, culprit, *(f"{it['node']} {it['took_s']}: {_text(it['cause'])}" for it in explained), sep="\n")
     assert len(explained) >= len(hosts) - 1
     for pull in explained:
         said = _text(pull["cause"])
         assert all(culprit in words for words in _BLAME.findall(said))
+        assert pull["cause"]["kind"] != "slow_registry" or mishap is None
         if pull["took_s"] > 6 and pull["node"] != culprit:
             assert (culprit if mishap else "slow_registry: ") in said
+
+
+@pytest.mark.parametrize(
+    ("containerd", "layers", "slowdown", "at_s"),
+    [(NEW, [2 * MB] * 4, 40, 10.6), (OLD, [MB] * 6, 20, 8)],
+    ids=["during the pulls", "with layers of one piece"],
+)
+def test_a_slower_registry_is_not_blamed_on_a_root(
+    simulator: Simulator, containerd: str, layers: list[int], slowdown: int, at_s: float
+) -> None:
+    """If the registry gets so slow that healthy roots are replaced, each cause names the registry, and no node."""
+    pulls = [Pull(0, "old"), *(Pull(host, "app", 10 + 0.05 * host, by_tag=True) for host in range(4))]
+    hosts, images = [Host(containerd, link=12 * MB)] * 4, [Image("old", [20 * MB]), Image("app", layers)]
+    scenario = Scenario(hosts, images, pulls, uplink=7 * MB, later_uplink=7 * MB / slowdown, rollout_at_s=at_s)
+    outcome = simulator.run(replace(scenario, looks_s=[150], patience_s=150, seed=106))
+    assert not outcome.errors
+    explained = [each for each in outcome.seen[150, "n1"]["finished"] if "/app" in each["image"]]
+    failovers = [each for pull in explained for part in pull["parts"] for each in part["latest_failovers"]]
+    assert any(each["reason"] == "replaced" for each in failovers)
+    assert [_BLAME.findall(_text(each["cause"])) for each in explained] == [[]] * 4
+    assert [each["cause"]["kind"] for each in explained] == ["slow_registry"] * 4

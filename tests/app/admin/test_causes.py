@@ -149,9 +149,30 @@ def test_a_wait_after_the_fallback() -> None:
         "n1 fell back to the registry after 3.0s (--max-slowdown).",
         "Until then, it had received 4.0 MB from n2.",
         "No data had arrived for the last 1.0s.",
-        "The registry's first bytes arrived 6.0s after the fallback.",
-        "The registry sent 1.0 MB at 1.0 MB/s to n1.",
+        "The registry sent 1.0 MB at 142.9 kB/s to n1.",
     ]
+
+
+@pytest.mark.parametrize(
+    ("peers_until_s", "shares_slots", "speed"), [(1, False, "1.0"), (8, False, "4.5"), (1, True, "9.0")]
+)
+def test_a_wait_for_a_download_slot(peers_until_s: float, shares_slots: bool, speed: str) -> None:
+    """The registry's time counts from the fallback, but not while peers or other pulls may have had the slots."""
+    pull = _pull([SegmentInfo("registry", 9, 10, 9 * MB)], [_sent("n2", 0, peers_until_s, 1)])
+    late = replace(pull.parts[0], fallback_reason="deadline", fell_back_s=1)
+    pull = replace(pull, parts=[late, pull.parts[1]], shares_slots=shares_slots)
+    assert f"The registry sent 9.0 MB at {speed} MB/s" in _said(pull, [replace(pull, id="other", digest="other")])
+
+
+@pytest.mark.parametrize(("seconds", "is_blamed"), [(1, True), (10, False)])
+def test_a_root_without_its_first_piece(seconds: float, is_blamed: bool) -> None:
+    """It is named only if the registry has served its successor at the usual speed."""
+    earlier = replace(_pull([SegmentInfo("registry", 0, 1, 8 * MB)]), began_at=50)
+    pull = _pull([SegmentInfo("registry", 15, 15 + seconds, 8 * MB)], failovers=[Failover("n2", 15, "replaced")])
+    waiting = PartInfo("", "layer", 8 * MB, 0, "waiting", "registry", fallback_reason="first", fell_back_s=0)
+    root = replace(pull, node="n2", state="running", parts=[waiting])
+    said = _said(pull, [earlier, root])
+    assert ("stopped waiting" in said, "registry" in said) == (is_blamed, True)
 
 
 def test_a_registry_that_is_slow_for_one_node() -> None:
@@ -201,6 +222,14 @@ def test_a_registry_that_stalls(megabytes: int, has_stalled: bool) -> None:
     pull = _pull([SegmentInfo("registry", 0, 15, megabytes * MB, gap=(10, 2))])
     said = _said(pull, [_pull([SegmentInfo("registry", 13, 14, 8 * MB)], node="n2")])
     assert ("stalled for 10.0s" in said, "to n2" in said) == (has_stalled, not has_stalled)
+
+
+def test_a_download_that_stalls_on_one_node() -> None:
+    """The registry is not called slower if it has served another node during the stall."""
+    stalled = _pull([SegmentInfo("registry", 0, 15, 20 * MB, gap=(10, 2))])
+    fast = _pull([SegmentInfo("registry", 8, 9, 8 * MB)], node="n2")
+    found = cause(stalled, [replace(fast, began_at=50), fast])
+    assert (found.kind, found.hint) == ("registry", "Check the network between the registry and n1.")
 
 
 @pytest.mark.parametrize(("second", "is_named"), [(_sent("n3", 10, 20, 10), True), (_sent("n3", 10, 12, 16), False)])
