@@ -19,7 +19,7 @@ What they need:
   profiles/     the containerd settings of EKS, AKS, GKE and other distributions
   images.py     builds small images in memory; `built_image.py` builds Rykte's own image
   browser.py    drives Chromium
-  docs/         builds the docs site, and generates the reference pages
+  docs/         builds the docs site, generates the reference pages, and reads the pages' commands for the tests
 
 The product never imports the lab, and the lab never imports the tests. `setup.cfg` enforces both.
 """

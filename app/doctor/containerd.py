@@ -91,7 +91,9 @@ class ContainerdSettings:
         try:
             plugins = read_configuration(path).get("plugins", {})
             tables = [plugins.get(name, {}) for name in _PLUGINS]
-            paths = [str(table.get("registry", {}).get("config_path") or "") for table in tables]
+            # The last file wins, even if it has an older name for the plugin.
+            paths = [_config_path(document) for _, document in _read_files(path)]
+            config_path = next((each for each in reversed(paths) if each is not None), "")
             timeouts = [str(table.get("image_pull_progress_timeout", "")) for table in tables]
             has_mirrors = any(table.get("registry", {}).get("mirrors") for table in tables)
             pulls_locally = any(map(_pulls_locally, tables))
@@ -99,7 +101,7 @@ class ContainerdSettings:
             raise Unreadable(f"{path} is not a valid configuration of containerd: {error}") from error
         return cls(
             str(path),
-            next(filter(None, paths), "" if has_mirrors else None),
+            config_path or ("" if has_mirrors else None),
             pulls_locally=pulls_locally,
             progress_timeout=next(filter(None, timeouts), ""),
         )
@@ -109,10 +111,13 @@ class ContainerdSettings:
         """The first directory in which containerd looks for hosts.toml files."""
         return next((Path(each) for each in (self.config_path or "").split(":") if each), None)
 
-    def judge(self, version: tuple[int, int], certs_dir: Path, *, was_asked: bool | None) -> Iterator[Finding]:
+    def judge(
+        self, version: tuple[int, int], certs_dir: Path, *, was_asked: bool | None, drop_in: Path | None = None
+    ) -> Iterator[Finding]:
         """Yield the faults in these settings for a containerd of this version. `rykte mirror add` wrote to `certs_dir`.
 
         `was_asked`: containerd asked the mirror for the test image, so `config_path` is right, whatever the file says.
+        `drop_in`: the imported file that decides `config_path`.
         """
         with suppress(ValueError):  # the setting is missing, or is 0, which means no limit
             if 0 < seconds(self.progress_timeout) < _MIN_PROGRESS_TIMEOUT_S:
@@ -123,13 +128,41 @@ class ContainerdSettings:
         path, origin = self.config_path, self.origin if self.discards_layers is None else _REPORTED
         if path is None and version >= _DEFAULT_LIST_SINCE:
             path = DEFAULT_CONFIG_PATH
-        if not path:
+        is_ignored_list = (
+            ":" in (path or "") and version >= _TRANSFER_SINCE and not (self.pulls_locally or self.discards_layers)
+        )
+        if drop_in is not None and (not path or is_ignored_list):
+            yield Finding("config-path-overridden", f"{drop_in} resets config_path to {path or ''!r}")
+        elif not path:
             yield Finding("config-path-unset", f"{origin} has no config_path")
-        elif ":" in path and version >= _TRANSFER_SINCE and not (self.pulls_locally or self.discards_layers):
+        elif is_ignored_list:
             unset = ", the default," if self.config_path is None else ""
             yield Finding("config-path-list", f"config_path is {path!r}{unset} in {origin}")
         elif certs_dir not in map(Path, path.split(":")):
+            origin = str(drop_in or origin)
             yield Finding("config-path-elsewhere", f"config_path is {path!r} in {origin}, the mirror's {certs_dir}")
+
+
+def overriding_drop_in(path: Path, version: tuple[int, int], certs_dir: Path) -> Path | None:
+    """Return the imported file that decides `config_path`, unless it names `certs_dir`. None if files can't be read.
+
+    containerd 2 merges the files key by key. In 1.x, a file replaces the whole table of each plugin that it mentions.
+    Source: their `mergeConfig`.
+    """
+    with suppress(Unreadable, AttributeError, LookupError, TypeError, ValueError):
+        for file, document in reversed(_read_files(path)[1:]):
+            value = _config_path(document)
+            replaces_plugin = version[0] == 1 and any(name in document.get("plugins", {}) for name in _PLUGINS)
+            if value is not None or replaces_plugin:
+                return None if Path(value or "") == certs_dir else file
+    return None
+
+
+def _config_path(document: Mapping[str, Any]) -> str | None:
+    """Return the `config_path` of one file, or None if the file does not mention it."""
+    tables = [document.get("plugins", {}).get(name, {}).get("registry", {}) for name in _PLUGINS]
+    values = [str(table["config_path"]) for table in tables if "config_path" in table]
+    return next(filter(None, values), "") if values else None
 
 
 def _pulls_locally(table: Mapping[str, Any]) -> bool:
@@ -157,6 +190,14 @@ def parse_version(text: str) -> tuple[int, int]:
 def read_configuration(path: Path) -> dict[str, Any]:
     """Return a configuration file of containerd, merged with its imports in containerd's order. Raises `Unreadable`."""
     merged: dict[str, Any] = {}
+    for _, document in _read_files(path):
+        _merge(merged, document)
+    return merged
+
+
+def _read_files(path: Path) -> list[tuple[Path, dict[str, Any]]]:
+    """Return this file and all that it imports, each with its content, in containerd's order. Raises `Unreadable`."""
+    documents = []
     seen = set()
     files = [path]
     for file in files:  # the loop appends the imported files to `files`
@@ -169,11 +210,11 @@ def read_configuration(path: Path) -> dict[str, Any]:
             raise Unreadable(f"{file} can't be read: {error.strerror}") from error
         except (ValueError, RecursionError) as error:
             raise Unreadable(f"{file} is not TOML: {error}") from error
-        _merge(merged, document)
+        documents.append((file, document))
         for pattern in document.get("imports", ()):
             whole = file.absolute().parent / pattern  # an absolute pattern stays as it is
             files += sorted(Path("/").glob(str(whole).lstrip("/")))
-    return merged
+    return documents
 
 
 def _merge(into: dict[str, Any], later: dict[str, Any]) -> None:

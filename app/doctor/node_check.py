@@ -14,7 +14,7 @@ from app.config.values import peer, registry
 from app.content.containerd.api import NotServed
 from app.content.values import StoreError
 from app.doctor import peers
-from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, parse_version
+from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, overriding_drop_in, parse_version
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Topic, Unchecked
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsCheck
@@ -125,7 +125,8 @@ class NodeCheck:
         else:
             certs_dir = self.places.certs_dir or settings.certs_dir or DEFAULT_CERTS_DIR
             config_path, discards_layers = settings.config_path, settings.discards_layers
-            yield from settings.judge(self._version, certs_dir, was_asked=self._was_asked)
+            drop_in = overriding_drop_in(self.places.containerd_config, self._version, certs_dir)
+            yield from settings.judge(self._version, certs_dir, was_asked=self._was_asked, drop_in=drop_in)
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
         yield from self._check_hosts(certs_dir, later_directories(config_path, certs_dir))

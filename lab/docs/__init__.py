@@ -1,1 +1,1 @@
-"""Builds the docs site (`make docs`), and generates the reference pages from the code (`make reference`)."""
+"""Builds the docs site (`make docs`), generates the reference pages (`make reference`), and reads shell blocks."""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from app.doctor.containerd import ContainerdSettings, Unreadable, read_configuration
+from app.doctor.containerd import ContainerdSettings, Unreadable, overriding_drop_in, read_configuration
 
 
 def test_imported_files(tmp_path: Path) -> None:
@@ -71,6 +71,24 @@ def test_config_path_that_is_a_list(tmp_path: Path, setting: str, version: tuple
     main.write_text(f'[plugins."io.containerd.cri.v1.images"]\nregistry.config_path = "/a:/b"\n{setting}')
     found = ContainerdSettings.from_file(main).judge(version, Path("/a"), was_asked=None)
     assert [each.check for each in found] == ([] if works else ["config-path-list"])
+
+
+@pytest.mark.parametrize(
+    ("text", "version"),
+    [
+        ("[plugins.cri.registry]\nconfig_path = '/a'", (1, 7)),
+        ("[plugins.cri.containerd]", (2, 1)),
+        ("[plugins.other]", (1, 7)),
+        ("plugins = 5", (1, 7)),
+        ("[", (1, 7)),
+    ],
+)
+def test_a_drop_in_that_is_not_to_blame(tmp_path: Path, text: str, version: tuple[int, int]) -> None:
+    """An imported file is not named if it has the right value, leaves the value alone, or can't be read."""
+    main = tmp_path / "config.toml"
+    main.write_text('imports = ["gpu.toml"]\n[plugins.cri.registry]\nconfig_path = ""')
+    (tmp_path / "gpu.toml").write_text(text)
+    assert overriding_drop_in(main, version, Path("/a")) is None
 
 
 def test_missing_configuration(tmp_path: Path) -> None:

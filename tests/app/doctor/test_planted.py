@@ -16,6 +16,9 @@ from tests.app.doctor.scene import MIRROR, Scene
 
 Plant = Callable[[Scene], None]
 _OLD = 'version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\n  config_path = "{}"\n'
+_NEW = 'version = 3\n[plugins."io.containerd.cri.v1.images".registry]\n  config_path = "{}"\n'
+_RUNTIME = 'version = 2\n[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.gpu]\n'
+_RESET = ("config-path-overridden", "gpu.conf resets config_path", ("mirror-not-asked",))
 
 
 def _not_asked(scene: Scene) -> None:
@@ -38,6 +41,18 @@ def _status_of_1x(**registry: object) -> Plant:
             "registry": {"configPath": "", **registry},
             "containerd": {"snapshotter": "a"},
         }
+
+    return plant
+
+
+def _drop_in(text: str, then: Plant = _not_asked) -> Plant:
+    """Set the right `config_path`, and import two files. The first has this text, and the second does no harm."""
+
+    def plant(scene: Scene) -> None:
+        then(scene)
+        scene.config.write_text('imports = ["*.conf"]\n' + _NEW.format(scene.certs))
+        scene.config.with_name("gpu.conf").write_text(text)
+        scene.config.with_name("logs.conf").write_text('[debug]\nlevel = "info"\n')
 
     return plant
 
@@ -366,6 +381,12 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "default of 2.2": (_config("version = 3\n"), "config-path-list", "the default", (_SYMPTOM,)),
     "list": (_config(_LIST), "config-path-list", "/etc/docker/certs.d", (_SYMPTOM,)),
     "another directory": (_config(_OLD.format("/srv/certs")), "config-path-elsewhere", "'/srv/certs'", (_SYMPTOM,)),
+    "drop-in": (_drop_in(_NEW.format("")), *_RESET),
+    "drop-in, older format": (_drop_in(_OLD.format("")), *_RESET),
+    "drop-in with a list": (_drop_in(_NEW.format("/a:/b")), *_RESET),
+    "drop-in with a runtime, 1.x": (_drop_in(_RUNTIME, _status_of_1x()), *_RESET),
+    "drop-in, exported": (_drop_in(_NEW.format(""), _exports("/a:/b", discards=False)), *_RESET),
+    "drop-in elsewhere": (_drop_in(_NEW.format("/srv")), "config-path-elsewhere", "gpu.conf", (_SYMPTOM,)),
     "mirrors instead": (_config(_MIRRORS), "config-path-unset", "has no config_path", (_SYMPTOM,)),
     "exported: none": (_exports("", discards=True), "config-path-unset", "running config", (_SYMPTOM,)),
     "exported list": (_exports("/a:/b", discards=False, then=_without_file), "config-path-list", "/a:/b", (_SYMPTOM,)),
