@@ -50,15 +50,26 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
 @_mirrors_option
 @click.option("--daemonset", required=True, metavar="NAME", help="The DaemonSet whose pods clean the nodes.")
 @click.option("--timeout", default="4m", metavar="DURATION", help="When to give up.")
-def wait(mirrors: str, daemonset: str, timeout: str) -> None:
+@click.option("--test-pod", metavar="NAME", help="Also delete this pod, which `helm test` has left.")
+def wait(mirrors: str, daemonset: str, timeout: str, test_pod: str | None) -> None:
     """Wait until the pods of a DaemonSet are ready on all nodes; fail and name the nodes that are not."""
     try:
         cluster, namespace = KubernetesApi(server_of(os.environ)), account_file("namespace")
+        if test_pod:
+            delete_test_pod(cluster, namespace, test_pod)
         wait_cleaned(cluster, namespace, mirrors, daemonset, seconds(timeout))
     except ValueError as wrong:
         raise click.UsageError(f"--timeout {timeout!r} {wrong}") from wrong
     except KubernetesError as error:
         raise click.ClickException(str(error)) from error
+
+
+def delete_test_pod(cluster: KubernetesApi, namespace: str, name: str) -> None:
+    """Delete the pod of `helm test`, which Helm leaves. An error is only printed, since the nodes matter more."""
+    try:
+        cluster.delete(Resource("pods", name, namespace))
+    except KubernetesError as error:
+        click.echo(f"the pod {name} stays: {error}")
 
 
 def is_installed(cluster: KubernetesApi, namespace: str, mirrors: str) -> bool:

@@ -21,7 +21,7 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _MAX_OBJECT_BYTES = 4 * 1024 * 1024
 _MAX_LISTED = 200
 #: The HTTP method for each verb of RBAC. Source: Kubernetes, "Authorization", request verbs.
-_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT"}
+_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT", "delete": "DELETE"}
 
 
 class KubernetesError(Exception):
@@ -96,6 +96,10 @@ class KubernetesApi:
         """Write an object that was read and changed, and return it as it was stored. Raises `Conflict`."""
         return self._request("update", resource, document)
 
+    def delete(self, resource: Resource) -> None:
+        """Delete the object if it exists, without waiting until it is gone."""
+        self._request("delete", resource)
+
     def close(self) -> None:
         self._session.close()
 
@@ -125,7 +129,7 @@ class KubernetesApi:
             found = None
         if status in (200, 201) and isinstance(found, dict):
             return found
-        if status == 404 and verb == "get":
+        if status == 404 and verb in ("get", "delete"):
             return {}
         reason = str(found.get("message", ""))[:500] if isinstance(found, dict) else "no JSON"
         fixes = {

@@ -1,7 +1,7 @@
 # `helm test` runs the doctor on every node, and then pulls an image through one of the mirrors.
 #
-# `helm test --logs` reads the log of each test hook as that of a pod with one container. So there are two pods, they
-# stay after a success, and the account is no hook.
+# `helm test --logs` reads the log of each test hook as that of a pod with one container, and fails if one is missing. Helm skips
+# all hooks after one that has failed. So there is only one hook, with one container, and the account is no hook.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -27,78 +27,55 @@ subjects:
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "rykte.immutableMetadata" (list . "test" "-test" (include "rykte.doctorTest" .)) | nindent 2 }}
-  {{- include "rykte.testHook" "0" | nindent 2 }}
-{{ include "rykte.doctorTest" . }}
-{{- if not (include "rykte.testImageIsRefused" .) }}
----
-apiVersion: v1
-kind: Pod
-metadata:
-  {{- include "rykte.immutableMetadata" (list . "test" "-test-pull" (include "rykte.pullTest" .)) | nindent 2 }}
-  {{- include "rykte.testHook" "1" | nindent 2 }}
-{{ include "rykte.pullTest" . }}
-{{- end }}
+  {{- include "rykte.immutableMetadata" (list . "test" "-test" (include "rykte.testPod" .)) | nindent 2 }}
+  # No `hook-output-log-policy`: with it, Helm 4 prints the report as one escaped line.
+  annotations:
+    helm.sh/hook: test
+    # Helm before 4.1 would delete the pod before `--logs` reads it. So it stays until the next test or the uninstall.
+    helm.sh/hook-delete-policy: before-hook-creation
+{{ include "rykte.testPod" . }}
 
-{{- define "rykte.testHook" -}}
-annotations:
-  helm.sh/hook: test
-  helm.sh/hook-weight: {{ . | quote }}
-  helm.sh/hook-delete-policy: before-hook-creation
-  # Makes Helm 3.18 and later show the findings.
-  helm.sh/hook-output-log-policy: hook-failed
-{{- end }}
-
-{{- define "rykte.doctorTest" -}}
+{{- define "rykte.testPod" -}}
+{{- $mirrors := printf "%s-peers:%v" (include "rykte.name" .) .Values.ports.registry -}}
 spec:
   serviceAccountName: {{ include "rykte.name" . }}-test
   automountServiceAccountToken: true
-  {{- include "rykte.testPod" . | nindent 2 }}
+  restartPolicy: Never
+  {{- include "rykte.runOnce" . | nindent 2 }}
+  securityContext:
+    supplementalGroups: [0]
+    seccompProfile: {type: RuntimeDefault}
   containers:
-    - name: doctor
-      command: [rykte, doctor]
+    - name: test
+      image: {{ include "rykte.image" . | quote }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      # Runs each argument as a command, until one fails. The image has no shell.
+      command:
+        - python3.11
+        - -c
+        - |
+          import subprocess, sys
+          for command in sys.argv[1:]:
+              if status := subprocess.call(command.split()):
+                  sys.exit(status)
+              print(flush=True)
       args:
-        - --nodes={{ include "rykte.name" . }}-peers:{{ .Values.ports.registry }}
-        - --daemonset={{ include "rykte.name" . }}
-        - --timeout=60
-        {{- if eq .Values.access.kind "hostNetwork" }}
-        - --gossip-port={{ .Values.ports.gossip }}
+        - >-
+          rykte doctor --nodes={{ $mirrors }} --daemonset={{ include "rykte.name" . }} --timeout=60
+          {{- if eq .Values.access.kind "hostNetwork" }}
+          --gossip-port={{ .Values.ports.gossip }}
+          {{- end }}
+          --key-file=/etc/rykte/cluster-key/keys
+        {{- if not (include "rykte.testImageIsRefused" .) }}
+        {{- /* --no-layers: a node pulls Rykte's image before its mirror runs, so containerd may have discarded the layers. */}}
+        - >-
+          rykte explain {{ include "rykte.image" . }} --measure --no-layers --mirror=http://{{ $mirrors }}
+          --key-file=/etc/rykte/cluster-key/keys
         {{- end }}
-        - --key-file=/etc/rykte/cluster-key/keys
-      {{- include "rykte.testContainer" . | nindent 6 }}
-{{- end }}
-
-{{- define "rykte.pullTest" -}}
-spec:
-  automountServiceAccountToken: false
-  {{- include "rykte.testPod" . | nindent 2 }}
-  containers:
-    - name: pull
-      command: [rykte, explain, --measure]
-      args:
-        - {{ include "rykte.image" . | quote }}
-        - --mirror=http://{{ include "rykte.name" . }}-peers:{{ .Values.ports.registry }}
-        - --key-file=/etc/rykte/cluster-key/keys
-        {{- /* A node pulls Rykte's image before its mirror runs, so containerd may have discarded the layers. */}}
-        - --no-layers
-      {{- include "rykte.testContainer" . | nindent 6 }}
-{{- end }}
-
-{{- define "rykte.testPod" -}}
-restartPolicy: Never
-{{ include "rykte.runOnce" . }}
-securityContext:
-  supplementalGroups: [0]
-  seccompProfile: {type: RuntimeDefault}
-volumes:
-  {{- include "rykte.keyVolume" . | nindent 2 }}
-{{- end }}
-
-{{- define "rykte.testContainer" -}}
-image: {{ include "rykte.image" . | quote }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
-securityContext:
-  {{- include "rykte.guestSecurityContext" . | nindent 2 }}
-volumeMounts:
-  {{- include "rykte.keyMount" . | nindent 2 }}
+      securityContext:
+        {{- include "rykte.guestSecurityContext" . | nindent 8 }}
+      volumeMounts:
+        {{- include "rykte.keyMount" . | nindent 8 }}
+  volumes:
+    {{- include "rykte.keyVolume" . | nindent 4 }}
 {{- end }}

@@ -25,6 +25,7 @@ metadata:
 rules:
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ include "rykte.name" . }}, {{ $name }}], verbs: [get]}
   - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [pods], resourceNames: [{{ include "rykte.name" . }}-test], verbs: [delete]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -141,7 +142,11 @@ spec:
           image: {{ include "rykte.image" . | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [rykte, uninstall, wait]
-          args: [--mirrors={{ include "rykte.name" . }}, --daemonset={{ $name }}, --timeout={{ $v.uninstall.timeout }}]
+          args:
+            - --mirrors={{ include "rykte.name" . }}
+            - --daemonset={{ $name }}
+            - --timeout={{ $v.uninstall.timeout }}
+            - --test-pod={{ include "rykte.name" . }}-test
           securityContext:
             {{- include "rykte.guestSecurityContext" . | nindent 12 }}
 {{- end }}

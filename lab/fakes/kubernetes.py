@@ -13,7 +13,7 @@ from typing import Any
 from app.kubernetes.api import Resource
 
 _MICRO_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d\d:\d\d)", re.ASCII)
-_VERBS = {"GET": "get", "POST": "create", "PUT": "update"}
+_VERBS = {"GET": "get", "POST": "create", "PUT": "update", "DELETE": "delete"}
 _MAX_BODY_BYTES = 1024 * 1024
 
 
@@ -50,6 +50,8 @@ class FakeKubernetes:
             return _status(404, "not found")
         if method == "GET":
             return 200, found
+        if method == "DELETE":
+            return 200, self.objects.pop(path)
         version = body["metadata"].get("resourceVersion")
         if version is None:
             return _status(422, "metadata.resourceVersion: must be specified for an update")

@@ -3,6 +3,8 @@
 import base64
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -107,24 +109,38 @@ def test_network_policy(render):
     assert metrics["from"] == [prometheus]
 
 
+def commands_of_the_test(objects: list[dict[str, Any]]) -> list[str]:
+    """Return the commands of `helm test`. Its `--logs` needs them in one container of one pod."""
+    (pod,) = (each for each in objects if each["kind"] == "Pod")
+    (container,) = pod["spec"]["containers"]
+    return list(container["args"])
+
+
 def test_test_pod(render):
     """`helm test` runs the doctor on all nodes, and pulls an image that they have. The NetworkPolicy allows its pod."""
     objects = render({"image.repository": "team/rykte", "image.tag": "v1"})
-    pods = [only(objects, "Pod", suffix) for suffix in ("-test", "-test-pull")]
+    pod = only(objects, "Pod", "-test")
     key = "--key-file=/etc/rykte/cluster-key/keys"
-    assert [[each["args"] for each in pod["spec"]["containers"]] for pod in pods] == [
-        [["--nodes=rykte-peers:7950", "--daemonset=rykte", "--timeout=60", key]],
-        [["team/rykte:v1", "--mirror=http://rykte-peers:7950", key, "--no-layers"]],
+    assert commands_of_the_test(objects) == [
+        f"rykte doctor --nodes=rykte-peers:7950 --daemonset=rykte --timeout=60 {key}",
+        f"rykte explain team/rykte:v1 --measure --no-layers --mirror=http://rykte-peers:7950 {key}",
     ]
-    for pod in pods:
-        assert {**LABELS, "app.kubernetes.io/component": "test"}.items() <= pod["metadata"]["labels"].items()
-        assert pod["spec"]["securityContext"]["supplementalGroups"] == [0]
-        assert [each["secret"]["secretName"] for each in pod["spec"]["volumes"]] == ["rykte-gossip"]
-    assert [pod["spec"]["automountServiceAccountToken"] for pod in pods] == [True, False]
-    assert pods[0]["spec"]["serviceAccountName"] == only(objects, "RoleBinding", "-test")["subjects"][0]["name"]
+    assert {**LABELS, "app.kubernetes.io/component": "test"}.items() <= pod["metadata"]["labels"].items()
+    assert pod["spec"]["securityContext"]["supplementalGroups"] == [0]
+    assert [each["secret"]["secretName"] for each in pod["spec"]["volumes"]] == ["rykte-gossip"]
+    assert pod["spec"]["automountServiceAccountToken"] is True
+    assert pod["spec"]["serviceAccountName"] == only(objects, "RoleBinding", "-test")["subjects"][0]["name"]
     assert only(objects, "Role", "-test")["rules"] == [
         {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": ["rykte"], "verbs": ["get"]}
     ]
+
+
+@pytest.mark.parametrize(("commands", "status", "said"), [(["true", "echo b"], 0, "b"), (["false", "echo b"], 1, "")])
+def test_the_test_stops_at_a_failure(render, commands, status, said):
+    """The pod of `helm test` runs its commands in order, and fails with the first one that fails."""
+    _python, *script = only(render({}), "Pod", "-test")["spec"]["containers"][0]["command"]
+    done = subprocess.run([sys.executable, *script, *commands], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout.strip()) == (status, said)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +159,7 @@ def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
     Docker Hub's other names are recognized, too.
     """
     objects = render({"image.repository": image, value: private})
-    assert sum(each["kind"] == "Pod" for each in objects) == 1 + pulls
+    assert len(commands_of_the_test(objects)) == 1 + pulls
 
 
 @pytest.mark.parametrize(
@@ -162,7 +178,7 @@ def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
 def test_the_test_pulls_no_excluded_image(render, values, pulls):
     """`helm test` does not pull its image if the values keep the mirrors from serving it."""
     objects = render({"image.repository": "reg.test:5000/team/rykte", "image.tag": "v1", **values})
-    assert sum(each["kind"] == "Pod" for each in objects) == 1 + pulls
+    assert len(commands_of_the_test(objects)) == 1 + pulls
 
 
 def test_service_monitor(render):
@@ -200,7 +216,7 @@ def test_notes(notes):
     found = notes()
     for wanted in (
         "kubectl label namespace mirrors pod-security.kubernetes.io/enforce=privileged",
-        "helm test rykte -n mirrors",
+        "helm test rykte -n mirrors --logs",
         r"config_path. It must be the directory\n +/etc/containerd/certs.d",
         r"kubectl -n mirrors exec daemonset/rykte -- rykte status --cluster\n",
         "Secret rykte-gossip",

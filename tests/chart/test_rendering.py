@@ -47,4 +47,4 @@ def test_a_changed_pod_or_job_has_a_new_name(render: Render, values: dict[str, A
 
 def test_long_names(render: Render) -> None:
     """The names of Pods and Jobs fit into a label, also if the release has the longest name."""
-    assert [len(name) for name in immutable(render({"fullnameOverride": "a" * 52}))] == [63] * 4
+    assert [len(name) for name in immutable(render({"fullnameOverride": "a" * 52}))] == [63] * 3

@@ -23,11 +23,12 @@ def test_order(render):
 
 
 def test_rights(render):
-    """The uninstall may only read the release's DaemonSets and the pods."""
+    """The uninstall may only read the release's DaemonSets and the pods, and delete the pod of `helm test`."""
     names = ["rykte", "rykte-uninstall"]
     assert only(hooks(render), "Role", "-uninstall")["rules"] == [
         {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": names, "verbs": ["get"]},
         {"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]},
+        {"apiGroups": [""], "resources": ["pods"], "resourceNames": ["rykte-test"], "verbs": ["delete"]},
     ]
 
 
@@ -59,7 +60,12 @@ def test_job(render):
     assert job["metadata"]["annotations"]["helm.sh/hook-delete-policy"] == "before-hook-creation,hook-succeeded"
     assert (job["spec"]["backoffLimit"], job["spec"]["activeDeadlineSeconds"]) == (0, 110)
     pod = job["spec"]["template"]["spec"]
-    assert pod["containers"][0]["args"] == ["--mirrors=rykte", "--daemonset=rykte-uninstall", "--timeout=90s"]
+    assert pod["containers"][0]["args"] == [
+        "--mirrors=rykte",
+        "--daemonset=rykte-uninstall",
+        "--timeout=90s",
+        "--test-pod=rykte-test",
+    ]
     assert pod["automountServiceAccountToken"] is True
 
 

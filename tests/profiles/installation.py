@@ -125,15 +125,16 @@ class Installation(Lab):
         self.start_mirrors()
 
     def helm_test(self) -> dict[str, subprocess.CompletedProcess[str]]:
-        """Run the containers of `helm test` with `--json`, and return their results by name.
+        """Run the commands of `helm test` with `--json`, and return their results by name.
 
         There is no API server, so the doctor does not ask for the number of nodes.
         """
+        (pod,) = (each["spec"] for each in self._objects if each["kind"] == "Pod")
+        (container,) = pod["containers"]
         results = {}
-        for pod in (each["spec"] for each in self._objects if each["kind"] == "Pod"):
-            (container,) = pod["containers"]
-            words = [word for word in container["args"] if not word.startswith("--daemonset=")]
-            results[container["name"]] = self._run(self.nodes["n1"], pod, container | {"args": words}, "--json")
+        for command in container["args"]:
+            words = [word for word in command.split() if not word.startswith("--daemonset=")]
+            results[words[1]] = self._run(self.nodes["n1"], pod, container | {"command": words, "args": []}, "--json")
         return results
 
     def uninstall(self) -> None:

@@ -157,7 +157,7 @@ def assert_helm_test(cluster: Installation, expected: Collection[str]) -> None:
     assert {each["node"]: each["unchecked"] for each in nodes} == {name: [] for name in cluster.nodes}
     assert {finding["check"] for each in nodes for finding in each["findings"]} == set(expected)
     assert bool(results["doctor"].returncode) == any(FAULTS[name].severity != Severity.NOTICE for name in expected)
-    assert results["pull"].returncode == 0
+    assert results["explain"].returncode == 0
 
 
 def push(cluster: Installation, repository: str, seed: str = "", size: int = 20_000) -> Image:

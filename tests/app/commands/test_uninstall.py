@@ -1,7 +1,6 @@
 """`rykte uninstall`: waits until all nodes are cleaned."""
 
-import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,7 @@ from click.testing import CliRunner
 from gevent.pywsgi import WSGIServer
 
 from app.cli import cli
-from app.commands.uninstall import is_installed, wait_cleaned
+from app.commands.uninstall import delete_test_pod, is_installed, wait_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from lab.fakes.kubernetes import FakeKubernetes
 
@@ -117,23 +116,43 @@ def test_missing_rights():
         api.run()
 
 
-def test_with_the_real_client():
-    """The command works with the real client of the API server."""
-    fake = FakeKubernetes()
-    fake.objects["/apis/apps/v1/namespaces/mirrors/daemonsets/clean"] = dict(daemonset(1, 2))
-    fake.objects["/api/v1/namespaces/mirrors/pods/clean-x"] = dict(pod("n2"))
+@pytest.fixture
+def fake() -> FakeKubernetes:
+    return FakeKubernetes()
+
+
+@pytest.fixture
+def client(fake: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
+    """The real client, connected to the fake API server."""
     server = WSGIServer(("127.0.0.1", 0), fake.wsgi, log=None)
     server.start()
-    with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / "token").write_text("good")
-        api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", Path(folder))
-        with pytest.raises(click.ClickException, match="1 of 2 nodes cleaned after 0 s; not cleaned: n2"):
-            wait_cleaned(api, "mirrors", "rykte", "clean", 0)
-        fake.verbs = set()
-        with pytest.raises(click.ClickException, match=r"are unknown: .*pods\], verbs: \[list\]"):
-            wait_cleaned(api, "mirrors", "rykte", "clean", 0)
-        api.close()
+    (tmp_path / "token").write_text("good")
+    api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
+    yield api
+    api.close()
     server.stop()
+
+
+def test_with_the_real_client(fake, client):
+    """The command works with the real client of the API server."""
+    fake.objects["/apis/apps/v1/namespaces/mirrors/daemonsets/clean"] = dict(daemonset(1, 2))
+    fake.objects["/api/v1/namespaces/mirrors/pods/clean-x"] = dict(pod("n2"))
+    with pytest.raises(click.ClickException, match="1 of 2 nodes cleaned after 0 s; not cleaned: n2"):
+        wait_cleaned(client, "mirrors", "rykte", "clean", 0)
+    fake.verbs = set()
+    with pytest.raises(click.ClickException, match=r"are unknown: .*pods\], verbs: \[list\]"):
+        wait_cleaned(client, "mirrors", "rykte", "clean", 0)
+
+
+def test_the_test_pod_is_deleted(fake, client, capsys):
+    """The pod of `helm test` is deleted. A missing right is only printed, and a missing pod is no error."""
+    fake.objects["/api/v1/namespaces/mirrors/pods/rykte-test"] = dict(pod("n2"))
+    delete_test_pod(client, "mirrors", "rykte-test")
+    assert "the pod rykte-test stays" in capsys.readouterr().out
+    fake.verbs.add("delete")
+    for _attempt in range(2):
+        delete_test_pod(client, "mirrors", "rykte-test")
+        assert (fake.objects, capsys.readouterr().out) == ({}, "")
 
 
 @pytest.mark.parametrize(
