@@ -128,7 +128,7 @@ reference: $(VENV)/.chart ## generate the reference pages and helm/README.md fro
 e2e: setup ## test the chart on a Kubernetes cluster, and other versions of containerd, Serf and memberlist
 	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
 	$(SECTION) "programs" lab/setup/programs.sh \
-	  conformance containerd-1.7 containerd-2 coredns docker etcd helm kubectl kubernetes-node kubernetes-server memberlist serf
+	  conformance containerd-1.7 containerd-2 coredns docker etcd helm helm-3.14 kubectl kubernetes-node kubernetes-server memberlist serf
 	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) $(PROFILES) serf-current)
 
 $(E2E):
@@ -148,7 +148,7 @@ newest-containerd:
 
 $(OTHER_CONTAINERDS):
 	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/real/test_pull.py tests/real/test_faults.py \
-	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py) \
+	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py tests/real/test_config_path.py) \
 	  $(if $(findstring chunks,$@),,tests/real/test_parallel_pulls.py::test_replicas_of_an_image_in_download) \
 	  $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
 	  --containerd $@

@@ -4,10 +4,14 @@ import os
 from pathlib import Path
 
 
+def cache() -> Path:
+    """Return the directory in which the programs and the image's layers are kept."""
+    return Path(os.environ.get("RYKTE_CACHE") or Path.home() / ".cache/rykte")
+
+
 def directory(name: str) -> Path:
     """Return the directory of a program's binaries. It may be missing."""
-    cache = Path(os.environ.get("RYKTE_CACHE") or Path.home() / ".cache/rykte")
-    return cache / "programs" / name / "bin"
+    return cache() / "programs" / name / "bin"
 
 
 def program(name: str, binary: str = "") -> Path:

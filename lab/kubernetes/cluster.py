@@ -3,6 +3,7 @@
 import atexit
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from typing import Any, Self
 
 from gevent.pool import Group
 
+from lab.docs.blocks import ROOT
 from lab.images import TestBlob, TestImage, write_layout
 from lab.kubernetes import disk, kubeadm
 from lab.kubernetes.api import APPS, CORE, Api
@@ -29,7 +31,7 @@ from lab.nodes.runname import RunName
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.nodes.upstream import Upstream
 from lab.nodes.waiting import eventually
-from lab.programs import program
+from lab.programs import cache, program
 
 _SUBNET = "10.77.0"
 _OPERATOR, _UPSTREAM, _SYSTEM = f"{_SUBNET}.240", f"{_SUBNET}.250", f"{_SUBNET}.251"
@@ -121,6 +123,25 @@ class Cluster:
         """Run Helm with all rights in the cluster, and return its output. Raises `CommandFailed`."""
         return self.run("helm", *words)
 
+    def paste(self, block: str, *, directory: Path = ROOT, helm: str = "helm") -> str:
+        """Run a shell block of the docs as an operator does, and return all output. Raises `CommandFailed`.
+
+        `helm` names the version in `lab/setup/programs.sh`. `ssh root@NODE` enters the node. `apt-get` and `pipx` do
+        nothing: they would change this machine, which has their programs already.
+        """
+        logins = "".join(f'root@{name}) {shlex.join(it.login())} "${{@:2}}" ;; ' for name, it in self.nodes.items())
+        lines = [
+            "exec 2>&1",
+            f"cd {shlex.quote(str(directory))}",
+            f"PATH={shlex.quote(str(program(helm, 'helm').parent))}:$PATH",
+            f'ssh() {{ case "$1" in {logins} *) return 255 ;; esac; }}',
+            "apt-get() { :; }",
+            "pipx() { :; }",
+        ]
+        prelude = self.directory / "bashrc"
+        prelude.write_text("\n".join(lines))
+        return self.run("bash", "-ec", f". {shlex.quote(str(prelude))}\n{block}")
+
     def run(self, *words: str, text: str = "") -> str:
         """Run a command of an operator who has `helm`, `kubectl`, `rykte` and all rights. `text` is its input.
 
@@ -143,6 +164,7 @@ class Cluster:
         folders = program("helm").parent, program("kubectl").parent, Path(sys.executable).parent
         path = ":".join([*map(str, folders), os.environ["PATH"]])
         environment = {**os.environ, **places, "HOME": str(home), "PATH": path, "KUBECONFIG": str(self._kubeconfig)}
+        environment |= {"RYKTE_CACHE": str(cache()), "SSL_CERT_FILE": str(self.system.certificate)}
         command = [*inside(self.operator, self._hosts), *words]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, **more)
 

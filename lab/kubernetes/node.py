@@ -79,8 +79,12 @@ class Node:
 
     def run(self, *words: str, timeout_s: float = 120.0) -> str:
         """Run a command on the node and return its output. Raises `CommandFailed`."""
+        return run(*self.login(), *words, timeout_s=timeout_s)
+
+    def login(self) -> list[str]:
+        """Return a command prefix that runs a program on the node."""
         entered = ["nsenter", "--all", "--target", str(self._first_pid()), "--"]
-        return run(*entered, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", *words, timeout_s=timeout_s)
+        return [*entered, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin"]
 
     def crash_containerd(self) -> None:
         """Kill containerd. systemd restarts it after a moment."""

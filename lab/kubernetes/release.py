@@ -2,14 +2,18 @@
 
 import json
 import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import urlsplit
 
+from app import __version__
 from app.oci.key import Digest
 from lab.built_image import BuiltImage
+from lab.docs.blocks import shell_blocks
 from lab.kubernetes.api import APPS, CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.helm import CHART
@@ -18,9 +22,13 @@ from lab.nodes.command import CommandFailed, run
 from lab.nodes.upstream import NAME as REGISTRY
 from lab.nodes.waiting import eventually
 
-NAMESPACE, NAME = "mirrors", "rykte"
-REPOSITORY, TAG = "rykte/rykte", "test"
+NAMESPACE, NAME = "rykte", "rykte"
+REPOSITORY, TAG = "rykte/rykte", __version__
 IMAGE = f"{VENDOR}/{REPOSITORY}:{TAG}"
+#: Replaces the placeholder in the docs' `helm install`. `_arguments` says why there is a second value.
+OWN_IMAGE = {
+    "image.repository=registry.example/rykte": f"image.repository={VENDOR}/{REPOSITORY},containerd.minFreeDisk=1"
+}
 #: The values for autoscaled clusters, and the key of the start-up taint that they remove.
 AUTOSCALED = CHART / "values-autoscaled.yaml"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/rykte"
@@ -29,6 +37,7 @@ _GET = (
     "import http.client, os, sys; api = http.client.HTTPConnection(os.environ['RYKTE_API'].removeprefix('http://'));"
     "api.request('GET', sys.argv[1]); print(api.getresponse().read().decode())"
 )
+_TURN_IT_OFF = "docs/how-to/turn-it-off.md"
 _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
 _FOR_TESTS = {
     "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
@@ -62,16 +71,17 @@ class Pod:
 class Release:
     """The chart's Helm release in a cluster."""
 
-    def __init__(self, cluster: Cluster, image: BuiltImage) -> None:
-        """`image` is the image that `make image` has built. It is pushed to the system's registry."""
+    def __init__(self, cluster: Cluster, image: BuiltImage, *, is_pushed: bool = False) -> None:
+        """`image` is the image that `make image` has built. Unless `is_pushed`, it goes to the system's registry."""
         self._cluster = cluster
         self.first_layer = Digest.parse(image.manifest["layers"][0]["digest"])
-        layout = cluster.directory / "layouts" / REPOSITORY
-        layout.mkdir(parents=True, exist_ok=True)
-        run("tar", "-xf", str(image.archive), "-C", str(layout))  # Debian's Python 3.11.2 has no safe `extractall`
-        cluster.system.push_layout(layout, REPOSITORY, TAG)
-        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
-        cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+        if not is_pushed:
+            layout = cluster.directory / "layouts" / REPOSITORY
+            layout.mkdir(parents=True, exist_ok=True)
+            # Debian's Python 3.11.2 has no safe `extractall`.
+            run("tar", "-xf", str(image.archive), "-C", str(layout))
+            cluster.system.push_layout(layout, REPOSITORY, TAG)
+        self._is_off = False
         self._values: dict[str, Any] = {}
         self._files: tuple[Path, ...] = ()
 
@@ -89,10 +99,47 @@ class Release:
         self.upgrade()
 
     def upgrade(self) -> None:
-        """Install or upgrade the chart with the values of the last `install`, and wait until it is ready."""
+        """Install or upgrade the chart with the values of the last `install`, and wait until it is ready or off."""
+        self.create_namespace()
         files = [f"--values={file}" for file in self._files]
         self._cluster.helm("upgrade", "--install", *_arguments(self._values), *files)
+        if not self._is_off:
+            eventually(self.stands, 120, "all mirrors are ready and know each other")
+
+    def create_namespace(self) -> None:
+        """Create the release's namespace, unless it exists."""
+        if not self._cluster.api.items(f"{CORE}/namespaces?fieldSelector=metadata.name={NAMESPACE}"):
+            labels = {"pod-security.kubernetes.io/enforce": "privileged"}
+            self._cluster.api.post(f"{CORE}/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
+
+    def turn_off(self) -> None:
+        """Stop all mirrors with the command of the docs. Wait until they are gone, and all nodes refuse containerd."""
+        (block,) = shell_blocks(_TURN_IT_OFF, "Stop all mirrors")
+        started = time.monotonic()
+        self._cluster.paste(block)
+        self._is_off = True
+        eventually(lambda: all(map(self._refuses_containerd, self._cluster.nodes)), 60, "all nodes refuse containerd")
+        print(f"all nodes refuse containerd after {time.monotonic() - started:.1f} s")
+        eventually(lambda: not self.pods(), 60, "all mirrors are gone")
+        print(f"all mirrors are gone after {time.monotonic() - started:.1f} s")
+
+    def turn_on(self) -> None:
+        """Start the mirrors again with the commands of the docs, and wait until they know each other."""
+        (block,) = shell_blocks(_TURN_IT_OFF, "Turn it on again")
+        self._cluster.paste(block)
+        self._is_off = False
         eventually(self.stands, 120, "all mirrors are ready and know each other")
+
+    def _refuses_containerd(self, name: str) -> bool:
+        """Return whether the node refuses connections to the first host of its hosts.toml. Raises `TimeoutError`."""
+        node = self._cluster.nodes[name]
+        hosts = tomllib.loads((node.certs / REGISTRY / "hosts.toml").read_text())["host"]
+        mirror = urlsplit(next(iter(hosts)))
+        try:
+            node.namespace.connect(mirror.port, mirror.hostname, 1.0).close()
+        except ConnectionRefusedError:
+            return True
+        return False
 
     def rendered(self, *options: str, **values: Any) -> str:
         """Return the output of `helm template` with these options and values."""
@@ -135,19 +182,14 @@ class Release:
         """Return the release's NOTES.txt."""
         return self._cluster.helm("get", "notes", NAME, f"--namespace={NAMESPACE}")
 
-    def test(self, *options: str) -> str:
-        """Run `helm test` and return its output. Raises `CommandFailed`."""
-        return self._cluster.helm("test", NAME, f"--namespace={NAMESPACE}", "--timeout=200s", *options)
-
-    def test_log(self) -> str:
-        """Return the doctor's log of the last `helm test`."""
-        pattern = f"{NAMESPACE}_{NAME}-test_*/doctor/*.log"
-        files = [file for node in self._cluster.nodes.values() for file in node.pod_logs.glob(pattern)]
-        return max(files, key=lambda file: file.stat().st_mtime).read_text()
+    def test(self, helm: str = "helm") -> str:
+        """Run `helm test --logs` with this version of Helm, and return its output. Raises `CommandFailed`."""
+        return self._cluster.paste(f"helm test {NAME} --namespace={NAMESPACE} --timeout=200s --logs", helm=helm)
 
     def uninstall(self) -> None:
         """Uninstall the release. Raises `CommandFailed`, also if a node's hosts.toml files were not restored."""
         self._values = {}
+        self._is_off = False
         self._cluster.helm("uninstall", NAME, f"--namespace={NAMESPACE}", "--timeout=200s")
 
     def pods(self) -> list[Pod]:

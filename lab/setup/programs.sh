@@ -29,6 +29,7 @@ declare -A sources=(
     [go]="debian forky golang-go golang-.*"
     [gomirror]="go_build bench/dataplane/gomirror"
     [helm]="conda_forge kubernetes-helm 4.2.0 3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
+    [helm-3.14]="conda_forge kubernetes-helm 3.14.4 e9f68e3e6d9c9211c7a1c4971ae8aaa7c8449ddb26c92b69c9bb3f833f56f731"
     [inter]="npm @fontsource-variable/inter 5.3.2 3f4591ec7f7cf1763ce7afb6dc8c4c351ae7c942f18ec344491acb231b27a409"
     [kubectl]="conda_forge kubernetes-client 1.34.3 1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e"
     [kubernetes-node]="conda_forge kubernetes-node 1.34.3 d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16"

@@ -1,6 +1,6 @@
 """The chart on a kubeadm cluster with three nodes, from `helm install` to `helm uninstall`.
 
-containerd has the settings of EKS, so it discards layers. The first tests set no values but the image. A test that
+containerd has the settings of EKS, so it discards layers. The first tests follow the start page. A test that
 needs certain values of the chart upgrades the release to them. All others use the installed release.
 """
 
@@ -20,6 +20,7 @@ from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
 from app.oci.key import is_check_registry
 from lab.built_image import build_image
+from lab.docs.blocks import shell_blocks
 from lab.images import TestBlob
 from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
@@ -28,7 +29,7 @@ from lab.kubernetes.helm import CHART, rendered
 from lab.kubernetes.images import data_image, pause_image, program_image, usurping_image
 from lab.kubernetes.node import Node
 from lab.kubernetes.registry import VENDOR
-from lab.kubernetes.release import NAMESPACE, Release
+from lab.kubernetes.release import IMAGE, NAMESPACE, OWN_IMAGE, REPOSITORY, TAG, Release
 from lab.nodes import leftovers
 from lab.nodes.command import CommandFailed
 from lab.nodes.cri import Outcome
@@ -46,6 +47,8 @@ pytestmark = pytest.mark.timeout(900)  # for a busy machine
 
 NODES = ("n1", "n2", "n3")
 CLOSED_PORT = 9
+START_PAGE = "docs/start/kubernetes.md"
+OLDEST_HELM = "helm-3.14"
 NODE_PORT = {"access__kind": "nodePort", "networkPolicy__nodeCIDRs": ["10.77.0.0/24"], "updateStrategy__maxSurge": 1}
 
 
@@ -71,8 +74,11 @@ def certs_before(cluster: Cluster) -> dict[str, dict[str, tuple[int, bytes]]]:
 
 @pytest.fixture(scope="module")
 def mirrors(cluster: Cluster, certs_before: object) -> Release:
-    """The project's image and chart, not installed yet."""
-    return Release(cluster, build_image(cluster.directory))
+    """The project's image, built and pushed as the start page says, and the chart, which is not installed yet."""
+    image = build_image(cluster.directory)  # downloads the packages, since the operator's computer has no internet
+    build, _install = shell_blocks(START_PAGE, "Install", {"registry.example/rykte": f"{VENDOR}/{REPOSITORY}"})
+    cluster.paste(build)
+    return Release(cluster, image, is_pushed=True)
 
 
 def files(folder: Path) -> dict[str, tuple[int, bytes]]:
@@ -167,9 +173,39 @@ def all_are_healthy(cluster: Cluster, mirrors: Release) -> None:
         eventually(partial(report, node), 60, f"{node.name} is healthy")
 
 
+def assert_helm_test_names_a_fault(cluster: Cluster, mirrors: Release, helm: str) -> None:
+    """Let the containerd of n2 bypass its mirror. `helm test --logs` must fail, and show the report once, as lines."""
+    fault = "\nerror: mirror-not-asked: n2\n"
+
+    def failure() -> str:
+        """Return the output of `helm test` if it has failed because of this fault, or else an empty text."""
+        try:
+            mirrors.test(helm)
+        except CommandFailed as error:
+            return str(error) if fault in str(error) else ""
+        return ""
+
+    # `helm test` can still succeed for some seconds, because a node reuses the result of a recent check
+    with without_mirror(cluster.nodes["n2"]):
+        said = eventually(failure, 60, f"helm test fails with {fault}")
+    print(said)
+    assert f"Fix: {FAULTS['mirror-not-asked'].fix}" in said
+    assert said.count("mirror-not-asked: n2") == 1, said
+    assert "unable to get" not in said, said  # how Helm reports a missing log
+
+
+def assert_nothing_is_left(cluster: Cluster, certs_before: object) -> None:
+    """The files in certs.d are as before the install, with their modes. No Secret and no pod is left."""
+    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
+    assert not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/secrets")
+    eventually(lambda: not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods"), 60, "all pods are gone")
+
+
 def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release) -> None:
-    """After `helm install`, each node has a ready, closed mirror that knows the others, and containerd uses it."""
-    mirrors.install_plain()
+    """After the start page's install, each node has a closed mirror that knows the others, and containerd uses it."""
+    _build, install = shell_blocks(START_PAGE, "Install", OWN_IMAGE)
+    cluster.paste(install)
+    eventually(mirrors.stands, 120, "all mirrors know each other")
     assert {pod.node for pod in mirrors.pods()} == set(NODES)
     for pod in mirrors.pods():
         assert ask(cluster.operator, REGISTRY_PORT, "GET", "/v2/", host=pod.address).status == 401
@@ -178,6 +214,18 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
         assert written.index("http://127.0.0.1:7950") < written.index(f'[host."http://{REGISTRY}"]')
     member = next(each for each in mirrors.ask("n1", "members")["members"] if each["node"] == "n2")
     assert member["zone"] == cluster.nodes["n2"].zone
+
+
+def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> None:
+    """`helm test` and the doctor pass, and the second of two nodes gets an image from the first."""
+    mirrors.install_plain()
+    placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}
+    check, try_it = shell_blocks(START_PAGE, "Check that it works", placeholders)
+    # On a busy machine, the doctor can find a fault for a moment.
+    said = eventually(partial(cluster.paste, check), 60, "the checks pass")
+    assert said.count("\n3 nodes checked") == 2, said
+    said = cluster.paste(try_it)
+    assert re.search(r" n2 .*/test/web:1 .* 100%", said), said
 
 
 def test_pods_start_from_another_nodes_copy_with_the_upstream_blocked(cluster: Cluster, mirrors: Release) -> None:
@@ -294,8 +342,8 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "rykte pulls": "running in the cluster",
         "kubectl rykte pulls pod/impostor -n default": r"running on n2\b[\s\S]*/test/impostor:",
         "kubectl rykte pulls test/impostor": r" n2 +\S+/test/impostor:",
-        "rykte images --context kubernetes-admin@kubernetes": r"rykte/rykte:test ",
-        f"kubectl rykte explain {VENDOR}/rykte/rykte:test": r"digest +sha256:",
+        "rykte images --context kubernetes-admin@kubernetes": f"{REPOSITORY}:{TAG} ",
+        f"kubectl rykte explain {IMAGE}": r"digest +sha256:",
         "kubectl rykte doctor": "3 nodes checked",
         "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
     }.items():
@@ -351,22 +399,7 @@ def test_doctor_on_a_healthy_node(cluster: Cluster, mirrors: Release) -> None:
 def test_helm_test_finds_an_unused_mirror(cluster: Cluster, mirrors: Release) -> None:
     """If a node's containerd does not use the mirror, `helm test` fails. It names the fault, node and fix."""
     mirrors.present()
-
-    fault = "error: mirror-not-asked: n2\n"
-
-    def failure() -> str:
-        """Return the log of `helm test` if it has failed because of this fault, or else an empty text."""
-        try:
-            mirrors.test()
-        except CommandFailed:
-            said = mirrors.test_log()
-            return said if fault in said else ""
-        return ""
-
-    # `helm test` can still succeed for some seconds, because a node reuses the result of a recent check
-    with without_mirror(cluster.nodes["n2"]):
-        said = eventually(failure, 60, f"helm test fails with {fault}")
-    assert f"Fix: {FAULTS['mirror-not-asked'].fix}" in said
+    assert_helm_test_names_a_fault(cluster, mirrors, "helm")
     eventually(mirrors.test, 60, "helm test passes")
 
 
@@ -532,6 +565,20 @@ def test_a_rolling_upgrade_loses_no_pull(cluster: Cluster, mirrors: Release) -> 
     assert before.isdisjoint(pod.name for pod in mirrors.pods())
 
 
+def test_turned_off_with_a_host_port(cluster: Cluster, mirrors: Release) -> None:
+    """While the mirrors are off, pulls go to the registry. They stay off through an upgrade, and then come back."""
+    mirrors.install(podAnnotations={"round": "2"})  # the values of the test before, so that no mirror restarts
+    image, layer = push_data(cluster, "off-host-port")
+    mirrors.turn_off()
+    for node in cluster.nodes.values():
+        pull(node, image)
+    assert cluster.sent_bytes(layer) == len(NODES) * len(layer.content)
+    mirrors.install(**NODE_PORT)
+    assert mirrors.kubectl("get", "daemonset/rykte", "--output=jsonpath={.spec.template.spec.nodeName}")
+    assert not mirrors.pods()
+    mirrors.turn_on()
+
+
 def test_a_surge_upgrade_loses_no_pull_with_the_upstream_blocked(cluster: Cluster, mirrors: Release) -> None:
     """With a NodePort and surge, a mirror is always available: no pull fails while the registry is blocked."""
     mirrors.install(**NODE_PORT)
@@ -544,19 +591,34 @@ def test_a_surge_upgrade_loses_no_pull_with_the_upstream_blocked(cluster: Cluste
     assert before.isdisjoint(pod.name for pod in mirrors.pods())
 
 
-def test_uninstall(cluster: Cluster, mirrors: Release, certs_before: dict[str, dict[str, tuple[int, bytes]]]) -> None:
-    """After `helm uninstall`, the files in certs.d are as before, with their modes, and nothing else is left."""
-    mirrors.present()
+def test_turned_off_and_uninstalled(cluster: Cluster, mirrors: Release, certs_before: dict[str, object]) -> None:
+    """With a NodePort, too, pulls go to the registry while the mirrors are off. An uninstall then leaves nothing."""
+    mirrors.install(**NODE_PORT, podAnnotations={"round": "3"})  # the values of the test before
+    mirrors.turn_off()
+    pull(cluster.nodes["n2"], pushed(cluster, "off-node-port"))
     assert all(files(node.certs) != certs_before[name] for name, node in cluster.nodes.items())
     mirrors.uninstall()
-    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
-    left = [each["metadata"]["name"] for each in cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/secrets")]
-    assert left == []
-    mirrors.kubectl("delete", "pods", "--selector=app.kubernetes.io/component=test")  # Helm leaves these
-    eventually(lambda: not cluster.api.items(f"{CORE}/namespaces/{NAMESPACE}/pods"), 60, "all pods are gone")
+    assert_nothing_is_left(cluster, certs_before)
 
 
-def test_serf_engine(cluster: Cluster, mirrors: Release) -> None:
+def test_a_few_nodes_with_the_oldest_helm(cluster: Cluster, mirrors: Release, certs_before: dict[str, object]) -> None:
+    """The start page's install on two nodes leaves the third alone. Helm 3.14 shows the reports of `helm test`.
+
+    The uninstall leaves nothing, not even the test's pod.
+    """
+    mirrors.create_namespace()
+    (install,) = shell_blocks(START_PAGE, "Start with a few nodes", {"NODE1 NODE2": "n1 n2", **OWN_IMAGE})
+    cluster.paste(install, helm=OLDEST_HELM)
+    said = eventually(partial(mirrors.test, OLDEST_HELM), 60, "helm test passes")
+    print(said)
+    assert "\n2 nodes checked" in said
+    assert files(cluster.nodes["n3"].certs) == certs_before["n3"]
+    assert_helm_test_names_a_fault(cluster, mirrors, OLDEST_HELM)
+    cluster.paste(f"helm uninstall rykte --namespace {NAMESPACE}", helm=OLDEST_HELM)
+    assert_nothing_is_left(cluster, certs_before)
+
+
+def test_serf_engine(cluster: Cluster, mirrors: Release, certs_before: object) -> None:
     """The chart works with Serf agents: install, pulls while the registry is blocked, restart and uninstall."""
     agent = cluster.push(program_image(program("serf")), "test/serf")
     repository, _, tag = agent.rpartition(":")
@@ -567,6 +629,7 @@ def test_serf_engine(cluster: Cluster, mirrors: Release) -> None:
     mirrors.install(**serf, podAnnotations={"round": "4"})
     assert before.isdisjoint(pod.name for pod in mirrors.pods())
     mirrors.uninstall()
+    assert {name: files(node.certs) for name, node in cluster.nodes.items()} == certs_before
 
 
 def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: object) -> None:
@@ -582,6 +645,7 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
         mirrors.kubectl("rollout", "restart", "daemonset/rykte-uninstall")
         mirrors.kubectl("rollout", "status", "daemonset/rykte-uninstall")
 
+    mirrors.create_namespace()
     # The API server refuses the pod of `helm test` before its account exists, so it comes only with the upgrade.
     backwards = "\n---\n".join(reversed(mirrors.rendered("--skip-tests").split("\n---\n")))
     mirrors.kubectl("apply", "--filename=-", text=backwards)

@@ -1,7 +1,8 @@
 """Nodes join a kubeadm cluster that has the chart with helm/values-autoscaled.yaml, while pods wait for them.
 
-containerd has its default settings, so the first nodes keep the layers of Kubernetes' own images. A join takes long, so
-each test checks everything that one kind of join can show.
+containerd has its default settings, so the first nodes keep the layers of Kubernetes' own images. They get their
+`config_path` and the chart by the commands of the docs. A join takes long, so each test checks everything that one kind
+of join can show.
 """
 
 import json
@@ -11,19 +12,18 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from textwrap import dedent
 
 import pytest
 
 from lab.built_image import build_image
+from lab.docs.blocks import shell_blocks
 from lab.images import TestBlob
 from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM, Settings
-from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import pause_image
 from lab.kubernetes.registry import TLS_PORT, VENDOR
-from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
+from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, OWN_IMAGE, TAINT, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.rykte import REGISTRY_PORT
@@ -50,15 +50,25 @@ for url in sys.argv[1:]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(NODES, KUBEADM) as cluster:
+    """A cluster whose nodes got their `config_path` while they ran. The restart of containerd ends no container."""
+    with Cluster(NODES, Settings(config_path="")) as cluster:
+        etcd = cluster.nodes["n1"].run("pidof", "etcd")
+        assert set_config_path(cluster).count("config_path is set") == len(NODES)
+        assert cluster.nodes["n1"].run("pidof", "etcd") == etcd
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def mirrors(cluster: Cluster) -> Release:
-    """The installed chart."""
+    """The chart, installed and tested as the README says, and then upgraded to the values for autoscaled clusters."""
     release = Release(cluster, build_image(cluster.directory))
-    release.install_plain(AUTOSCALED)
+    (block,) = shell_blocks("README.md", "Install it", OWN_IMAGE)
+    install, test, options = block.partition("helm test")
+    cluster.paste(install)
+    # On a busy machine, the doctor can find a fault for a moment.
+    said = eventually(partial(cluster.paste, test + options), 60, "helm test passes")
+    assert f"\n{len(NODES)} nodes checked" in said
+    release.install_plain(AUTOSCALED, updateStrategy__maxUnavailable="100%")
     return release
 
 
@@ -68,6 +78,13 @@ def _scale_down(cluster: Cluster) -> Iterator[None]:
     yield
     for name in cluster.nodes.keys() - NODES:
         cluster.delete(name)
+
+
+def set_config_path(cluster: Cluster) -> str:
+    """Run the docs' script for `config_path` on all nodes with their loop, and return the output."""
+    page = "docs/how-to/config-path.md"
+    blocks = [*shell_blocks(page, "Save the script"), *shell_blocks(page, "Run it on each node")]
+    return cluster.paste("".join(blocks), directory=cluster.directory)
 
 
 def push(cluster: Cluster, name: str) -> tuple[str, TestBlob]:
@@ -111,11 +128,23 @@ def outage(registry: Upstream, port: int) -> Iterator[None]:
         registry.namespace.mend()
 
 
-def test_helm_test_checks_all_nodes(mirrors: Release) -> None:
-    """Right after the install, `helm test` passes only if it has checked each node. `--logs` shows its report."""
+def test_the_loop_for_config_path_stops_at_a_failure(cluster: Cluster) -> None:
+    """If the script fails on the first node, the loop names that node, and does not go on to the next."""
+    file = cluster.nodes["n1"].root / "etc/containerd/config.toml"
+    before = file.read_text()
+    file.write_text(f"{before}[")
+    try:
+        said = set_config_path(cluster)
+    finally:
+        file.write_text(before)
+    assert said.endswith("error: the edited file is not valid\nstopped at n1\n")
+
+
+def test_helm_test_in_the_hosts_network(mirrors: Release) -> None:
+    """`helm test` checks each node, and pulls an image through a mirror. `--logs` shows both reports."""
     # On a busy machine, the doctor can find a fault for a moment.
-    said = eventually(partial(mirrors.test, "--logs"), 60, "helm test passes")
-    assert f"{len(NODES)} nodes checked" in said
+    said = eventually(mirrors.test, 60, "helm test passes")
+    assert re.search(f"^{len(NODES)} nodes checked.*^The mirror delivered", said, re.MULTILINE | re.DOTALL), said
 
 
 def test_access_in_the_hosts_network(cluster: Cluster, mirrors: Release) -> None:
@@ -200,9 +229,8 @@ def test_a_node_whose_mirror_does_not_start(cluster: Cluster, mirrors: Release) 
         assert re.search(r"exit 1: .*stuck", said, re.DOTALL), said
     # This keeps the test's own pod away. It has Rykte's image too, and would fail without a report.
     cluster.run("kubectl", "taint", "node", "stuck", "reserved:NoExecute")
-    with pytest.raises(CommandFailed):
+    with pytest.raises(CommandFailed, match="the DaemonSet has 3 nodes, but only 2 responded"):
         mirrors.test()
-    assert "the DaemonSet has 3 nodes, but only 2 responded" in mirrors.test_log()
     cluster.run("kubectl", "taint", "node", "stuck", "reserved-")
 
     wait_for_pods(cluster, "early")
@@ -228,11 +256,11 @@ def test_a_new_node_in_an_outage(cluster: Cluster, mirrors: Release) -> None:
 def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirrors: Release) -> None:
     """With the script of docs/how-to/autoscaled-clusters.md, peers send all images. Then its own mirror takes over."""
     image, _ = push_and_hold(cluster, mirrors, "seeded")
-    page = (CHART.parent / "docs/how-to/autoscaled-clusters.md").read_text()
-    script = dedent(re.findall(r"```sh\n( *FILE=.*?)```", page, re.DOTALL)[0])
     seeds = [cluster.nodes[name].namespace.address for name in NODES]
-    script = script.replace("10.0.0.11", seeds[0]).replace("10.0.0.12", seeds[1])
-    token = mirrors.kubectl("exec", "daemonset/rykte", "--", "rykte", "token").strip()
+    addresses = {"10.0.0.11": seeds[0], "10.0.0.12": seeds[1]}
+    page, heading = "docs/how-to/autoscaled-clusters.md", "Boot a node while all registries are down"
+    get_token, script = shell_blocks(page, heading, addresses)
+    token = cluster.paste(get_token).strip()
     node = cluster.add("seeded", KUBEADM)
     shutil.rmtree(node.certs / REGISTRY)  # a registry with a directory of its own does not use the script's file
     node.run("env", f"TOKEN={token}", "sh", "-ec", script)
@@ -245,3 +273,15 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         assert not any(seed in written for seed in seeds)
         said = eventually(partial(cluster.run, "kubectl", "rykte", "doctor"), 60, "the doctor passes")
     assert "3 nodes checked" in said
+
+
+def test_turned_off_with_the_taint(cluster: Cluster, mirrors: Release) -> None:
+    """While the mirrors in the host's network are off, a node still loses its taint, and its pod uses the registry."""
+    image, layer = push(cluster, "off")
+    mirrors.turn_off()
+    # This node has been Ready for over a minute, so the test need not wait for the timeout as on a new node.
+    cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
+    cluster.run_pod("off", "n2", image)
+    wait_for_pods(cluster, "off")
+    assert cluster.sent_bytes(layer) == len(layer.content)
+    mirrors.turn_on()

@@ -1,14 +1,12 @@
 """A blank node boots by the recipe in the guide for autoscaled clusters, while the registry is down."""
 
-import re
-import textwrap
 import tomllib
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from app.hosts.files import HostsFiles
+from lab.docs.blocks import shell_blocks
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
@@ -18,7 +16,7 @@ from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 from tests.real.test_tags import push, wait_until_known, wait_until_served
 
-_GUIDE = Path(__file__).parents[2] / "docs/how-to/autoscaled-clusters.md"
+_GUIDE = "docs/how-to/autoscaled-clusters.md"
 
 
 @pytest.fixture
@@ -32,9 +30,12 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 def boot(node: Node, first: Node, second: Node) -> None:
     """Run the guide's script, with the lab's directory and addresses."""
-    (script,) = re.findall(r"```sh\n( +FILE=.*?)```", _GUIDE.read_text(), re.DOTALL)
-    script = textwrap.dedent(script).replace("/etc/containerd/certs.d", str(node.containerd.certs))
-    script = script.replace("10.0.0.11", first.namespace.address).replace("10.0.0.12", second.namespace.address)
+    placeholders = {
+        "/etc/containerd/certs.d": str(node.containerd.certs),
+        "10.0.0.11": first.namespace.address,
+        "10.0.0.12": second.namespace.address,
+    }
+    _get_token, script = shell_blocks(_GUIDE, "Boot a node while all registries are down", placeholders)
     run("env", f"TOKEN={first.rykte.token.removeprefix('Bearer ')}", "sh", "-ec", script)
 
 
