@@ -67,7 +67,8 @@ class Machine:
 
     def settings(self) -> dict[str, Any]:
         """Return all settings as containerd reads them. It lists its imports in random order, so they are left out."""
-        done = self._run("containerd config dump")
+        file = "/etc/containerd/config.toml" if "config.toml" in self.files() else "/dev/null"
+        done = self._run(f"containerd --config {file} config dump")
         assert done.returncode == 0, done.stderr
         return tomllib.loads(done.stdout) | {"imports": None}
 
