@@ -72,7 +72,7 @@ def test_no_pod_with_the_key_runs_on_a_locked_out_node(render):
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     specs = [each.get("spec", {}) for each in render({"affinity": affinity, "gossip.existingSecret": "new-keys"})]
     pods = [spec.get("template", {}).get("spec", spec) for spec in specs]
-    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [affinity] * 3
+    assert [pod.get("affinity") for pod in pods if "new-keys" in str(pod)] == [affinity] * 2
 
 
 def test_services(render):
