@@ -165,12 +165,17 @@ class PullHistories:
         With `is_stopping`, this mirror does not count as a keeper, so it passes its copies on to the next nodes.
         """
         own = self.cluster.local().name
-        alive = (each for each in self.cluster.members() if each.state is MemberState.ALIVE and registry_port(each))
+        members = self.cluster.members()
+        listed = {each.name for each in members}
+        alive = (each for each in members if each.state is MemberState.ALIVE and registry_port(each))
         ring = sorted((each for each in alive if each.name != own or not is_stopping), key=_place)
         places = list(map(_place, ring))
         senders = Group()
         try:
             for kept in filter(None, (self._own, *self._ended())):
+                # Forget the receivers that the gossip has forgotten. A mirror has a new name after each start, so the
+                # set would otherwise grow with each new or restarted neighbour.
+                kept.sent_to &= listed
                 node = kept.history.node
                 start = bisect(places, _crc(node))
                 near = [ring[at % len(ring)] for at in range(start, start + min(len(ring), _MAX_TRIED_NEIGHBOURS))]

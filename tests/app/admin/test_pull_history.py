@@ -131,3 +131,13 @@ def test_a_huge_pull_pushes_no_other_out() -> None:
     bench.books.send()
     book = msgspec.json.decode(bench.sent[0][1], type=PullHistory)
     assert bytes(book.details) == to_json(Details([], [replace(huge, parts=[]), usual]))
+
+
+def test_receivers_are_forgotten_with_their_members() -> None:
+    """A mirror does not remember each member that has ever received a history. So a forgotten one gets it again."""
+    bench = Bench()
+    bench.receive("ended", (_NOON, 7))
+    for neighbour in (1, 1, 2, 1):
+        bench.books.cluster = FakeFleet([fake_mirror(0), fake_mirror(neighbour)])
+        bench.books.send()
+    assert [name for name, _ in bench.sent] == ["member-1", "member-2", "member-1"]
