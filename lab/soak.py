@@ -236,8 +236,14 @@ def _resident_kib(process: Path) -> int:
 
 
 def growth_kib(usage: list[dict[str, Usage]], name: str) -> int:
-    """Return how much the resident memory has grown since the middle of the run."""
-    return usage[-1][name].resident_kib - usage[len(usage) // 2][name].resident_kib
+    """Return how much the resident memory has grown since the middle of the run.
+
+    It compares the lowest of five samples at each end. A single sample can include 7 MB of buffers that are in use, or
+    that the mirror has freed but not yet returned to the kernel. A leak raises the lowest sample too.
+    """
+    samples = [each[name].resident_kib for each in usage]
+    middle = len(samples) // 2
+    return min(samples[-5:]) - min(samples[middle - 4 : middle + 1])
 
 
 @contextmanager
