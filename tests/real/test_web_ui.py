@@ -10,6 +10,7 @@ from urllib.parse import quote, urlsplit
 
 import gevent
 import pytest
+import requests
 from gevent.event import Event
 from gevent.pool import Pool
 from gevent.pywsgi import WSGIServer
@@ -95,9 +96,9 @@ def page(browser: Browser) -> Iterator[Page]:
         opened = Page(browser, servers)
         yield opened
         browser.driver.get("about:blank")
-        complaints, requests = opened.complaints(), browser.requests()
+        complaints, requested = opened.complaints(), browser.requests()
     assert complaints == []
-    urls = [url for url in requests if urlsplit(url).scheme not in ("about", "data", "chrome")]
+    urls = [url for url in requested if urlsplit(url).scheme not in ("about", "data", "chrome")]
     assert urls
     assert [url for url in urls if not url.startswith(f"{opened.origin}/")] == []
 
@@ -147,8 +148,11 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     pulling.get()
     page.wait_for("Done on node-2")
     page.wait_for("100% of the bytes came from peers: node-1")
-    page.wait_for("took the most time", ".cause .headline")
-    page.wait_for("from node-1", ".cause ul")
+    # The longest step is the download or the client's stop at the gates, depending on the browser's speed.
+    (finished,) = requests.get(f"{puller.metrics}/api/v1/pulls", timeout=_WAIT_S).json()["finished"]
+    cause = requests.get(f"{puller.metrics}/api/v1/pulls/{finished['id']}", timeout=_WAIT_S).json()["cause"]
+    page.wait_for(cause["headline"], ".cause .headline")
+    page.wait_for(cause["evidence"][0], ".cause ul")
     page.wait_for("Layer", ".waterfall li:has(.peers)")
 
     page.open("nodes", "node-1")
