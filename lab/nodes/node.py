@@ -58,6 +58,16 @@ class Node:
             raise PullFailed(f"{self.name}: {reference}: {outcome.status}: {outcome.message}")
         return outcome.seconds
 
+    def pull_again(self, reference: str) -> float:
+        """Repeat a pull that has failed, and return the seconds. Raises `PullFailed`.
+
+        The kubelet waits 10 s before it retries, and meanwhile containerd deletes the snapshots of the failed attempt.
+        This waits only for that deletion. Before 1.6.37 and 1.7.23, a quicker retry can build on such a snapshot, and
+        then fails with "parent snapshot does not exist" (containerd's issue 3787).
+        """
+        self.collect_garbage()
+        return self.pull(reference)
+
     def pull_by_ctr(self, reference: str, *options: str) -> None:
         """Pull an image with containerd's command `ctr`. Raises `CommandFailed`."""
         certs = str(self.containerd.certs)

@@ -53,7 +53,7 @@ def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit
     image = held_by_a_slow_node(lab, name, *mebibytes, megabit_per_s=megabit_per_s)
     with lab.upstream.refusing(node.namespace, 403, "/blobs/"):
         if not node.try_pull(f"{name}:v1").ok:
-            node.pull(f"{name}:v1")
+            node.pull_again(f"{name}:v1")
     assert node.has_whole(image)
 
 
