@@ -8,7 +8,7 @@ import pytest
 from gossip.membership import MemberState
 from gossip.wire.keyring import ClusterKey, Keyring
 from lab.images import write_layout
-from lab.loopback.engines import PORT, fresh_host, wait
+from lab.loopback.engines import PORT, TIMEOUT_S, fresh_host, wait
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
 from tests.gossip.wire.encryption import KEYS
@@ -101,8 +101,12 @@ def test_invalid_key_file(tmp_path: Path) -> None:
     write_layout(node.layout, {})
     node.start()
     assert node.process is not None
-    assert node.process.wait(timeout=30) != 0
-    told = node.log.read_text()
+    try:
+        status = node.process.wait(timeout=TIMEOUT_S)
+    finally:
+        node.stop()
+        print(told := node.log.read_text())  # shows how far a node came that did not end
+    assert status != 0
     assert f"--key-file '{path}', line 3: " in told
     assert "rykte keygen" in told
     assert NEW.text()[:10] not in told
