@@ -18,7 +18,7 @@ from app.peers.connection import PeerConnection, PeerStream
 from app.peers.errors import Declined, NoConnection, PeerError
 from app.peers.health import PeerHealth
 from app.peers.http_message import MessageError, ResponseHead, write_request
-from app.peers.liveness import Liveness
+from app.peers.liveness import LivenessChecker
 from app.peers.tags import registry_port
 from gossip.membership import Member
 
@@ -73,7 +73,7 @@ class Peers:
     _closed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
-        self.liveness = Liveness(self._connect_only, time.monotonic)
+        self.liveness = LivenessChecker(self._connect_only, time.monotonic)
 
     def head(
         self, member: Member, path: str, headers: Mapping[str, str], timeout_s: float, connect_s: float | None = None

@@ -29,7 +29,7 @@ class _Watch:
     is_accepted: bool = False
 
 
-class Liveness:
+class LivenessChecker:
     """Watches the machines of silent peers, each once for all requests. Use it from one hub only.
 
     `connect` opens a connection within a time limit and closes it, or raises `PeerError`.

@@ -6,7 +6,7 @@ import gevent
 import pytest
 
 from app.peers.errors import NoConnection
-from app.peers.liveness import CONNECT_INTERVAL_S, Liveness
+from app.peers.liveness import CONNECT_INTERVAL_S, LivenessChecker
 from gossip.membership import Member, MemberState
 
 _PEER = Member("n2", "10.0.0.2", 7946, {}, MemberState.ALIVE)
@@ -25,7 +25,7 @@ def test_only_a_machine_can_accept_or_refuse(error: OSError | None, is_missed: b
         if error is not None:
             raise NoConnection("refused", member.name, "no connection") from error
 
-    liveness = Liveness(connect, time.monotonic)
+    liveness = LivenessChecker(connect, time.monotonic)
     try:
         assert [liveness.misses(_PEER) for _ in range(3)] == [0, 0, 0]
         gevent.idle()
