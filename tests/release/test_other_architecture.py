@@ -11,7 +11,7 @@ _MACHINES = {"amd64": 62, "arm64": 183}  # the field e_machine in the head of an
 _TRIPLETS = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
 
 
-@pytest.mark.timeout(3600)  # the nodes of the two clusters leave it little CPU time
+@pytest.mark.timeout(1800)  # each build takes about two minutes of CPU time
 def test_other_architecture_twice(tmp_path: Path) -> None:
     """All programs and libraries have the right architecture, and a second build has the same digest."""
     own = run("dpkg", "--print-architecture").strip()
