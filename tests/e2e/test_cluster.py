@@ -43,7 +43,7 @@ from lab.nodes.upstream import PORT as UPSTREAM_PORT
 from lab.nodes.waiting import eventually
 from lab.programs import program
 
-pytestmark = pytest.mark.timeout(900)  # for a busy machine
+pytestmark = pytest.mark.timeout(1800)  # the first test also waits for the cluster, the image and the install
 
 NODES = ("n1", "n2", "n3")
 CLOSED_PORT = 9
@@ -217,15 +217,19 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
 
 
 def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> None:
-    """`helm test` and the doctor pass, and the second of two nodes gets an image from the first."""
+    """`helm test` and the doctor pass, and the pulls of the two sample pods are listed."""
     mirrors.install_plain()
     placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}
+    # On a busy machine, a node's report can be late. The command then lists the other nodes' pulls, and exits with 3.
+    placeholders["kubectl rykte pulls"] = "kubectl rykte pulls || [ $? = 3 ]"
     check, try_it = shell_blocks(START_PAGE, "Check that it works", placeholders)
     # On a busy machine, the doctor can find a fault for a moment.
     said = eventually(partial(cluster.paste, check), 60, "the checks pass")
     assert said.count("\n3 nodes checked") == 2, said
-    said = cluster.paste(try_it)
-    assert re.search(r" n2 .*/test/web:1 .* 100%", said), said
+    cluster.paste(try_it)
+    # The registry works, so a late pull may fall back to it. The next test shows that the peers deliver.
+    said = eventually(partial(cluster.run, "kubectl", "rykte", "pulls"), 60, "all nodes report their pulls")
+    assert all(re.search(rf" {node} +\S+/test/web:1 ", said) for node in ("n1", "n2")), said
 
 
 def test_pods_start_from_another_nodes_copy_with_the_upstream_blocked(cluster: Cluster, mirrors: Release) -> None:
@@ -609,6 +613,7 @@ def test_a_few_nodes_with_the_oldest_helm(cluster: Cluster, mirrors: Release, ce
     mirrors.create_namespace()
     (install,) = shell_blocks(START_PAGE, "Start with a few nodes", {"NODE1 NODE2": "n1 n2", **OWN_IMAGE})
     cluster.paste(install, helm=OLDEST_HELM)
+    mirrors.kubectl("rollout", "status", "daemonset/rykte")
     said = eventually(partial(mirrors.test, OLDEST_HELM), 60, "helm test passes")
     print(said)
     assert "\n2 nodes checked" in said
