@@ -26,17 +26,17 @@ SUITE = $(if $(ARGS),$(PYTEST) $(1) $(2) $(ARGS),$(SIDE_BY_SIDE) $(call LONGEST_
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
 # tests/app runs in three processes, divided by the first letters of its folders.
 APP := app-a-c app-d-h app-i-z
-SIMULATION := $(wildcard tests/clusters/test_*.py)
-PULLS := tests/real/test_pull.py tests/real/test_check.py
-LAB := $(filter-out $(PULLS),$(wildcard tests/real/test_*.py))
+SIMULATION := $(wildcard tests/simulation/test_*.py)
+PULLS := tests/integration/test_pull.py tests/integration/test_check.py
+LAB := $(filter-out $(PULLS),$(wildcard tests/integration/test_*.py))
 E2E := $(wildcard tests/e2e/test_*.py)
 PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.toml))
 # The benchmarks that have no target of their own.
 BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
   retention.cost retention.small_disk dataplane.several_holders
 # Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/fuzz $(APP) $(patsubst %,tests/clusters/test_%.py,pulls fleets seeing herd_rules) \
-  $(patsubst %,tests/real/test_%.py,tags faults image pull engines)
+LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/fuzz $(APP) $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules) \
+  $(patsubst %,tests/integration/test_%.py,tags faults image pull engines)
 LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
 # The Debian packages that the nodes of the Kubernetes cluster need, besides those of `make setup`.
 CLUSTER_PACKAGES := catatonit containernetworking-plugins openssl runc
@@ -49,7 +49,7 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help root parts setup run test lint unit simulation seeds lab chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-new-nodes bench-peers bench-slowdown fuzz format lock proto clean
+.PHONY: help root parts setup run test lint unit simulation seeds integration chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-new-nodes bench-peers bench-slowdown fuzz format lock proto clean
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
 .PHONY: profiles $(PROFILES) demo screenshots vendor
 .PHONY: unit-newest workflows version release release-check publish
@@ -97,7 +97,7 @@ simulation: $(VENV)/.test ## run the tests with simulated clusters
 seeds: $(VENV)/.test ## run 1,000 seeds of the simulation of pulls
 	$(BIN)/python -m lab.simulation.pulls --count 1000 $(ARGS)
 
-lab: setup ## run all other tests with real containerds, a registry and Serf agents
+integration: setup ## run all other tests with real containerds, a registry and Serf agents
 	@lab/setup/programs.sh axe-core
 	$(call SUITE,$(LAB) $(if $(ARGS),$(PULLS)))
 
@@ -147,15 +147,15 @@ newest-containerd:
 	$(SECTION) "$@" lab/setup/programs.sh containerd-2.4
 
 $(OTHER_CONTAINERDS):
-	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/real/test_pull.py tests/real/test_faults.py \
-	  $(if $(findstring chunks,$@),,tests/real/test_keeping.py tests/real/test_check.py tests/real/test_config_path.py) \
-	  $(if $(findstring chunks,$@),,tests/real/test_parallel_pulls.py::test_replicas_of_an_image_in_download) \
-	  $(if $(filter %-2.4,$@),tests/real/test_layouts.py) \
+	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/integration/test_pull.py tests/integration/test_faults.py \
+	  $(if $(findstring chunks,$@),,tests/integration/test_keeping.py tests/integration/test_check.py tests/integration/test_config_path.py) \
+	  $(if $(findstring chunks,$@),,tests/integration/test_parallel_pulls.py::test_replicas_of_an_image_in_download) \
+	  $(if $(filter %-2.4,$@),tests/integration/test_layouts.py) \
 	  --containerd $@
 
 serf-current:
 	$(SECTION) "Serf tests with the current agent" env RYKTE_TEST_SERF=$(CACHE)/programs/serf/bin/serf \
-	  $(PYTEST) tests/real/test_serf_*.py tests/real/test_mixed_engines.py
+	  $(PYTEST) tests/integration/test_serf_*.py tests/integration/test_mixed_engines.py
 
 soak-short:
 	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes 2

@@ -9,7 +9,7 @@ jobs:
   test:
     strategy:
       matrix:
-        target: [test, simulation, lab, e2e, release-check]
+        target: [test, simulation, integration, e2e, release-check]
     uses: ./.github/workflows/make.yml
     with:
       arguments: ${{ matrix.target }}

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, simulation, lab, e2e]
+        target: [test, simulation, integration, e2e]
     uses: ./.github/workflows/make.yml
     with:
       arguments: ${{ matrix.target }}

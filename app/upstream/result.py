@@ -1,6 +1,6 @@
 """What a registry has done in a check, and how containerd's error shows that. Pure.
 
-The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/real/test_check.py` pins them.
+The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/integration/test_check.py` pins them.
 
 A *check* is a test pull without a credential; see `check.py`.
 """

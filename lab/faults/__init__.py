@@ -4,6 +4,6 @@
   rows.py    the faults, with the allowed results
   table.py   runs a row, checks its result, and prints the table
 
-`python -m lab.faults` tests all rows and prints the table. `tests/real/test_faults.py` tests only the most
+`python -m lab.faults` tests all rows and prints the table. `tests/integration/test_faults.py` tests only the most
 important rows.
 """

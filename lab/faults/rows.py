@@ -38,7 +38,7 @@ class Row:
     """One fault.
 
     `holders`: number of nodes that have the image. `from_upstream`: bytes of the layer may come from the registry.
-    `retry`: the first pull may fail, and the second must succeed. `important`: `make lab` runs the row too, not only
+    `retry`: the first pull may fail, and the second must succeed. `important`: `make integration` runs the row too, not only
     `make faults`. `layers` are the sizes of the image's layers. `limit_s` is the time limit for the pull on an idle
     machine.
     """

@@ -1,6 +1,6 @@
-"""Provides the fixtures and reports of `tests/real`, for the tests of `make e2e`."""
+"""Provides the fixtures and reports of `tests/integration`, for the tests of `make e2e`."""
 
-from tests.real.conftest import (
+from tests.integration.conftest import (
     pytest_configure,
     pytest_generate_tests,
     pytest_runtest_makereport,

@@ -12,7 +12,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import Request
 from lab.nodes.waiting import eventually
-from tests.real.test_tags import wait_until_known, wait_until_served
+from tests.integration.test_tags import wait_until_known, wait_until_served
 
 pytestmark = pytest.mark.containerd("containerd-2.4-chunks")
 

@@ -21,7 +21,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.registry import SANDBOX_IMAGE
-from tests.real.conftest import pytest_configure
+from tests.integration.conftest import pytest_configure
 pytest_configure(None)
 with Cluster([]) as cluster:
     node = cluster.add("n1", KUBEADM)

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from lab.programs import program
-from tests.real.test_other_clients import FIXED, IMAGES, MIRROR, Mirrors, mirrors, net
+from tests.integration.test_other_clients import FIXED, IMAGES, MIRROR, Mirrors, mirrors, net
 
 __all__ = ["mirrors", "net"]
 

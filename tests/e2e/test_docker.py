@@ -11,7 +11,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
-from tests.real.test_tags import wait_until_known
+from tests.integration.test_tags import wait_until_known
 
 pytestmark = pytest.mark.containerd("containerd-2")
 

@@ -14,7 +14,7 @@ from lab.loopback.serf_agent import SerfAgent
 from lab.programs import program
 from tests.e2e.memberlist_node import MemberlistNode
 from tests.gossip.wire.encryption import KEYS
-from tests.real.serf_cluster import RykteNode, wait_for_a_calm_minute
+from tests.integration.serf_cluster import RykteNode, wait_for_a_calm_minute
 
 KEY, NEW = KEYS[:2]
 DEBIAN = "/usr/bin/serf"

@@ -1,5 +1,5 @@
-"""Provides the clean-up and the reports of `tests/real`."""
+"""Provides the clean-up and the reports of `tests/integration`."""
 
-from tests.real.conftest import pytest_configure, pytest_runtest_makereport
+from tests.integration.conftest import pytest_configure, pytest_runtest_makereport
 
 __all__ = ["pytest_configure", "pytest_runtest_makereport"]

@@ -302,7 +302,7 @@ class Containerd:
         return self.root / "blobs/sha256" / blob.digest.partition(":")[2]
 
     def check(self, name: str) -> str:
-        """Pull a name of the mirror's check, and return the error. `tests/real/test_check.py` pins its meaning."""
+        """Pull a name of the mirror's check, and return the error. `tests/integration/test_check.py` pins its meaning."""
         with self._lease() as lease:
             return self._check(name, lease)
 

@@ -1,4 +1,4 @@
-"""The cause of a slow or failed pull. `tests/clusters/test_seeing.py` has the causes that come from real mirrors."""
+"""The cause of a slow or failed pull. `tests/simulation/test_seeing.py` has the causes that come from real mirrors."""
 
 import re
 from collections.abc import Sequence

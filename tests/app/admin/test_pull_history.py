@@ -1,4 +1,4 @@
-"""The limits of the pull histories. `tests/clusters/test_seeing.py` shows that they outlive their mirrors."""
+"""The limits of the pull histories. `tests/simulation/test_seeing.py` shows that they outlive their mirrors."""
 
 import msgspec
 import pytest

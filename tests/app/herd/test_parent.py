@@ -32,7 +32,7 @@ class Bench:
         self.query = replace(query_for(CONTENT), forwarded_by="n2", placed=True)
 
     def withdraw(self, digest: Digest, registry: str) -> None:
-        """`tests/clusters/test_holders.py` shows its effect."""
+        """`tests/simulation/test_holders.py` shows its effect."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Which results of a new connection show that a machine is there. `tests/clusters/test_clouds.py` has whole pulls."""
+"""Which results of a new connection show that a machine is there. `tests/simulation/test_clouds.py` has whole pulls."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""When layers are linked, and which. tests/real/test_keeping.py shows what containerd does with the links."""
+"""When layers are linked, and which. tests/integration/test_keeping.py shows what containerd does with the links."""
 
 import re
 from collections.abc import Callable, Collection, Iterator

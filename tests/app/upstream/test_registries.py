@@ -1,4 +1,4 @@
-"""Which checks are made. `tests/clusters/test_outages.py` has the cases in which time passes."""
+"""Which checks are made. `tests/simulation/test_outages.py` has the cases in which time passes."""
 
 from collections.abc import Iterator
 

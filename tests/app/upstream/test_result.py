@@ -1,4 +1,4 @@
-"""The meaning of containerd's errors. `tests/real/test_check.py` has those that the lab can cause."""
+"""The meaning of containerd's errors. `tests/integration/test_check.py` has those that the lab can cause."""
 
 import pytest
 

@@ -1,6 +1,6 @@
 """Tests for the containerd store with a fake API, for orders of events that a real containerd shows only by chance.
 
-The tests with a real containerd are in tests/real/test_containerd_store.py.
+The tests with a real containerd are in tests/integration/test_containerd_store.py.
 """
 
 import re

@@ -1,0 +1,192 @@
+"""containerd's credential for the mirror: which host gets it, what happens without it, and how its key is changed."""
+
+import base64
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from app.commands.keygen import new_key
+from lab.nodes import interceptor
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.network import Namespace
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.puller import Puller
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.waiting import eventually
+from tests.integration.test_doctor import wait_for_faults
+from tests.integration.test_tags import requests_during, wait_until_known
+
+_RECORDER_PORT, _CACHE_PORT = 5999, 5998
+
+
+@pytest.fixture
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    """Two nodes whose containerds have the right credential, before and after each test."""
+    shared_lab.heal()
+    shared_lab.start_mirrors("n1", "n2")
+    yield shared_lab
+    for name in ("n1", "n2"):
+        shared_lab.nodes[name].rykte.add_to_containerd()
+
+
+class Recorder:
+    """Forwards connections from one port to another one on the same host, and records the heads of all requests."""
+
+    def __init__(self, lab: Lab, namespace: Namespace, port: int, to_port: int) -> None:
+        command = [sys.executable, interceptor.__file__, str(port), str(to_port), lab.directory / "no-faults.json"]
+        log = lab.directory / f"{namespace.name}-{port}.log"
+        self._process = Process(command, namespace, lab.directory / "hosts", log)
+        self._namespace, self._port = namespace, port
+
+    def __enter__(self) -> "Recorder":
+        self._process.log.unlink(missing_ok=True)
+        self._process.start()
+        eventually(self._listens, 10, f"the recorder at port {self._port} listens")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+
+    @property
+    def heads(self) -> str:
+        return self._process.log.read_text()
+
+    def _listens(self) -> bool:
+        try:
+            self._namespace.connect(self._port).close()
+        except OSError:
+            return False
+        return True
+
+
+def served(node: Node) -> float:
+    return node.rykte.sample("rykte_mirror_requests_total", outcome="hit")
+
+
+@pytest.mark.parametrize("credential", ["right", "wrong", "none"])
+def test_a_pull_works_with_every_credential(lab: Lab, credential: str, tmp_path: Path):
+    """A pull works with a right, wrong or missing credential. Everything comes from the mirror only if the credential
+    is right.
+    """
+    first, second = lab.nodes["n1"], lab.nodes["n2"]
+    repository = f"team/{credential}"
+    image = Image.of(credential, 1000, 4 * MEBIBYTE)
+    lab.upstream.push(image, repository, "v1")
+    first.pull(f"{repository}:v1")
+    if credential != "right":
+        stranger = tmp_path / "keys"
+        stranger.write_text(new_key())
+        options = ["--key-file", stranger] if credential == "wrong" else []
+        second.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", *options)
+    wait_until_known(second, first, *image.digests, f"{NAME}/{repository}:v1")
+    before = served(second)
+    if credential == "right":
+        lab.pull_from_peers(second, f"{repository}:v1")
+        eventually(lambda: served(second) - before >= 5, 10, "the hits are counted")
+    else:
+        asked = requests_during(lab, lambda: second.pull(f"{repository}:v1"))
+        assert served(second) == before
+        paths = {request.path.rpartition("/")[2].partition("?")[0] for request in asked}
+        assert {layer.digest for layer in image.layers} <= paths
+    assert second.has_whole(image)
+
+
+@pytest.mark.parametrize("has_credential", [True, False])
+def test_each_host_gets_only_its_own_credential(lab: Lab, has_credential: bool):
+    """The mirror never gets the pod's secret, and other hosts never get the mirror's credential."""
+    node, upstream = lab.nodes["n1"], lab.upstream
+    repository = f"team/secrets-{'with' if has_credential else 'without'}"
+    image = Image.of(repository, 1000, MEBIBYTE)
+    upstream.push(image, repository, "v1")
+    token, secret = node.rykte.token, base64.b64encode(LOGIN.encode()).decode()
+    with upstream.login_needed(), ExitStack() as stack:
+        mirror = stack.enter_context(Recorder(lab, node.namespace, _RECORDER_PORT, REGISTRY_PORT))
+        cache = stack.enter_context(Recorder(lab, upstream.namespace, _CACHE_PORT, PORT))
+        registry = stack.enter_context(Recorder(lab, upstream.namespace, _RECORDER_PORT, PORT))
+        upstream.namespace.redirect(PORT, _RECORDER_PORT)
+        stack.callback(upstream.namespace.mend)
+        hosts = [f"http://127.0.0.1:{_RECORDER_PORT}", f"http://{upstream.namespace.address}:{_CACHE_PORT}"]
+        options = ["--key-file", lab.key_file] if has_credential else []
+        node.rykte.mirror_add(*(word for host in hosts for word in ("--mirror", host)), *options)
+        node.pull(f"{repository}:v1", login=LOGIN)
+        assert node.has_whole(image)
+        assert (token in mirror.heads) == has_credential
+        assert secret not in mirror.heads
+        assert image.layers[0].digest in cache.heads
+        assert secret in registry.heads
+        assert token not in cache.heads + registry.heads
+
+
+def change_keys(lab: Lab, *keys: str, at: Sequence[Node] = ()) -> None:
+    """Write the key file, and wait until the mirrors of these nodes (default: all that run) have read it."""
+    read = "the keys have changed"
+    nodes = at or [node for node in lab.nodes.values() if node.rykte.process.is_running()]
+    before = {node: node.rykte.process.log.read_text().count(read) for node in nodes}
+    lab.key_file.write_text("\n".join(keys))
+    for node in nodes:
+        eventually(
+            lambda node=node: node.rykte.process.log.read_text().count(read) > before[node],
+            10,
+            f"{node.name} has read the keys",
+        )
+
+
+def exchange_key(lab: Lab, before_the_end: Callable[[], object]) -> None:
+    """Change the key in the order of the documentation. `before_the_end` runs before the old key is removed."""
+    old, new = lab.key_file.read_text().strip(), new_key()
+    change_keys(lab, old, new)
+    change_keys(lab, new, old)
+    before_the_end()
+    change_keys(lab, new)
+
+
+def refused(lab: Lab) -> float:
+    return sum(lab.nodes[name].rykte.sample("rykte_access_refused_total") for name in ("n1", "n2"))
+
+
+def test_the_key_is_changed_during_pulls(lab: Lab):
+    """If the key is changed in the documented order, no pull fails and no mirror refuses a request."""
+    images = {}
+    for name in ("n1", "n2"):
+        image = Image.of(f"change-{name}", 1000, MEBIBYTE)
+        lab.upstream.push(image, f"change/{name}", "v1")
+        lab.nodes[name].pull(f"change/{name}:v1")
+        images[name] = f"{NAME}/change/{name}:v1"
+    before = refused(lab)
+    pullers: list[Puller] = []
+
+    def tell_containerds() -> None:
+        for name in images:
+            lab.nodes[name].rykte.add_to_containerd()
+        for puller in pullers:
+            puller.wait_for_pulls(3)  # the first one may still have the old credential
+
+    with ExitStack() as stack:
+        for name, other in (("n1", "n2"), ("n2", "n1")):
+            pullers.append(Puller(lab.nodes[name].containerd.socket, [images[other]]))
+            stack.callback(pullers[-1].kill)
+        exchange_key(lab, tell_containerds)
+        outcomes = [outcome for puller in pullers for outcome in puller.finish()]
+    assert [outcome for outcome in outcomes if not outcome.ok] == []
+    assert len(outcomes) > 5
+    assert refused(lab) == before
+
+
+def test_the_doctor_reports_the_credential_of_a_removed_key(lab: Lab):
+    """If hosts.toml still has the credential of a removed key, pulls go to the registry, and the doctor reports it."""
+    node, image = lab.nodes["n1"], Image.of("removed-key", 1000, MEBIBYTE)
+    lab.upstream.push(image, "team/removed-key", "v1")
+    lab.nodes["n2"].pull("team/removed-key:v1")
+    exchange_key(lab, lambda: None)
+    findings = wait_for_faults(node.rykte.check_node, "credential-refused", "mirror-not-asked")["findings"]
+    (refused,) = (each for each in findings if each["check"] == "credential-refused")
+    assert "another key" in refused["what"]
+    assert requests_during(lab, lambda: node.pull("team/removed-key:v1")) != []
+    node.rykte.add_to_containerd()
+    wait_for_faults(node.rykte.check_node)

@@ -1,0 +1,68 @@
+"""A pull from a holder that is much too slow goes to the registry, if the registry can deliver.
+
+`make bench-slowdown` measures the times.
+"""
+
+from collections.abc import Iterator
+
+import pytest
+
+from lab.nodes.herd import sent_bytes
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
+from tests.integration.test_tags import wait_until_known
+
+
+@pytest.fixture
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    """Two running nodes."""
+    shared_lab.heal()
+    shared_lab.start_mirrors("n1", "n2")
+    yield shared_lab
+    shared_lab.heal()
+
+
+def held_by_a_slow_node(lab: Lab, name: str, *mebibytes: int, megabit_per_s: int = 8) -> Image:
+    """Return an image that n1 has, and sends slowly."""
+    image, holder = Image.of(name, *(size * MEBIBYTE for size in mebibytes)), lab.nodes["n1"]
+    lab.upstream.push(image, name, "v1")
+    holder.pull(f"{name}:v1")
+    wait_until_known(lab.nodes["n2"], holder, f"{NAME}/{name}:v1", *image.digests)
+    holder.namespace.slow_down(megabit_per_s)
+    return image
+
+
+def test_the_registry_takes_over(lab: Lab) -> None:
+    """containerd gets the rest of the layer from the registry, and the metrics show where the bytes came from."""
+    image, node = held_by_a_slow_node(lab, "late", 30), lab.nodes["n2"]
+    before = sent_bytes(lab, image), node.rykte.sample("rykte_registry_bytes_total")
+    node.pull("late:v1")
+    assert node.has_whole(image)
+    eventually(lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"), 30, "it is counted")
+    counted = node.rykte.sample("rykte_registry_bytes_total") - before[1]
+    assert counted == pytest.approx(sent_bytes(lab, image) - before[0], rel=0.02)
+    assert counted > 10 * MEBIBYTE
+
+
+@pytest.mark.parametrize(("mebibytes", "megabit_per_s"), [([11], 8), ([1] * 4, 2)], ids=["late", "stalled"])
+def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit_per_s: int) -> None:
+    """If the registry responds, but refuses the layers, the second attempt gets them from the slow holder."""
+    name, node = f"refused-{megabit_per_s}", lab.nodes["n2"]
+    image = held_by_a_slow_node(lab, name, *mebibytes, megabit_per_s=megabit_per_s)
+    with lab.upstream.refusing(node.namespace, 403, "/blobs/"):
+        if not node.try_pull(f"{name}:v1").ok:
+            node.pull_again(f"{name}:v1")
+    assert node.has_whole(image)
+
+
+def test_the_registry_is_down(lab: Lab) -> None:
+    """Without the registry, the first attempt gets the image from the slow holder."""
+    image, node = held_by_a_slow_node(lab, "outage", 10), lab.nodes["n2"]
+    lab.upstream.process.kill()
+    node.rykte.stop()  # it would trust its last check for some seconds
+    lab.start_mirrors("n2")
+    wait_until_known(node, lab.nodes["n1"], f"{NAME}/outage:v1", *image.digests)
+    lab.pull_from_peers(node, "outage:v1")
+    assert node.has_whole(image)

@@ -1,0 +1,68 @@
+"""A blank node boots by the recipe in the guide for autoscaled clusters, while the registry is down."""
+
+import tomllib
+from collections.abc import Iterator
+
+import pytest
+
+from app.hosts.files import HostsFiles
+from lab.docs.blocks import shell_blocks
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
+from tests.integration.test_tags import push, wait_until_known, wait_until_served
+
+_GUIDE = "docs/how-to/autoscaled-clusters.md"
+
+
+@pytest.fixture
+def shared_lab(release: Release) -> Iterator[Lab]:
+    """Two nodes with mirrors, and a blank one. No tag is fixed."""
+    with Lab(release, ("n1", "n2", "n3"), fixed_tags="(?!)") as lab:
+        lab.heal()
+        lab.start_mirrors("n1", "n2")
+        yield lab
+
+
+def boot(node: Node, first: Node, second: Node) -> None:
+    """Run the guide's script, with the lab's directory and addresses."""
+    placeholders = {
+        "/etc/containerd/certs.d": str(node.containerd.certs),
+        "10.0.0.11": first.namespace.address,
+        "10.0.0.12": second.namespace.address,
+    }
+    _get_token, script = shell_blocks(_GUIDE, "Boot a node while all registries are down", placeholders)
+    run("env", f"TOKEN={first.rykte.token.removeprefix('Bearer ')}", "sh", "-ec", script)
+
+
+@pytest.mark.containerd("containerd-2")
+def test_a_blank_node_in_an_outage(shared_lab: Lab) -> None:
+    """The node pulls through other nodes' mirrors. Its own mirror then replaces them, also after a reboot."""
+    first, second, blank = shared_lab.nodes.values()
+    images = {name: push(shared_lab, f"team/{name}", "1", "v1") for name in ("rykte", "web")}
+    for name, image in images.items():
+        second.pull(f"team/{name}:v1")
+        wait_until_served(first, second, f"team/{name}:v1", *image.digests)
+    file, own = blank.containerd.certs / "_default/hosts.toml", f"http://127.0.0.1:{REGISTRY_PORT}"
+    with shared_lab.without_upstream():
+        boot(blank, first, second)
+        seed = file.read_bytes()
+        eventually(lambda: blank.try_pull("team/rykte:v1").ok, 60, "an attempt succeeds, as the kubelet retries")
+        assert blank.has_whole(images["rykte"])
+
+        for _boot in range(2):
+            boot(blank, first, second)
+            blank.rykte.add_to_containerd("_default")
+            assert list(tomllib.loads(file.read_text())["host"]) == [own]
+        shared_lab.start_mirrors("n3")
+        assert list(tomllib.loads((file.parents[1] / NAME / file.name).read_text())["host"]) == [own]
+        wait_until_known(blank, second, *images["web"].digests)
+        blank.pull(f"team/web@{images['web'].digest}")
+        assert blank.has_whole(images["web"])
+        assert "mirror-elsewhere" not in {each["check"] for each in blank.rykte.check_node()["findings"]}
+    HostsFiles(blank.containerd.certs).remove()
+    assert file.read_bytes() == seed

@@ -1,0 +1,376 @@
+"""The tag rule with real containerds: the registry resolves tags, and pulls work while it is down."""
+
+import json
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from app.upstream.health import ANSWER_TIMEOUT_S
+from app.upstream.result import CheckResult
+from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
+from lab.nodes.command import CommandFailed
+from lab.nodes.containerd import Release
+from lab.nodes.image import MEBIBYTE, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.upstream import LOGIN, NAME, PORT, Request
+from lab.nodes.waiting import eventually
+from tests.integration import front_door
+
+FIXED = "team/fixed"
+
+
+@pytest.fixture(scope="module")
+def whole_lab(release: Release) -> Iterator[Lab]:
+    """Four nodes. The tags of one repository are fixed."""
+    with Lab(release, ("n1", "n2", "n3", "n4"), fixed_tags=f"{FIXED}:") as lab:
+        yield lab
+
+
+@pytest.fixture
+def shared_lab(whole_lab: Lab) -> Lab:
+    """The lab, with the registry and all containerds running. Mirrors are not started.
+
+    The fixture has this name so that the reports of failed tests contain the lab's logs.
+    """
+    whole_lab.heal()
+    return whole_lab
+
+
+@pytest.fixture
+def nodes(shared_lab: Lab) -> Sequence[Node]:
+    """The nodes with their mirrors."""
+    shared_lab.start_mirrors("n1", "n2", "n3", "n4")
+    return tuple(shared_lab.nodes.values())
+
+
+def wait_for_problem(node: Node, reference: str, words: str) -> None:
+    """Wait until the node's mirror shows that the registry gave no digest for `repository:tag`, and why."""
+    wanted = f"{NAME}/{reference}", f"fell back to the registry, but the registry {words}"
+
+    def is_shown() -> bool:
+        return wanted in [(each["image"], each["problem"]) for each in node.rykte.api("pulls")["finished"]]
+
+    eventually(is_shown, 30, f"{node.name} shows {wanted}")
+
+
+def push(lab: Lab, repository: str, seed: str, tag: str = "main") -> Image:
+    image = Image.of(f"{repository}-{seed}", 1000, MEBIBYTE)
+    lab.upstream.push(image, repository, tag)
+    return image
+
+
+def push_for_two_platforms(lab: Lab, repository: str, seed: str, tag: str = "main") -> TestImage:
+    platforms = ("linux/amd64", "linux/arm64")
+    layers = [tar_layer({"data": f"{repository} {seed} {name}".encode()}) for name in platforms]
+    image = build_index({name: build_image([layer], name) for name, layer in zip(platforms, layers, strict=True)})
+    layout = lab.directory / f"{repository}-{seed}".replace("/", "-")
+    write_layout(layout, {tag: image})
+    lab.upstream.push_layout(layout, repository, tag)
+    return image
+
+
+def wait_until_known(at: Node, holder: Node, *references: str) -> None:
+    """Wait until one node's mirror sees the other node as a holder."""
+    for reference in references:
+        known = partial(_is_known, at, holder, reference)
+        eventually(known, 10, f"{at.name} knows that {holder.name} has {reference}")
+
+
+def _is_known(at: Node, holder: Node, reference: str) -> bool:
+    return holder.name in at.rykte.holders(reference)
+
+
+def wait_until_served(at: Node, holder: Node, reference: str, *digests: str) -> None:
+    """Wait until the holder confirms `repository:tag`, and is known to have these digests.
+
+    A busy node can advertise a tag before it has noticed the config. Until then, it does not resolve the tag.
+    """
+
+    def is_confirmed() -> bool:
+        holders = at.rykte.api(f"explain?image={NAME}/{reference}")["holders"]
+        return any(each["node"] == holder.name and each["confirmed"] for each in holders)
+
+    eventually(is_confirmed, 20, f"{holder.name} confirms {reference} to {at.name}")
+    wait_until_known(at, holder, *digests)
+
+
+def requests_during(lab: Lab, act: Callable[[], object]) -> list[Request]:
+    """Return the requests that reached the registry while `act` ran."""
+    before = len(lab.upstream.requests())
+    act()
+    return lab.upstream.requests()[before:]
+
+
+def for_tag(requests: Sequence[Request], repository: str) -> list[str]:
+    """Return the methods of the requests for the tag `main`."""
+    return [request.method for request in requests if request.path == f"/v2/{repository}/manifests/main"]
+
+
+def start_anew(lab: Lab, names: Sequence[str], *options: str) -> Sequence[Node]:
+    """Stop all mirrors, and start those of the nodes `names`. They know nothing about the registry then."""
+    for node in lab.nodes.values():
+        node.rykte.process.terminate()
+    for node in lab.nodes.values():
+        node.rykte.stop()
+        node.rykte.options = options
+    lab.start_mirrors(*names)
+    return [lab.nodes[name] for name in names]
+
+
+@contextmanager
+def refusing(lab: Lab, *nodes: Node) -> Iterator[None]:
+    """Make the registry refuse the connections of these nodes (default: all). Tests can still push."""
+    for node in nodes or lab.nodes.values():
+        lab.upstream.namespace.redirect(PORT, 1, node.namespace.address)
+    try:
+        yield
+    finally:
+        lab.upstream.namespace.mend()
+
+
+@contextmanager
+def behind_front_door(lab: Lab) -> Iterator[Callable[[Mapping[str, int | None]], object]]:
+    """Put `front_door.py` before the registry. Yield a function that sets its plan."""
+    namespace, plan = lab.upstream.namespace, lab.directory / "front-door.json"
+
+    def set_plan(faults: Mapping[str, int | None]) -> None:
+        plan.with_suffix(".new").write_text(json.dumps(faults))
+        plan.with_suffix(".new").replace(plan)
+
+    set_plan({})
+    command = [sys.executable, "-m", front_door.__name__, str(PORT + 1), str(PORT), str(plan)]
+    server = Process(command, namespace, lab.directory / "hosts", lab.directory / "front-door.log")
+    server.start()
+    try:
+        eventually(partial(lab.upstream.listens, PORT + 1), 20, "the front door listens")
+        namespace.redirect(PORT, PORT + 1)
+        yield set_plan
+    finally:
+        namespace.mend()
+        server.stop()
+
+
+# -- the registry is up ---------------------------------------------------------
+
+
+def test_a_tag_that_moves(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """If a tag moves, all nodes get the new image. Only one of them downloads the layers from the registry."""
+    old = push(shared_lab, "team/moves", "old")
+    for node in nodes[:2]:
+        node.pull("team/moves:main")
+        assert node.points_to("team/moves:main") == old.digest
+    new = push(shared_lab, "team/moves", "new")
+
+    def pull_everywhere() -> None:
+        nodes[0].pull("team/moves:main")
+        for node in nodes[1:]:
+            wait_until_known(node, nodes[0], *new.digests)
+            node.pull("team/moves:main")
+
+    asked = requests_during(shared_lab, pull_everywhere)
+    assert {node.points_to("team/moves:main") for node in nodes} == {new.digest}
+    assert for_tag(asked, "team/moves") == ["HEAD"] * len(nodes)
+    assert len([request for request in asked if new.layers[1].digest in request.path]) == 1
+
+
+def test_an_image_that_the_registry_has_deleted(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry has deleted an old image that some nodes still have incompletely. Pulls by its tag get the new
+    image.
+    """
+    old = push_for_two_platforms(shared_lab, "team/deleted", "old")
+    nodes[0].pull("team/deleted:main")
+    nodes[0].containerd.ctr("content", "remove", str(old.layers[0].digest))
+    nodes[1].pull_by_ctr("team/deleted:main", "--platform", "linux/arm64")
+    new = push_for_two_platforms(shared_lab, "team/deleted", "new")
+    shared_lab.upstream.forget("team/deleted", old.blobs)
+    wait_until_known(nodes[2], nodes[1], f"{NAME}/team/deleted:main")
+    for node in nodes[1:3]:
+        node.pull("team/deleted:main")
+        assert node.points_to("team/deleted:main") == str(new.digest)
+
+
+def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry refuses wrong and missing credentials, and the mirror says so. Layers come from a peer."""
+    image = push(shared_lab, "team/private", "1")
+    with shared_lab.upstream.login_needed():
+        nodes[0].pull("team/private:main", login=LOGIN)
+        wait_until_served(nodes[1], nodes[0], "team/private:main", *image.digests)
+        unknown = f"team/private@sha256:{'1' * 64}"
+        assert not nodes[1].try_pull(unknown).ok
+        for logins in ("", "puller:wrong"), ("puller:wrong", ""):
+            for node, login in zip(nodes, logins, strict=False):
+                assert not node.try_pull("team/private:main", login=login).ok
+            for node in nodes[:2]:
+                wait_for_problem(node, "team/private:main", CheckResult.DENIES.value)
+        for name in "team/private:main", unknown:
+            wait_for_problem(nodes[1], name, CheckResult.DENIES.value)
+            assert re.search(
+                "the pull secret|no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message
+            )
+        assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
+        asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
+        assert for_tag(asked, "team/private")
+        assert not [request for request in asked if image.layers[1].digest in request.path]
+
+
+def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
+    words = {"login": "502 Bad Gateway|timeout", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
+    images = {name: push(shared_lab, f"team/error-{name}", "1") for name in words}
+    with behind_front_door(shared_lab) as set_plan:
+        set_plan({"^/token.*error-login": 502, images["manifest"].digest: 429, images["layer"].layers[1].digest: 503})
+        calls = {name: nodes[3].start_pull(f"team/error-{name}:main") for name in words}
+        for name, call in calls.items():
+            assert re.search(words[name], call.outcome().message)
+            assert "not found" not in call.outcome().message
+        assert nodes[3].try_pull("team/error-layer:missing").message.endswith("not found")
+        wait_for_problem(nodes[3], "team/error-login:main", CheckResult.FAILS.value)
+        assert "502 Bad Gateway" in nodes[3].try_pull("team/error-login:main").message
+    nodes[3].rykte.stop()  # its checks would go on during the next tests
+
+
+def test_fixed_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry gets a single request for a fixed tag. If no node has the image for a platform, a pull for this
+    platform fails at most once.
+    """
+    first, second, *_ = nodes
+    image = push(shared_lab, FIXED, "1")
+
+    def pull_everywhere() -> None:
+        first.pull(f"{FIXED}:main")
+        for node in nodes[1:]:
+            wait_until_served(node, first, f"{FIXED}:main", *image.digests)
+            node.pull(f"{FIXED}:main")
+
+    assert for_tag(requests_during(shared_lab, pull_everywhere), FIXED) == ["HEAD"]
+    old = push_for_two_platforms(shared_lab, FIXED, "old", "platforms")
+    first.pull(f"{FIXED}:platforms")
+    new = push_for_two_platforms(shared_lab, FIXED, "new", "platforms")
+    shared_lab.upstream.forget(FIXED, old.blobs)
+    wait_until_served(second, first, f"{FIXED}:platforms")
+    with pytest.raises(CommandFailed):
+        second.pull_by_ctr(f"{FIXED}:platforms", "--platform", "linux/arm64")
+    second.pull_by_ctr(f"{FIXED}:platforms", "--platform", "linux/arm64")
+    assert second.points_to(f"{FIXED}:platforms") == str(new.digest)
+
+
+# -- the registry is down -------------------------------------------------------
+
+
+def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The second attempt gets a tag that one other node has. A fallback tag works after a 429, a private one never."""
+    holder, puller, lenient, _ = nodes
+    lenient.rykte.stop()
+    lenient.rykte.options = "--fallback-tags", ".", "--private-registry", f"{NAME.partition(':')[0]}/team/secret"
+    shared_lab.start_mirrors("n3")
+    lenient.rykte.options = ()
+    images = {name: push(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}
+    with behind_front_door(shared_lab) as set_plan:
+        for name, image in images.items():
+            holder.pull(f"team/{name}:latest")
+            for node in (puller, lenient) if name != "secret" else ():
+                wait_until_served(node, holder, f"team/{name}:latest", *image.digests)
+        set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
+        attempts = [(puller, "token", True), (puller, "limited", False), (lenient, "limited", True)]
+        attempts.append((lenient, "secret", False))
+        for node, name, _ in attempts:
+            assert not node.try_pull(f"team/{name}:latest").ok
+        for node, name, _ in attempts:
+            result = CheckResult.FAILS if name == "token" else CheckResult.LIMITS
+            wait_for_problem(node, f"team/{name}:latest", result.value)
+        for node, name, works in attempts:
+            assert node.try_pull(f"team/{name}:latest").ok is works
+            assert node.has_whole(images[name]) is works
+    eventually(lambda: puller.rykte.sample("rykte_outage_tags_total") > 0, 10, "the tag is counted")
+    lenient.rykte.stop()
+
+
+def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """In an outage, the digest that the registry confirmed last wins, whatever has happened to the records since.
+
+    The second node lacks a layer of that image, which the third one has.
+    """
+    first, second, third, _ = nodes
+    reference, archive = "team/differs:main", str(shared_lab.directory / "old.tar")
+    old = push(shared_lab, "team/differs", "old")
+    first.pull(reference)
+    # Without this option, ctr 2 streams the archive through containerd, and the import has met one that ended early.
+    local = ["--local"] if "--local" in first.containerd.ctr("images", "export", "--help") else []
+    first.containerd.ctr("images", "export", *local, archive, f"{NAME}/{reference}")
+    new = push(shared_lab, "team/differs", "new")
+    second.pull(reference)
+    third.pull(f"team/differs@{new.digest}")
+    second.containerd.ctr("content", "remove", new.layers[1].digest)
+    first.containerd.ctr("images", "import", *local, archive)
+    shared_lab.upstream.push(old, "team/differs", "older")
+    nodes[3].pull("team/differs:older")
+    nodes[3].containerd.ctr("images", "tag", f"{NAME}/team/differs:older", f"{NAME}/{reference}")
+    for node in first, second:
+        is_saved = partial(_has_confirmation, node, node.points_to(reference))
+        eventually(is_saved, 10, f"{node.name} has saved the confirmation")
+    start_anew(shared_lab, list(shared_lab.nodes))
+    for holder in first, second, nodes[3]:
+        wait_until_served(third, holder, reference)
+    with refusing(shared_lab):
+        assert not third.try_pull(reference).ok
+        wait_for_problem(third, reference, CheckResult.UNREACHABLE.value)
+        third.pull(reference)
+        assert third.points_to(reference) == new.digest
+        assert third.rykte.api("status")["registries"] == {NAME: "down"}
+        assert third.rykte.api("doctor")["outages"] == [NAME]
+        newest = push(shared_lab, "team/differs", "newest")
+    third.pull(reference)
+    assert third.points_to(reference) == newest.digest
+
+
+@pytest.mark.parametrize("part", ["manifest", "layer"])
+def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> None:
+    """A tenant delays a pull until the tag has moved, and ends it in a refused attempt. The new image still wins."""
+    tenant, holder, third, _ = nodes
+    repository, reference = f"team/delayed-{part}", f"team/delayed-{part}:main"
+    old = push(shared_lab, repository, "old")
+    ref = f"{part}-{old.digest if part == 'manifest' else old.layers[1].digest}"
+    with tenant.containerd.locking(ref):
+        delayed = tenant.start_pull(reference, 180)
+        eventually(lambda: for_tag(shared_lab.upstream.requests(), repository), 10, "the tag is resolved")
+        time.sleep(ANSWER_TIMEOUT_S + 1)
+        new = push(shared_lab, repository, "new")
+        holder.pull(reference)
+        with refusing(shared_lab, tenant):
+            assert not tenant.try_pull(reference).ok
+    assert delayed.outcome().ok
+    for node, image in (tenant, old), (holder, new):
+        eventually(partial(_has_confirmation, node, image.digest), 10, f"{node.name} has saved the confirmation")
+        wait_until_served(third, node, reference, *image.digests)
+    with refusing(shared_lab):
+        eventually(lambda: third.try_pull(reference).ok, 40, "the cluster resolves the tag")
+    assert third.points_to(reference) == new.digest
+
+
+def _has_confirmation(node: Node, digest: str) -> bool:
+    return "rykte.confirmed." in node.containerd.ctr("content", "list", f"digest=={digest}")
+
+
+def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """A member has its own image under a tag, and can't reach the registry. That changes nothing for other nodes."""
+    hostile, victim, *_ = nodes
+    reference = "team/private-target:main"
+    push(shared_lab, "team/private-target", "foreign")
+    hostile.pull(reference)
+    real = push(shared_lab, "team/private-target", "real")
+    wait_until_known(victim, hostile, f"{NAME}/{reference}")
+    with refusing(shared_lab, hostile), behind_front_door(shared_lab):
+        assert not hostile.try_pull(reference).ok
+        assert not victim.try_pull(reference, login="puller:wrong").ok
+        wait_for_problem(hostile, reference, CheckResult.UNREACHABLE.value)
+        wait_for_problem(victim, reference, CheckResult.DENIES.value)
+        assert not victim.try_pull(reference, login="puller:wrong").ok
+        victim.pull(reference, login=LOGIN)
+    assert victim.points_to(reference) == real.digest
