@@ -44,8 +44,8 @@ class SwimEngine:
         *,
         rng: Random,
         notify: Callable[[Notice], None],
+        keyring: Callable[[], Keyring | None],
         bind: Address | None = None,
-        keyring: Callable[[], Keyring | None] = lambda: None,
     ) -> None:
         """`local` has this node's public address. `bind` is the address to listen on, if it differs; its host can be ""
         for all interfaces.

@@ -189,7 +189,7 @@ class AccessLayer:
     metrics: Metrics
     clock: Callable[[], float]  # monotonic
     own_address: Callable[[], str]  # see `Access.signer`
-    is_open: bool = False
+    is_open: bool
     _next_line: float = field(default=0.0, init=False)
     _unreported: int = field(default=0, init=False)
 

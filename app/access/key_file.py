@@ -69,7 +69,7 @@ class KeyFile:
 
     path: Path | None  # without it there are no keys, and the methods do nothing
     access: Access
-    encrypts_gossip: bool = True
+    encrypts_gossip: bool
     keyring: Keyring | None = None  # made by `load`, None if the gossip is not encrypted
 
     def __post_init__(self) -> None:

@@ -55,7 +55,7 @@ class NodeStatus:
     diagnosis: Callable[[], Diagnosis | None]
     registries: Callable[[], Mapping[str, str]]
     sharing: Callable[[], Mapping[str, Sequence[str]]]
-    registry_errors: Callable[[], Mapping[str, str]] = dict
+    registry_errors: Callable[[], Mapping[str, str]]
     started: float = field(default_factory=time.monotonic)
 
     def status(self) -> Status:

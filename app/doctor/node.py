@@ -73,11 +73,11 @@ class CheckedNode:
     foreign: int
     mirrored: Collection[str]
     private: Collection[str]
+    policy: Collection[str]  # the same as `private`, for `--policy-registry`
     throttled_s: float = 0.0
     failed: Sequence[str] = ()
     needs_check: bool = True
     zone: str = ""
-    policy: Collection[str] = ()  # the same as `private`, for `--policy-registry`
     search_problem: str = ""
 
     @property

@@ -194,11 +194,11 @@ def node_doctor(
             foreign,
             config.mirrored_registries,
             config.private_registries,
+            config.policy_registries,
             throttling.recent_s(time.monotonic(), read_throttled_s()),
             failed_nodes(membership.members(), membership.local()),
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
-            policy=config.policy_registries,
             search_problem=search_problem(),
         )
         return check_node(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)

@@ -71,7 +71,7 @@ class Bodies:
     recent: RecentDownloads
     #: Maximum number of holders that send one body. It is 1 if nodes limit their uploads: to switch to stripes, a
     #: request closes its body, and so gives up its upload slot at the holder. It might not get another slot.
-    max_parallel: int = settings.MAX_PARALLEL
+    max_parallel: int
     buffers_bytes: int = settings.MAX_BUFFERED_BYTES
     buffering_s: float = settings.BUFFERING_TIMEOUT_S
 

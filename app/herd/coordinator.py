@@ -128,7 +128,7 @@ class _NodeProgress:
         """Whether the node is far behind its parent, and much slower than `share` times the speed of `other`.
 
         The sum of all its downloads must be that much slower too. TCP may divide a full link very unevenly, so one slow
-        download does not show that a node is slow. Only real TCP does that: see `slow-links` of `make bench-herd`.
+        download does not show that a node is slow. Only real TCP does that: see `slow-links` of `make bench NAME=herd`.
         """
         if not (self.speed and other.speed) or parent.offset - self.offset < settings.MIN_BEHIND_BYTES:
             return False
@@ -434,7 +434,7 @@ Decision = UseRegistry | UseParent | KeepWaiting
 class Coordinator:
     """The herds that this node coordinates. If a method takes a `digest`, pass the property `herd` of the message."""
 
-    def __init__(self, clock: Callable[[], float], zone: Callable[[str], str] = lambda _node: "") -> None:
+    def __init__(self, clock: Callable[[], float], zone: Callable[[str], str]) -> None:
         """`clock` is monotonic, in seconds. `zone` returns the zone of a node."""
         self._clock = clock
         self._zone = zone

@@ -45,8 +45,8 @@ class LocalBody:
     blob: Blob
     span: Span
     scheduler: FairScheduler  # shared by all bodies from this store
-    check: Check | None = None
-    on_read_error: Callable[[str], None] = lambda _reason: None  # gets the reason if the disk has a fault
+    check: Check | None
+    on_read_error: Callable[[str], None]  # gets the reason if the disk has a fault
     sent: int = 0
 
     @property

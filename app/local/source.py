@@ -36,10 +36,10 @@ class LocalSource:
     name = "local"
     store: ContentStore
     verifier: Verifier
+    age_s: Callable[[Key, Image], float | None]
+    admission: Admission
+    may_serve: Callable[[Digest], bool]
     head_start_s: float = FIRST_HASH_TIMEOUT_S
-    age_s: Callable[[Key, Image], float | None] = lambda _key, _image: None
-    admission: Admission = field(default_factory=Admission)
-    may_serve: Callable[[Digest], bool] = lambda _digest: True
     scheduler: FairScheduler = field(default_factory=FairScheduler)
 
     def find(self, query: Query) -> Content | None:

@@ -27,10 +27,10 @@ class Tracker:
     directory: DirectoryService
     admission: Admission
     metrics: Metrics
-    arrived: Callable[[Digest], None] = lambda _digest: None  # called for each blob that the store has or gets
-    relisted: Callable[[Digest], None] = lambda _digest: None  # called with each call of `renamed`
-    named: Callable[[Key, Image], None] = lambda _key, _image: None  # called for each name of an image
-    recorded: Callable[[Key, Image], None] = lambda _key, _image: None  # called after each call of `named`
+    arrived: Callable[[Digest], None]  # called for each blob that the store has or gets
+    relisted: Callable[[Digest], None]  # called with each call of `renamed`
+    named: Callable[[Key, Image], None]  # called for each name of an image
+    recorded: Callable[[Key, Image], None]  # called after each call of `named`
 
     def __post_init__(self) -> None:
         self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
@@ -64,7 +64,8 @@ class Tracker:
         # The digest may be removed during the call of `_may_advertise`, so check it again afterwards.
         if digest in contents and self._may_advertise(digest) and digest in contents:
             tags = self.store.inventory.tags(digest)
-            keys = (digest.fingerprint, *{tag.fingerprint for tag in tags if self.admission.exclusion(tag) is None})
+            admitted = {tag.fingerprint for tag in tags if self.admission.exclusion(tag, is_manifest=True) is None}
+            keys = (digest.fingerprint, *admitted)
         before = self._advertised.pop(digest, ())
         if keys:
             self._advertised[digest] = keys

@@ -18,10 +18,10 @@ from app.oci.key import Key, Tag, canonical, has_repository, host_of, is_local
 class Admission:
     """The rules for serving and advertising content."""
 
-    registries: Collection[str] = ()  # if not empty, all other registries are refused
-    filters: Collection[re.Pattern[str]] = ()  # content whose name matches one is refused
-    resolve_tags: bool = True  # if False, all tags are refused
-    private: tuple[str, ...] = ()  # the prefixes of private repositories, see `config.values.private_registry`
+    registries: Collection[str]  # if not empty, all other registries are refused
+    filters: Collection[re.Pattern[str]]  # content whose name matches one is refused
+    resolve_tags: bool  # if False, all tags are refused
+    private: tuple[str, ...]  # the prefixes of private repositories, see `config.values.private_registry`
 
     @property
     def restricted(self) -> bool:
@@ -40,7 +40,7 @@ class Admission:
         """Return whether content from these `(registry, repository)` pairs may be served and advertised."""
         return not self.restricted or any(self.admits(*each) for each in repositories)
 
-    def exclusion(self, key: Key, is_manifest: bool = False) -> str | None:
+    def exclusion(self, key: Key, is_manifest: bool) -> str | None:
         """Return why this key is neither served nor advertised, or None. `is_manifest`: the key names a manifest."""
         tag = key.reference if isinstance(key.reference, Tag) else None
         if (is_manifest or tag is not None) and self._is_private(key.registry, key.repository):

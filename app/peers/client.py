@@ -52,11 +52,11 @@ class Peers:
 
     node_name: str
     access: Access
-    #: Gets the outcome of each request.
-    health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
     #: Whether members may lack the key, because this node does not encrypt the gossip. Requests name images and
     #: digests, so each member must then prove the key before it gets one.
-    doubts_members: bool = False
+    doubts_members: bool
+    #: Gets the outcome of each request.
+    health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
     #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
     #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
     source: str = field(default="", init=False)

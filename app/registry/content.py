@@ -58,7 +58,7 @@ class ContentHandler:
     exclusion: Callable[[Key, bool], str | None]
     uploads: Uploads
     tag_rule: TagRule
-    requested: Callable[[Query], None] = lambda _query: None
+    requested: Callable[[Query], None]
     _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:

@@ -43,15 +43,15 @@ class Uploads:
     """The large bodies that are being sent to peers, and their limit."""
 
     metrics: Metrics
-    bytes_per_s: int = 0  # 0: no limit. Otherwise there is a *slot* for each `MIN_SHARE_BYTES_PER_S`
+    bytes_per_s: int  # 0: no limit. Otherwise there is a *slot* for each `MIN_SHARE_BYTES_PER_S`
+    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they force it. The
+    #: coordinator may know another node that has the content, or that is just downloading it.
+    can_share: Callable[[str], bool]
+    #: Returns how many running bodies wait for their file to grow.
+    caught_up: Callable[[], int]
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
-    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they force it. The
-    #: coordinator may know another node that has the content, or that is just downloading it.
-    can_share: Callable[[str], bool] = lambda _peer: False
-    #: Returns how many running bodies wait for their file to grow.
-    caught_up: Callable[[], int] = lambda: 0
     running: int = 0
 
     def __post_init__(self) -> None:

@@ -63,7 +63,7 @@ class Registries:
     pulls: PullRecords
     clock: Callable[[], float]  # monotonic
     rng: Random
-    has_image_from: Callable[[str], bool] = lambda _registry: False
+    has_image_from: Callable[[str], bool]
     _health: LimitedDict[str, RegistryHealth] = field(
         default_factory=lambda: LimitedDict(_MAX_REGISTRIES, lambda each: each.priority), init=False
     )

@@ -70,14 +70,14 @@ class TagRule:
     peer_may_have: Callable[[Key], bool]  # looks at the peers' filters in memory, which give some false positives
     metrics: Metrics
     clock: Callable[[], float]  # wall clock in seconds: containerd's timestamps are compared with it
-    policy: tuple[str, ...] = ()  # the prefixes of the repositories of policy registries, see `is_listed`
+    policy: tuple[str, ...]  # the prefixes of the repositories of policy registries, see `is_listed`
     #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
     #: stranger could make containerd send requests to any host.
-    is_open: bool = False
+    is_open: bool
     #: Called for each tag that the cluster resolves.
-    on_resolved: Callable[[Key, TagResolution], None] = lambda _tag, _resolution: None
+    on_resolved: Callable[[Key, TagResolution], None]
     #: See `Leases.age_s`.
-    pull_age_s: Callable[[Key, Image], float] = lambda _tag, _image: 0.0
+    pull_age_s: Callable[[Key, Image], float]
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(self.store, self.clock)

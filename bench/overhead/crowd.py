@@ -39,6 +39,7 @@ from app.peers.tags import PROTOCOL_VERSION
 from gossip.swim.settings import LAN
 from gossip.wire import codec
 from gossip.wire.messages import Ack, NodeEntry, Ping, PushPull, SerfState, UserEvent, UserMessage, WireState
+from gossip.wire.security import PLAIN
 from gossip.wire.serf import encode_serf, encode_tags
 from gossip.wire.stream import StreamDecoder
 from lab.fakes.streams import encode_stream
@@ -198,7 +199,7 @@ class Crowd:
         stream.sendall(self._state(join=False))
 
     def _read_state(self, stream: socket.socket) -> None:
-        decoder, message = StreamDecoder(), None
+        decoder, message = StreamDecoder(security=PLAIN), None
         while message is None and (data := stream.recv(65536)):
             message = decoder.feed(data)
         if isinstance(message, PushPull):

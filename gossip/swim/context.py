@@ -7,7 +7,7 @@ from gossip.swim.effects import Outbox
 from gossip.swim.members import MemberRecord, MemberTable
 from gossip.swim.settings import Settings
 from gossip.swim.timers import Timers
-from gossip.wire.security import PLAIN, Security
+from gossip.wire.security import Security
 
 
 class Context(NamedTuple):
@@ -19,7 +19,7 @@ class Context(NamedTuple):
     timers: Timers
     outbox: Outbox
     rng: Random
-    security: Security = PLAIN
+    security: Security
 
 
 class Component:

@@ -27,7 +27,7 @@ from gossip.swim.timers import RateLimiter, Timers
 from gossip.swim.view import View
 from gossip.wire import codec, messages
 from gossip.wire.messages import SERF_VERSIONS, Message
-from gossip.wire.security import PLAIN, Security
+from gossip.wire.security import Security
 from gossip.wire.serf import encode_tags
 
 
@@ -44,7 +44,7 @@ class LocalNode:
 class Swim(Component):
     """A protocol node. Deterministic: the same calls with the same `rng` have the same effects."""
 
-    def __init__(self, settings: Settings, local: LocalNode, rng: Random, security: Security = PLAIN) -> None:
+    def __init__(self, settings: Settings, local: LocalNode, rng: Random, security: Security) -> None:
         """Raises `UsageError` if the name, address or tags are invalid."""
         context = Context(settings, _own_record(local), MemberTable(rng), Timers(), Outbox(), rng, security)
         super().__init__(context)

@@ -14,7 +14,7 @@ _STREAM_HEADER = struct.Struct(">BI")
 class Security:
     """The keys of a cluster, if it has any."""
 
-    keyring: Keyring | None = None
+    keyring: Keyring | None
 
     @property
     def overhead_bytes(self) -> int:
@@ -43,4 +43,4 @@ class Security:
 
 
 #: No encryption.
-PLAIN = Security()
+PLAIN = Security(keyring=None)

@@ -71,8 +71,8 @@ class StreamDecoder:
     def __init__(
         self,
         limits: StreamLimits | None = None,
-        security: Security = PLAIN,
         *,
+        security: Security,
         is_known: IsKnown = lambda _row: False,
     ) -> None:
         """Push/pull rows that `is_known` accepts are skipped, which saves much CPU time."""
@@ -181,7 +181,7 @@ class StreamDecoder:
         """Decode the message inside a compressed or encrypted one. `content` must be complete."""
         if content[:1] == bytes((wrapper,)):
             raise WireError(f"{wrapper.name.lower()} twice")
-        with closing(StreamDecoder(self._limits, is_known=self._is_known)) as decoder:
+        with closing(StreamDecoder(self._limits, security=PLAIN, is_known=self._is_known)) as decoder:
             message = decoder.feed(content)
             while message is None and decoder.busy:
                 self.busy = True

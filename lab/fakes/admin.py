@@ -81,6 +81,7 @@ class FakeFleet:
             diagnosis=Diagnosis,
             registries=dict,
             sharing=dict,
+            registry_errors=dict,
         )
         self.api = self.api_of(self.mirrors[0])
         self.app: Flask = create_admin(

@@ -16,7 +16,6 @@ import gevent
 from gevent.monkey import get_original
 
 from app.admin.views import create_admin
-from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.key import Digest
 from app.registry.content import ContentHandler
@@ -26,8 +25,8 @@ from app.server.master import serve
 from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
-from app.transfer.uploads import Uploads
 from lab.fakes.admin import fake_cluster
+from lab.fakes.permissive import make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_tag_rule
 
@@ -60,12 +59,13 @@ class FakeService:
         self.digest: Digest = store.put_blob(self.blob)
         self._ready = False
         content = ContentHandler(
-            [LocalSource(store, Verifier(store, metrics))],
+            [make_local_source(store, Verifier(store, metrics))],
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
             lambda _key, _is_manifest: None,
-            Uploads(metrics),
+            make_uploads(metrics),
             make_tag_rule(store),
+            requested=lambda _query: None,
         )
         app = create_app(content, metrics=metrics, node_name="fake", check_node=dict)
         self.registry_app = FastLayer(content, app)

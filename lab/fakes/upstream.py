@@ -46,7 +46,7 @@ class FakeUpstream:
     problems: list[tuple[Key, str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.registries = Registries(self._check, self, self.clock, Random(0))
+        self.registries = Registries(self._check, self, self.clock, Random(0), has_image_from=lambda _registry: False)
         self.stop = self.registries.stop
 
     def go_down(self, tag: Key) -> None:
@@ -92,4 +92,6 @@ def make_tag_rule(
         clock=upstream.clock if upstream else time.time,
         policy=policy,
         is_open=is_open,
+        on_resolved=lambda _tag, _resolution: None,
+        pull_age_s=lambda _tag, _image: 0.0,
     )

@@ -18,6 +18,7 @@ from gossip.swim.effects import Notice
 from gossip.swim.protocol import LocalNode
 from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import Keyring
+from gossip.wire.security import PLAIN
 from gossip.wire.stream import StreamDecoder
 
 PORT = 7946
@@ -127,7 +128,7 @@ def connect(node: SwimEngine) -> socket.socket:
 
 def answer(stream: socket.socket) -> object:
     """Return the reply on a stream, or None if the stream ends without one."""
-    decoder = StreamDecoder()
+    decoder = StreamDecoder(security=PLAIN)
     while data := stream.recv(65536):
         if (message := decoder.feed(data)) is not None:
             return message

@@ -124,7 +124,7 @@ def inflate(data: bytes) -> None:
 
 
 def _read(data: bytes, security: Security, step: int) -> Message | str | None:
-    decoder = StreamDecoder(_LIMITS, security)
+    decoder = StreamDecoder(_LIMITS, security=security)
     message = None
     try:
         for at in range(0, len(data), step):
@@ -144,7 +144,7 @@ def stream(data: bytes) -> None:
         assert _read(sealed, _CLOSED, step) == whole
     _read(data, _CLOSED, step)
     if isinstance(whole, PushPull):
-        assert StreamDecoder(_LIMITS).feed(encode_stream(whole)) == whole
+        assert StreamDecoder(_LIMITS, security=PLAIN).feed(encode_stream(whole)) == whole
 
 
 def serf_messages(data: bytes) -> None:
@@ -159,7 +159,7 @@ def serf_messages(data: bytes) -> None:
 
 def core(data: bytes) -> None:
     """Pass events to `Swim`. Each is a byte for the kind, one for the sender, two for the data's length, and data."""
-    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN)
     now, calls, accepted = 0.0, [1], 0
     swim.start(now)
     while len(data) >= 4:
@@ -337,9 +337,9 @@ def peer_message(data: bytes) -> None:
     assert parse_message(message.to_json(), type(message)) == message
     match message:
         case ParentRequest():
-            Coordinator(float).decide(message)
+            Coordinator(float, lambda _node: "").decide(message)
         case Report():
-            Coordinator(float).report(message)
+            Coordinator(float, lambda _node: "").report(message)
         case RateReport():
             parse_message(RateAggregator(float).report(message).to_json(), RegistryRate)
         case RegistryRate():

@@ -15,7 +15,7 @@ from gossip.serf_agent.rpc import MAX_OBJECT_BYTES, AgentRpc
 from gossip.wire import codec, lzw, serf
 from gossip.wire.fields import pack
 from gossip.wire.messages import PushPull
-from gossip.wire.security import Security
+from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
 from lab.fakes.streams import encode_stream
 from tests.gossip.wire.compression import compress, compressed
@@ -43,7 +43,7 @@ def datagram(data: bytes) -> None:
 
 
 def stream(data: bytes) -> None:
-    for decoder in (StreamDecoder(LIMITS), StreamDecoder(LIMITS, SEALED)):
+    for decoder in (StreamDecoder(LIMITS, security=PLAIN), StreamDecoder(LIMITS, security=SEALED)):
         try:
             for at in range(0, len(data), 1 << 16):
                 decoder.feed(data[at : at + (1 << 16)])
@@ -52,7 +52,7 @@ def stream(data: bytes) -> None:
 
 
 def sealed_stream(data: bytes) -> None:
-    StreamDecoder(LIMITS, SEALED).feed(SEALED.wrap_stream(data))
+    StreamDecoder(LIMITS, security=SEALED).feed(SEALED.wrap_stream(data))
 
 
 def agent(data: bytes) -> None:
@@ -125,5 +125,5 @@ def test_memory_is_bounded(name: str) -> None:
 def test_message_within_the_limits() -> None:
     """Messages within the limits are accepted. So the inputs above are refused only because of their size."""
     message = PushPull(False, (), bytes(LIMIT_BYTES // 2))
-    assert StreamDecoder(LIMITS).feed(encode_stream(message)) == message
+    assert StreamDecoder(LIMITS, security=PLAIN).feed(encode_stream(message)) == message
     assert lzw.decompress(compress(bytes(LIMIT_BYTES // 8)), LIMIT_BYTES) == bytes(LIMIT_BYTES // 8)

@@ -36,7 +36,7 @@ from gossip.wire.codec import ENTRY
 from gossip.wire.fields import pack
 from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Alive, NodeEntry, WireState
-from gossip.wire.security import Security
+from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamLimits, encode_push_pull
 from lab.fakes.admin import fake_cluster
 from tests.fuzz.targets import PEER_MESSAGES, REPORTS, peer_message
@@ -201,7 +201,7 @@ PUSH_PULLS: dict[str, Callable[[], bytes]] = {
 @pytest.mark.parametrize("name", PUSH_PULLS)
 def test_push_pulls(name: str) -> None:
     """A push/pull needs little memory, also if it reaches the decoder in one piece, as it does after decryption."""
-    swim, data = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1)), PUSH_PULLS[name]()
+    swim, data = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN), PUSH_PULLS[name]()
     swim.start(0.0)
     swim.streams.accepted(-1, ("10.0.0.2", 7946), 0.0)
     assert growth(partial(swim.streams.received, -1, data, 0.0)) < ALLOWED_BYTES
@@ -235,7 +235,7 @@ def test_many_compressed_streams() -> None:
     codes = [(0, 9), *((code, code.bit_length()) for code in range(258, 4096)), *[(0, 12)] * 10_000]  # 7 MB of zeros
     bits = "".join(f"{code:0{width}b}" for code, width in reversed(codes))
     data = b"\x09" + pack({"Algo": 0, "Buf": int(bits, 2).to_bytes(len(bits) // 8 + 1, "little")})
-    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN)
     swim.start(0.0)
 
     def flood() -> None:
@@ -248,7 +248,7 @@ def test_many_compressed_streams() -> None:
 
 def test_datagrams() -> None:
     """The largest datagram needs little memory, whether it has new members or values that nobody reads."""
-    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1))
+    swim = Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN)
     swim.start(0.0)
     members = [codec.encode(Alive(1, f"{each:x}", bytes((10, 1, 0, each)), 1, tags(32))) for each in range(255)]
     for data in (codec.pack(members), b"\4" + small_maps(65_000), b"\x08\3" + small_maps(65_000)):

@@ -98,7 +98,7 @@ def outcome(data: bytes, step: int, security: Security) -> object:
     """Return the message of a stream that arrives in pieces of `step` bytes. Return `WireError` if it is refused, and
     None if it is incomplete.
     """
-    decoder = StreamDecoder(SMALL, security)
+    decoder = StreamDecoder(SMALL, security=security)
     message = None
     try:
         for at in range(0, len(data), step):
@@ -166,7 +166,7 @@ def test_alive_round_trip(incarnation: int, name: str, addr: bytes, port: int, m
 def test_push_pull_round_trip(nodes: list[NodeEntry]) -> None:
     """Any member table is decoded as it was encoded."""
     message = PushPull(False, tuple(nodes), b"state")
-    assert StreamDecoder().feed(encode_stream(message)) == message
+    assert StreamDecoder(security=PLAIN).feed(encode_stream(message)) == message
 
 
 @given(st.integers(0, 2**64 - 1), NAMES, st.binary(max_size=500), st.booleans())

@@ -174,8 +174,12 @@ def test_bind_and_advertise_differ(family: str) -> None:
     """A node that listens on all addresses announces only `local.host`, and is reachable there."""
     host, other_host = (fresh_host(), fresh_host()) if family == "IPv4" else ("::1", "::1")
     port = 17000 + Random().randrange(1000)
-    wide = SwimEngine(FAST, LocalNode("wide", host, port), rng=Random(1), notify=Notices(), bind=("", port))
-    other = SwimEngine(FAST, LocalNode("other", other_host, port + 1000), rng=Random(2), notify=Notices())
+    wide = SwimEngine(
+        FAST, LocalNode("wide", host, port), rng=Random(1), notify=Notices(), bind=("", port), keyring=lambda: None
+    )
+    other = SwimEngine(
+        FAST, LocalNode("other", other_host, port + 1000), rng=Random(2), notify=Notices(), keyring=lambda: None
+    )
     wide.start(Recorder())
     other.start(Recorder())
     assert wide.join([(other_host, port + 1000)]) == 1

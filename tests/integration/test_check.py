@@ -5,10 +5,15 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import gevent
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from gevent.pywsgi import WSGIServer
 
 from app.access.access import Access, AccessLayer
@@ -85,6 +90,23 @@ class Registry:
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
 
+def expired(certificate_pem: bytes, key_pem: bytes) -> bytes:
+    """Return a copy of a self-signed certificate that expired yesterday. OpenSSL 3.5 refuses `-days -1`."""
+    valid = x509.load_pem_x509_certificate(certificate_pem)
+    key = serialization.load_pem_private_key(key_pem, None)
+    assert isinstance(key, EllipticCurvePrivateKey)
+    builder = x509.CertificateBuilder(
+        issuer_name=valid.issuer,
+        subject_name=valid.subject,
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        extensions=list(valid.extensions),
+    )
+    builder = builder.not_valid_before(valid.not_valid_before_utc - timedelta(days=2))
+    builder = builder.not_valid_after(valid.not_valid_before_utc - timedelta(days=1))
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
 class Scene:
     """One node, whose registry port has only the check behind it. The registry has its own CA."""
 
@@ -92,7 +114,7 @@ class Scene:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = RegistryCheck(api.try_pull, lambda: self.node.containerd.certs, lambda _token: False)
-        gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str)
+        gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str, is_open=False)
         layer = RedirectLayer(self.check, gate)
         with self.node.namespace.entered():
             port = Listener(
@@ -109,7 +131,7 @@ class Scene:
         curve = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"
         names = "-subj", "/CN=own", "-addext", f"subjectAltName=DNS:{HOST}"
         run("openssl", "req", "-x509", *curve, "-nodes", *names, "-keyout", pem, "-out", f"{pem}.crt")
-        run("openssl", "x509", "-in", f"{pem}.crt", "-signkey", pem, "-days", "-1", "-out", f"{pem}.old")
+        Path(f"{pem}.old").write_bytes(expired(Path(f"{pem}.crt").read_bytes(), Path(pem).read_bytes()))
         certificates = {**dict.fromkeys((TLS, STRANGE, UNVERIFIED), f"{pem}.crt"), EXPIRED: f"{pem}.old"}
         for number in PLAIN, NO_TLS, *certificates:
             more = {}

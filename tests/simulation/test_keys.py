@@ -6,10 +6,10 @@ from pathlib import Path
 from app.access.access import Access
 from app.access.key_file import KeyFile, read_gossip_keys
 from gossip.wire.keyring import ClusterKey, Keyring
-from tests.simulation.cluster import Cluster
 from tests.contracts.membership import Recorder
 from tests.gossip.wire.encryption import KEYS
 from tests.mounted_secret import MountedSecret
+from tests.simulation.cluster import Cluster
 
 OLD, NEW, OTHER = KEYS[:3]
 #: Delay from one node to the next in each step of a key rotation, because files and Secrets don't arrive everywhere at
@@ -85,7 +85,7 @@ def test_rotation_by_a_mounted_secret(tmp_path: Path) -> None:
     cluster = formed(3, read_gossip_keys(tmp_path / "keys")[0])
     for name, ring in cluster.keyrings.items():
         secrets[name] = MountedSecret(tmp_path / name, {"keys": OLD.text()})
-        files[name] = KeyFile(tmp_path / name / "keys", Access((), float))
+        files[name] = KeyFile(tmp_path / name / "keys", Access((), float), encrypts_gossip=True)
         files[name].load()
         files[name].keyring = ring
     names = {id(ring): name for name, ring in cluster.keyrings.items()}

@@ -264,7 +264,7 @@ class ContainerdApi:
         return b"".join(reply.data for reply in replies)
 
     @contextmanager
-    def changed_images(self, elsewhere: Callable[[str], None] = lambda _name: None) -> Iterator[Iterator[str]]:
+    def changed_images(self, elsewhere: Callable[[str], None]) -> Iterator[Iterator[str]]:
         """Subscribe to the names of images that are created, changed or deleted.
 
         The iterator raises `StoreUnavailable` when the stream ends. containerd does not repeat old events, and does not

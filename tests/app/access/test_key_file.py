@@ -22,7 +22,7 @@ def write(path: Path, *keys: ClusterKey) -> Path:
 
 
 def loaded(path: Path) -> KeyFile:
-    keys = KeyFile(path, Access((), float))
+    keys = KeyFile(path, Access((), float), encrypts_gossip=True)
     keys.load()
     return keys
 
@@ -55,7 +55,7 @@ def looked(keys: KeyFile) -> list[Any]:
 
 def test_no_key_file() -> None:
     """Without a path there is no keyring."""
-    keys = KeyFile(None, Access((), float))
+    keys = KeyFile(None, Access((), float), encrypts_gossip=True)
     keys.load()
     keys.start()
     keys.look()

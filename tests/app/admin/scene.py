@@ -60,4 +60,5 @@ class Scene:
             diagnosis=lambda: self.diagnosis,
             registries=lambda: self.registries,
             sharing=lambda: {"parents": ["node-2"], "children": []},
+            registry_errors=dict,
         )

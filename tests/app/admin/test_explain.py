@@ -41,7 +41,7 @@ class Bench:
             self.scene.directory.holders[claimed.fingerprint] = [dead_member(), self.peer.member]
 
     def explain(self, text: str = NAME, *, new_node: bool = False) -> Explanation:
-        with closing(Peers("node-1", Access((), lambda: 0.0))) as peers:
+        with closing(Peers("node-1", Access((), lambda: 0.0), doubts_members=False)) as peers:
             explainer = Explainer(self.scene.status, peers, self._confirm, self.rule.predict, lambda _: self.obstacles)
             return (explainer.for_new_node(()) if new_node else explainer).explain(text)
 

@@ -153,7 +153,13 @@ class Scene:
             "addresses": {"gossip": "0.0.0.0:7946"},
         }
         self.members: dict[str, Any] = {"members": [_member(number) for number in (1, 2, 3)]}
-        self.more: dict[str, Any] = {"address": ("10.0.0.1", 5000), "foreign": 0, "mirrored": (), "private": ()}
+        self.more: dict[str, Any] = {
+            "address": ("10.0.0.1", 5000),
+            "foreign": 0,
+            "mirrored": (),
+            "private": (),
+            "policy": (),
+        }
         self.by_stream_only: list[str] = []
         self.has_node = True
         self.in_pod = False

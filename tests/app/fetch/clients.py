@@ -18,9 +18,9 @@ from app.fetch.race import RaceRules
 from app.fetch.recent import RecentDownloads
 from app.fetch.rechecks import Rechecks
 from app.fetch.resolver import Resolver
+from app.fetch.settings import MAX_PARALLEL
 from app.fetch.source import PeerSource
 from app.herd.herd import Herd
-from app.oci.admission import Admission
 from app.oci.key import Key
 from app.peers.client import Peers
 from app.pulls.attempts import Attempts
@@ -28,6 +28,7 @@ from app.rates.exchange import RateExchange
 from app.source import Body, Interrupted, Query, Span
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import Behaviour, FakePeer, fake_peers, members, query_for
+from lab.fakes.permissive import make_admission
 from tests.app.pulls.scene import PullScene
 
 LONG = 20.0
@@ -75,7 +76,7 @@ class RelayBench(PullScene):
         """`options` are arguments of `Bodies`."""
         super().__init__()
         self.holders, self.directory, self.registries = holders, FixedDirectory(members(holders)), FakeRegistries()
-        self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG)
+        self.peers = Peers("node-x", Access((), float), connect_timeout_s=LONG, idle_s=LONG, doubts_members=False)
         self.health, self.recent, membership = (
             self.peers.health,
             RecentDownloads(self.clock),
@@ -92,8 +93,8 @@ class RelayBench(PullScene):
         self.attempts = Attempts(self.pulls, exchange, self.registries.can_deliver, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
         herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
-        self.bodies = Bodies(self.recent, **({"buffering_s": LONG} | options))
-        self.source = PeerSource(services, self.attempts, herd, self.bodies, Admission(private=("private.test/",)))
+        self.bodies = Bodies(self.recent, **({"max_parallel": MAX_PARALLEL, "buffering_s": LONG} | options))
+        self.source = PeerSource(services, self.attempts, herd, self.bodies, make_admission(private=("private.test/",)))
 
     def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:
         """Find the content and open it, as a whole or a part."""

@@ -11,6 +11,7 @@ from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 from lab.fakes.peers import REGISTRY, REPOSITORY
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.images import TestImage
 
@@ -22,7 +23,7 @@ class Pulling:
         self.store = FakeStore()
         self.clock = FakeClock()
         self.metrics = Metrics()
-        self.pulls = Pulls(self.store, self.clock, self.metrics, admission or Admission(), Random(1))
+        self.pulls = Pulls(self.store, self.clock, self.metrics, admission or make_admission(), Random(1))
         self.roots = Roots(self.pulls, self.clock)
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:

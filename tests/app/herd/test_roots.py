@@ -6,10 +6,10 @@ import pytest
 
 from app.content.values import Ingest
 from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S
-from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.source import Kind, Query
 from lab.fakes.peers import REGISTRY, REPOSITORY
+from lab.fakes.permissive import make_admission
 from lab.images import build_image, build_index
 from tests.app.herd.pulling import Pulling
 
@@ -31,7 +31,7 @@ def test_unknown_image(node: Pulling) -> None:
 
 def test_an_excluded_image_has_no_root() -> None:
     """If another repository has a layer of an excluded image too, no message about that layer can name the image."""
-    node = Pulling(Admission(filters=[re.compile(f"/{REPOSITORY}$")]))
+    node = Pulling(make_admission(filters=[re.compile(f"/{REPOSITORY}$")]))
     pull = node.request(IMAGE.digest, Kind.MANIFEST)
     node.arrive(IMAGE.manifest.content)
     node.pulls.requested(Query(Kind.BLOB, Key(REGISTRY, "public", FIRST), start=0))

@@ -39,7 +39,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def file_body(blob: Blob, span: Span) -> LocalBody:
-    return LocalBody(blob, span, FairScheduler())
+    return LocalBody(blob, span, FairScheduler(), check=None, on_read_error=lambda _reason: None)
 
 
 def file_blob(path: Path, content: bytes, size: int | None = None) -> FileBlob:
@@ -93,7 +93,19 @@ def test_single_body_has_larger_slices(
     monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)  # all bytes count as cached, also if Python lacks the flag
     content, scheduler = CONTENT * 4, FairScheduler()
     scheduler.bodies = others
-    assert received(LocalBody(file_blob(tmp_path / "blob", content), Span(0, len(content)), scheduler), pair) == content
+    assert (
+        received(
+            LocalBody(
+                file_blob(tmp_path / "blob", content),
+                Span(0, len(content)),
+                scheduler,
+                check=None,
+                on_read_error=pytest.fail,
+            ),
+            pair,
+        )
+        == content
+    )
     assert max(asked) == (SLICE_BYTES if others else 4 * SLICE_BYTES)
     assert scheduler.bodies == others
 
@@ -161,7 +173,9 @@ def test_first_slice_is_small(tmp_path: Path, pair: tuple[socket.socket, socket.
             sent.append(body.sent)
             super().wait(slices)
 
-    body = LocalBody(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)), Watched())
+    body = LocalBody(
+        file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)), Watched(), check=None, on_read_error=pytest.fail
+    )
     assert received(body, pair) == CONTENT
     assert sent[0] == 64 * 1024
 

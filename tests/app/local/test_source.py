@@ -13,12 +13,12 @@ from app.content.values import Blob, Descriptor, Image, StoreUnavailable
 from app.local.body import HELD_BYTES, LocalBody
 from app.local.source import LocalSource
 from app.local.verification import STEP_BYTES, Check, Verdict, Verifier
-from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
+from lab.fakes.permissive import make_admission, make_local_source
 from lab.fakes.store import FakeStore, MemoryBlob
 from lab.images import OCI_LAYER, TestBlob, as_json, build_image, build_index
 from tests.app.fetch.clients import receive
@@ -29,7 +29,7 @@ def query(kind: Kind, reference: str) -> Query:
 
 
 def source_of(store: FakeStore, metrics: Metrics | None = None, **more: Any) -> LocalSource:
-    return LocalSource(store, Verifier(store, metrics or Metrics()), **more)
+    return make_local_source(store, Verifier(store, metrics or Metrics()), **more)
 
 
 class BrokenStore(FakeStore):
@@ -154,7 +154,7 @@ def test_an_index_gives_no_access_to_private_manifests(kind: Kind, listed_as: st
     store.put_blob(index.content)
     store.put_name("docker.io/library/nginx:1", index.descriptor)
     store.put_image("private.test/app:1", secret)
-    source = source_of(store, admission=Admission(private=("private.test/",)))
+    source = source_of(store, admission=make_admission(private=("private.test/",)))
     assert source.find(query(kind, str(index.digest))) is not None
     assert source.find(query(kind, str(secret.digest))) is None
     store.drop_image("private.test/app:1")

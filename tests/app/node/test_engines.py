@@ -30,7 +30,7 @@ def test_new_engine_is_not_started() -> None:
     """A new engine is not running, and can be stopped."""
     for name in ENGINES:
         config = Config.from_options({"engine": name, "advertise_addr": "127.0.0.1", "node_name": "n", "open": "true"})
-        engine = ENGINES[name](config, KeyFile(None, Access((), float)), Random(1), Notices())
+        engine = ENGINES[name](config, KeyFile(None, Access((), float), encrypts_gossip=True), Random(1), Notices())
         assert not engine.alive
         engine.stop()
 
@@ -41,14 +41,21 @@ def test_address_of_the_serf_agent() -> None:
     node = {"advertise_addr": host, "node_name": "n", "zone": "z", "open": "true"}
     given = {"engine": "serf", "serf_rpc_addr": f"{host}:7373", **node}
     make = ENGINES["serf"]
-    absent = make(Config.from_options(given), KeyFile(None, Access((), float)), Random(1), Notices())
+    absent = make(
+        Config.from_options(given), KeyFile(None, Access((), float), encrypts_gossip=True), Random(1), Notices()
+    )
     with pytest.raises(Unreachable, match=f"{host}:7373"):
         absent.start(Recorder())
     absent.stop()
     agent = network.agent("agent", host)
     agent.tags = {"zone": "of an earlier start", "role": "operator's"}
     agent.miss(agent.row())
-    engine = make(Config.from_options({**given, "zone": ""}), KeyFile(None, Access((), float)), Random(1), Notices())
+    engine = make(
+        Config.from_options({**given, "zone": ""}),
+        KeyFile(None, Access((), float), encrypts_gossip=True),
+        Random(1),
+        Notices(),
+    )
     engine.start(Recorder())
     assert set(agent.tags) == {"node", "v", "http", "start", "since", "herd", "role"}
     assert agent.tags["node"] == "n"

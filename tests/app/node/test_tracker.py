@@ -12,11 +12,12 @@ from app.oci.admission import Admission
 from app.oci.key import Digest, parse_image_name
 from app.oci.media_types import OCI_MANIFEST
 from app.telemetry.metrics import Metrics
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.images import TestBlob, TestImage, build_image
 
 NAME = "docker.io/library/nginx:1.27"
-ONLY_LIBRARY = Admission(filters=[re.compile("^[^/]*/(?!library/)")])
+ONLY_LIBRARY = make_admission(filters=[re.compile("^[^/]*/(?!library/)")])
 
 
 class Told:
@@ -40,7 +41,16 @@ class Bench:
         self.store = store or FakeStore()
         self.told = Told()
         self.metrics = Metrics()
-        self.tracker = Tracker(self.store, self.told, admission=admission or Admission(), metrics=self.metrics)
+        self.tracker = Tracker(
+            self.store,
+            self.told,
+            admission=admission or make_admission(),
+            metrics=self.metrics,
+            arrived=lambda _digest: None,
+            relisted=lambda _digest: None,
+            named=lambda _key, _image: None,
+            recorded=lambda _key, _image: None,
+        )
 
     def start(self) -> "Bench":
         self.store.start(self.tracker)
@@ -103,7 +113,7 @@ def test_a_name_with_a_digest_has_no_key_of_its_own() -> None:
 
 def test_tags_are_not_advertised_if_nodes_do_not_resolve_them() -> None:
     """With `--no-resolve-tags`, no tags are advertised."""
-    bench = Bench(Admission(resolve_tags=False)).start()
+    bench = Bench(make_admission(resolve_tags=False)).start()
     image = build_image()
 
     bench.store.put_image(NAME, image)
@@ -247,14 +257,14 @@ def test_a_label_admits_a_digest() -> None:
 
 def test_a_label_without_the_port_admits_a_digest() -> None:
     """containerd's labels lack the registry's port, so they also match a `--mirrored-registry` that has one."""
-    bench = Bench(Admission(frozenset({"reg.test:5000"}))).start()
+    bench = Bench(make_admission(frozenset({"reg.test:5000"}))).start()
     digest = bench.store.put_blob(b"layer", [("reg.test", "app")])
     assert bench.told.keys == {digest.fingerprint}
 
 
 @pytest.mark.parametrize(
     "admission",
-    [Admission(filters=[re.compile("^reg.test:5000/")]), Admission(registries={"reg.test", "reg.test:6000"})],
+    [make_admission(filters=[re.compile("^reg.test:5000/")]), make_admission(registries={"reg.test", "reg.test:6000"})],
 )
 def test_the_port_of_an_image_name_counts(admission: Admission) -> None:
     """If an option excludes a registry by its port, a label without the port does not admit the content again."""
@@ -286,14 +296,14 @@ class NamedMeanwhile(FakeStore):
 def test_the_latest_repositories_count() -> None:
     """A manifest is advertised if it gets the name of a public image while the tracker checks it."""
     image = build_image()
-    bench = Bench(Admission(private=("docker.io/library/",)), NamedMeanwhile(image)).start()
+    bench = Bench(make_admission(private=("docker.io/library/",)), NamedMeanwhile(image)).start()
     bench.store.put_blob(image.manifest.content)
     assert bench.told.keys == {image.digest.fingerprint, fingerprint("quay.io/app:1")}
 
 
 def test_private_manifests_and_tags_are_not_advertised() -> None:
     """Manifests and tags of private images are never advertised. Layers and configs are."""
-    bench = Bench(Admission(private=("docker.io/library/",))).start()
+    bench = Bench(make_admission(private=("docker.io/library/",))).start()
     image, public = build_image([b"secret"]), build_image([b"public"])
     for blob in (*image.blobs.values(), *public.blobs.values()):
         bench.store.put_blob(blob.content)

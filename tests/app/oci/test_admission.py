@@ -7,31 +7,32 @@ import pytest
 from app.config.values import private_registry
 from app.oci.admission import Admission
 from app.oci.key import Key, Tag
+from lab.fakes.permissive import make_admission
 
 _DIGEST = "sha256:" + "ab" * 32
 
 
 def _filtered(*expressions: str) -> Admission:
-    return Admission(filters=tuple(re.compile(each) for each in expressions))
+    return make_admission(filters=tuple(re.compile(each) for each in expressions))
 
 
 def test_no_options() -> None:
     """Without settings, everything is admitted."""
-    assert Admission().exclusion(Key.parse("any.test", "a/b", "1")) is None
-    assert not Admission().restricted
+    assert make_admission().exclusion(Key.parse("any.test", "a/b", "1"), is_manifest=False) is None
+    assert not make_admission().restricted
 
 
 def test_mirrored_registry() -> None:
     """Only the listed registries are admitted. The port is part of the name."""
-    admission = Admission(registries=frozenset({"docker.io", "reg.test:5000"}))
-    assert admission.exclusion(Key.parse("reg.test:5000", "a", "1")) is None
-    assert admission.exclusion(Key.parse("reg.test", "a", "1")) is not None
+    admission = make_admission(registries=frozenset({"docker.io", "reg.test:5000"}))
+    assert admission.exclusion(Key.parse("reg.test:5000", "a", "1"), is_manifest=False) is None
+    assert admission.exclusion(Key.parse("reg.test", "a", "1"), is_manifest=False) is not None
     assert admission.restricted
 
 
 def test_labels_lack_the_port() -> None:
     """containerd's labels name a registry without its port. Such a name matches a listed registry with any port."""
-    admission = Admission(frozenset({"reg.test:5000"}), (re.compile("secret"),))
+    admission = make_admission(frozenset({"reg.test:5000"}), (re.compile("secret"),))
     assert admission.admits("reg.test", "a")
     assert admission.admits("reg.test:5000", "a")
     assert not admission.admits("reg.test:6000", "a")
@@ -54,7 +55,9 @@ def test_labels_lack_the_port() -> None:
 def test_filters(expression: str, tag: str | None, admitted: bool) -> None:
     """A filter for a whole repository excludes all of its tags, too. A filter for a tag does not exclude digests."""
     admission = _filtered("^never$", expression)
-    assert (admission.exclusion(Key.parse("docker.io", "library/nginx", tag or _DIGEST)) is None) is admitted
+    assert (
+        admission.exclusion(Key.parse("docker.io", "library/nginx", tag or _DIGEST), is_manifest=False) is None
+    ) is admitted
 
 
 @pytest.mark.parametrize(
@@ -70,34 +73,36 @@ def test_other_names_of_docker_hub(expression: str, registry: str) -> None:
     admission = _filtered(expression)
     assert not admission.admits(registry, "team/app")
     assert admission.admits("reg.test:5000", "team/app")
-    assert Admission(registries={"docker.io"}).admits("registry-1.docker.io", "team/app")
+    assert make_admission(registries={"docker.io"}).admits("registry-1.docker.io", "team/app")
 
 
 @pytest.mark.parametrize(("reference", "admitted"), [("blocked", False), ("open", True), (_DIGEST, True)])
 def test_filter_for_tags_does_not_match_a_digest(reference: str, admitted: bool) -> None:
     """A filter for a tag does not apply to a digest."""
-    assert (_filtered(":blocked").exclusion(Key.parse("docker.io", "a", reference)) is None) is admitted
+    assert (
+        _filtered(":blocked").exclusion(Key.parse("docker.io", "a", reference), is_manifest=False) is None
+    ) is admitted
 
 
 def test_no_resolve_tags() -> None:
     """With `--no-resolve-tags`, only digests are admitted."""
-    admission = Admission(resolve_tags=False)
-    assert admission.exclusion(Key("docker.io", "a", Tag("1.27"))) is not None
-    assert admission.exclusion(Key.parse("docker.io", "a", _DIGEST)) is None
+    admission = make_admission(resolve_tags=False)
+    assert admission.exclusion(Key("docker.io", "a", Tag("1.27")), is_manifest=False) is not None
+    assert admission.exclusion(Key.parse("docker.io", "a", _DIGEST), is_manifest=False) is None
 
 
 @pytest.mark.parametrize(
     ("admission", "option"),
     [
-        (Admission(resolve_tags=False), "--no-resolve-tags"),
-        (Admission(registries={"quay.io"}), "--mirrored-registry"),
+        (make_admission(resolve_tags=False), "--no-resolve-tags"),
+        (make_admission(registries={"quay.io"}), "--mirrored-registry"),
         (_filtered("^docker.io/a"), "--registry-filter"),
-        (Admission(), None),
+        (make_admission(), None),
     ],
 )
 def test_reason_names_the_option(admission: Admission, option: str | None) -> None:
     """The reason names the option that excludes the key."""
-    reason = admission.exclusion(Key("docker.io", "a", Tag("1.27")))
+    reason = admission.exclusion(Key("docker.io", "a", Tag("1.27")), is_manifest=False)
     assert (reason is None) if option is None else (option in (reason or ""))
 
 
@@ -118,9 +123,9 @@ def test_reason_names_the_option(admission: Admission, option: str | None) -> No
 )
 def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
     """Tags at localhost are refused, because each node may have a different registry there."""
-    reason = Admission().exclusion(Key.parse(registry, "a", "1.27"))
+    reason = make_admission().exclusion(Key.parse(registry, "a", "1.27"), is_manifest=False)
     assert reason is None if answered else f"--registry {registry}" in (reason or "")
-    assert Admission().exclusion(Key.parse(registry, "a", _DIGEST)) is None
+    assert make_admission().exclusion(Key.parse(registry, "a", _DIGEST), is_manifest=False) is None
 
 
 @pytest.mark.parametrize(
@@ -147,12 +152,12 @@ def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
 )
 def test_private_registry(named: str, repository: str, private: bool) -> None:
     """Tags and manifests of a private registry are refused. Its port does not matter."""
-    admission = Admission(private=(private_registry("other.test"), private_registry(named)))
+    admission = make_admission(private=(private_registry("other.test"), private_registry(named)))
     registry, _, name = repository.partition("/")
     tag, digest = Key.parse(registry, name, "1.27"), Key.parse(registry, name, _DIGEST)
-    for reason in (admission.exclusion(tag), admission.exclusion(digest, True)):
+    for reason in (admission.exclusion(tag, is_manifest=False), admission.exclusion(digest, True)):
         assert ("--private-registry" in (reason or "")) is private
-    assert admission.exclusion(digest) is None, "layers still come from peers"
+    assert admission.exclusion(digest, is_manifest=False) is None, "layers still come from peers"
     assert admission.gives_manifest(digest, [(registry, name)]) is not private
 
 
@@ -170,7 +175,7 @@ def test_private_registry(named: str, repository: str, private: bool) -> None:
 )
 def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: bool) -> None:
     """A manifest is served only under its own repositories, and not at all if one of them is private."""
-    admission = Admission(private=("private.test/", "docker.io/team/"))
+    admission = make_admission(private=("private.test/", "docker.io/team/"))
     key = Key.parse("docker.io", "library/nginx", _DIGEST)
     assert admission.gives_manifest(key, has_it_from) is served
 
@@ -178,7 +183,7 @@ def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: 
 @pytest.mark.parametrize(("asked", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")])
 def test_private_manifest_during_its_pull(asked: str, label: str) -> None:
     """A repository is recognised without the registry's port, which containerd's labels lack."""
-    assert Admission().gives_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
+    assert make_admission().gives_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
 
 
 @pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
@@ -186,12 +191,12 @@ def test_private_manifest_during_its_pull(asked: str, label: str) -> None:
 def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
     """Neither a filter nor a private registry depends on the case of the host."""
     key = Key.parse(registry, "app", "v1")
-    assert Admission(filters=[re.compile(pattern)]).exclusion(key)
-    assert Admission(private=("myteam.test/",)).exclusion(key)
+    assert make_admission(filters=[re.compile(pattern)]).exclusion(key, is_manifest=False)
+    assert make_admission(private=("myteam.test/",)).exclusion(key, is_manifest=False)
 
 
 def test_a_filter_for_tags_keeps_its_case() -> None:
     """Capitals that are meant for tags don't exclude a repository with the same word."""
-    admission = Admission(filters=[re.compile("SNAPSHOT")])
-    assert admission.exclusion(Key.parse("reg.test", "app", "1-SNAPSHOT"))
-    assert not admission.exclusion(Key.parse("reg.test", "snapshot-controller", "1"))
+    admission = make_admission(filters=[re.compile("SNAPSHOT")])
+    assert admission.exclusion(Key.parse("reg.test", "app", "1-SNAPSHOT"), is_manifest=False)
+    assert not admission.exclusion(Key.parse("reg.test", "snapshot-controller", "1"), is_manifest=False)

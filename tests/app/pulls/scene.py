@@ -3,7 +3,6 @@
 from random import Random
 
 from app.content.values import Image, Ingest
-from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Pull
 from app.pulls.start import PullStart
@@ -11,6 +10,7 @@ from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.images import TestBlob, TestImage, build_image
 
@@ -32,7 +32,7 @@ def wide_image(number: int, layers: int = 999) -> TestImage:
 class PullScene:
     def __init__(self, store: FakeStore | None = None) -> None:
         self.store, self.clock, self.metrics = store or FakeStore(), FakeClock(), Metrics()
-        admission = Admission(private=("private.test/",))
+        admission = make_admission(private=("private.test/",))
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, Random(1), self.clock)
 
     def requested(self, request: Query) -> None:

@@ -9,14 +9,13 @@ import pytest
 from werkzeug.test import create_environ
 
 from app.access.access import FORWARDED_BY
-from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from app.transfer.uploads import Uploads
+from lab.fakes.permissive import make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
@@ -63,11 +62,12 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
     settings = {
         "default_registry": "docker.io",
         "exclusion": lambda key, _: "private" if key.registry == "private.io" else None,
-        "uploads": Uploads(metrics),
+        "uploads": make_uploads(metrics),
+        "requested": lambda _query: None,
         "tag_rule": make_tag_rule(store),
         **more,
     }
-    return ContentHandler([LocalSource(store, Verifier(store, metrics))], recorder, **settings), metrics
+    return ContentHandler([make_local_source(store, Verifier(store, metrics))], recorder, **settings), metrics
 
 
 def make_servers(**more: Any) -> tuple[Server, Server]:

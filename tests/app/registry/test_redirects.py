@@ -31,7 +31,9 @@ def test_only_a_running_check_is_redirected(tmp_path: Path) -> None:
         request(name.partition("@")[2], "a.test")
         return ""
 
-    gate = AccessLayer(Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str)
+    gate = AccessLayer(
+        Access([b"key"], time.time), lambda *_: [b"content"], Metrics(), time.monotonic, str, is_open=False
+    )
     layer = RedirectLayer(RegistryCheck(pull, lambda: tmp_path, lambda _token: False), gate)
     layer.check(parse_image_name("a.test/app:v1"), 1.0)
     assert seen[:2] == [(True, False, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]

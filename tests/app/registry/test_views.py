@@ -12,7 +12,6 @@ from structlog.testing import capture_logs
 from werkzeug.test import TestResponse, create_environ
 
 from app.content.values import Descriptor
-from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
@@ -25,6 +24,7 @@ from app.source import Body, Content, Interrupted, Query, SourceGone, Span, Wsgi
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.rule import TagRule
+from lab.fakes.permissive import make_admission, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -94,7 +94,7 @@ class FakePeers:
         return self.contents.get(str(query.key.reference))
 
 
-ADMISSION = Admission()
+ADMISSION = make_admission()
 ADMITTED = ADMISSION.exclusion
 
 
@@ -130,12 +130,16 @@ class Registry:
         rule = self.tag_rule or make_tag_rule(self.store)
         verifier = Verifier(self.store, self.metrics)
         handler = ContentHandler(
-            [LocalSource(self.store, verifier, age_s=rule.confirmations.age_s, admission=self.admission), self.peers],
+            [
+                make_local_source(self.store, verifier, age_s=rule.confirmations.age_s, admission=self.admission),
+                self.peers,
+            ],
             recorder,
             default_registry,
             exclusion,
-            self.uploads or Uploads(self.metrics),
+            self.uploads or make_uploads(self.metrics),
             rule,
+            requested=lambda _query: None,
         )
         app = create_app(handler, metrics=self.metrics, node_name="node-1", check_node=check_node)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app
@@ -512,7 +516,7 @@ def test_invalid_platform(registry: Registry, platform: str) -> None:
 
 def test_no_resolve_tags(registry: Registry) -> None:
     """With `--no-resolve-tags`, only requests by digest are served."""
-    client = registry.client(exclusion=Admission(resolve_tags=False).exclusion)
+    client = registry.client(exclusion=make_admission(resolve_tags=False).exclusion)
     assert client.get("/v2/library/nginx/manifests/1.27").status_code == 404
     assert client.get(blob_path(b"layer one")).status_code == 200
 
@@ -531,7 +535,7 @@ def test_excluded_image(registry: Registry) -> None:
 @pytest.mark.parametrize("headers", [{}, FORWARDED], ids=["containerd", "mirror"])
 def test_private_registry(registry: Registry, method: str, headers: dict[str, str]) -> None:
     """Manifests of a private registry get a 404 under any path and name. Its layers and configs are served."""
-    registry.admission = Admission(private=("docker.io/library/",))
+    registry.admission = make_admission(private=("docker.io/library/",))
     client = registry.client(exclusion=registry.admission.exclusion)
     digest, config = registry.image.digest, registry.image.config.digest
 
@@ -728,7 +732,7 @@ def test_log_line_has_peer_and_speed(registry: Registry) -> None:
 )
 def test_refused_request_is_logged(registry: Registry, method: str, path: str, problem: str) -> None:
     """Refused requests are logged at level info. It is no problem if the configuration leaves one to the registry."""
-    admission = Admission(registries={"docker.io"}, filters=(re.compile("secret"),))
+    admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
     registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)")
     client = registry.client(exclusion=admission.exclusion)
     with capture_logs() as logs:

@@ -18,6 +18,7 @@ from app.retention.retention import MAX_LAYERS, MAX_LINKS, LayerRetention
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.images import TestImage, build_image, build_index
 
@@ -97,10 +98,10 @@ class Scene:
         self.store, self.clock = StoreOnDisk(), FakeClock()
         self.api = FakeApi(self.store)
         self.holders: dict[Digest, int] = {}
-        self.restart(Admission())
+        self.restart(make_admission())
 
     def restart(self, admission: Admission, *, is_on: bool = True) -> None:
-        self.pulls = Pulls(self.store, self.clock, Metrics(), Admission(), Random(1), self.clock)
+        self.pulls = Pulls(self.store, self.clock, Metrics(), make_admission(), Random(1), self.clock)
         self.retention = LayerRetention(
             *(self.api, self.store, self.pulls, admission, self.clock),
             is_on=is_on,
@@ -185,7 +186,7 @@ def test_attempt_that_reuses_files(scene: Scene, is_restarted: bool, first: Dige
     """The next attempt has a new record without links, although it downloads no manifest, and no file changes."""
     scene.begin_pull()
     if is_restarted:
-        scene.restart(Admission())
+        scene.restart(make_admission())
     for _ in range(2):
         scene.repeat_pull(first)
         assert scene.kept() == LAYERS
@@ -221,7 +222,7 @@ def test_containerd_that_links_the_layers(scene: Scene) -> None:
     scene.retention.catch_up()
     scene.record(IMAGE.config.digest, *LAYERS)
     scene.retention.catch_up()
-    scene.restart(Admission(), is_on=False)
+    scene.restart(make_admission(), is_on=False)
     assert set(scene.api.calls) == {"links"}
 
 
@@ -274,11 +275,11 @@ def test_config_that_is_never_linked(scene: Scene) -> None:
 @pytest.mark.parametrize(
     ("admission", "is_on", "is_kept"),
     [
-        (Admission(registries={"registry.test"}), True, True),
-        (Admission(private=("registry.test/",)), True, True),
-        (Admission(registries={"other.test"}), True, False),
-        (Admission(filters=[re.compile("/team/")]), True, False),
-        (Admission(), False, False),
+        (make_admission(registries={"registry.test"}), True, True),
+        (make_admission(private=("registry.test/",)), True, True),
+        (make_admission(registries={"other.test"}), True, False),
+        (make_admission(filters=[re.compile("/team/")]), True, False),
+        (make_admission(), False, False),
     ],
 )
 def test_only_what_may_be_served(scene: Scene, admission: Admission, is_on: bool, is_kept: bool) -> None:
@@ -390,7 +391,7 @@ def test_release_on_a_dropped_base(scene: Scene) -> None:
     scene.store.put_name("registry.test/team/app:2", new.target)
     scene.retention.catch_up()
     scene.store.drop_blob(old.digest)
-    scene.restart(Admission())
+    scene.restart(make_admission())
     assert scene.retention.summary()["dropped_layers"] == 1
 
 
@@ -454,7 +455,7 @@ def test_dropped_layers_are_remembered(scene: Scene) -> None:
     images = [scene.pull(_layer(b"a"), top) for top in (b"1", b"2")]
     scene.store.leave_free(20)
     scene.retention.catch_up()
-    scene.restart(Admission())
+    scene.restart(make_admission())
     assert scene.retention.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}
     for image in images:
         scene.store.drop_blob(image.digest)

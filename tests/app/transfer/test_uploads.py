@@ -15,6 +15,7 @@ from app.source import SMALL_BYTES, Body, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.scheduler import FairScheduler
 from app.transfer.uploads import BUSY_BODIES, MIN_SHARE_BYTES_PER_S, WITHOUT_SLOT_BYTES, NoSlot, Uploads
+from lab.fakes.permissive import make_uploads
 from lab.fakes.store import MemoryBlob
 from tests.app.registry.test_views import Registry
 
@@ -28,12 +29,12 @@ PATH = f"/v2/library/nginx/blobs/{Digest.of(LARGE)}"
 
 def body(content: bytes) -> Body:
     """Return a body with all of the content."""
-    return LocalBody(MemoryBlob(content), Span(0, len(content)), FairScheduler())
+    return LocalBody(MemoryBlob(content), Span(0, len(content)), FairScheduler(), check=None, on_read_error=pytest.fail)
 
 
 def uploads(slots: float = 0, **more: Any) -> Uploads:
     """Return an `Uploads` with metrics of its own, and the rate that gives this number of slots."""
-    return Uploads(Metrics(), int(slots * MIN_SHARE_BYTES_PER_S), **more)
+    return make_uploads(Metrics(), int(slots * MIN_SHARE_BYTES_PER_S), **more)
 
 
 def start(given: Uploads, content: bytes, times: int = 1) -> list[Body]:
@@ -167,7 +168,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
         return int.from_bytes(rate, "little"), client.getsockopt(native.IPPROTO_TCP, _TCP_NOTSENT_LOWAT)
 
     ours, theirs = connection
-    given, unlimited = Uploads(Metrics(), 10_000_000), limits(ours)
+    given, unlimited = make_uploads(Metrics(), 10_000_000), limits(ours)
     (first,) = start(given, LARGE)
     sending = gevent.spawn(first.send_to, ours)
     received = len(theirs.recv(1))
@@ -183,7 +184,7 @@ def test_rate(connection: tuple[socket.socket, socket.socket]) -> None:
 def test_no_free_slot() -> None:
     """If no slot is free, other mirrors get a 503 for a large body, but not for HEAD. Local clients are served."""
     registry = Registry()
-    registry.uploads = given = Uploads(registry.metrics, MIN_SHARE_BYTES_PER_S, wait_s=0.0)
+    registry.uploads = given = make_uploads(registry.metrics, MIN_SHARE_BYTES_PER_S, wait_s=0.0)
     registry.store.put_blob(LARGE)
     client = registry.client()
     held = client.get(PATH, headers=MIRROR, buffered=False)
@@ -201,7 +202,7 @@ def test_no_free_slot() -> None:
 def test_load_header() -> None:
     """Only other mirrors get the header with the load."""
     registry = Registry()
-    registry.uploads = Uploads(registry.metrics)
+    registry.uploads = make_uploads(registry.metrics)
     registry.store.put_blob(LARGE)
     client = registry.client()
     held = client.get(PATH, headers=MIRROR, buffered=False)

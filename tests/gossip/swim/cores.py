@@ -25,7 +25,7 @@ from gossip.wire.messages import (
     UserMessage,
     WireState,
 )
-from gossip.wire.security import Security
+from gossip.wire.security import PLAIN, Security
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
 from gossip.wire.stream import StreamDecoder
 from lab.fakes.streams import encode_stream
@@ -77,7 +77,7 @@ class Core:
     def __init__(self, settings: Settings = QUIET, *members: str, seed: int = 1, settled: bool = True) -> None:
         """Start with these members. `settled`: the first push/pull, and the gossip that follows it, are over."""
         self.now = 1000.0
-        self.swim = Swim(settings, LocalNode(ME, *MY_ADDRESS), Random(seed))
+        self.swim = Swim(settings, LocalNode(ME, *MY_ADDRESS), Random(seed), security=PLAIN)
         self.swim.start(self.now)
         self.effects: list[Effect] = []
         self.silent: list[str] = []
@@ -187,7 +187,7 @@ def closed(effects: Sequence[Effect]) -> list[int]:
 
 def written(effects: Sequence[Effect], stream: int) -> Message | None:
     """Return the message that these effects write to a stream, or None."""
-    decoder, message = StreamDecoder(), None
+    decoder, message = StreamDecoder(security=PLAIN), None
     for effect in effects:
         if isinstance(effect, WriteStream) and effect.stream == stream:
             message = decoder.feed(effect.data) or message

@@ -14,6 +14,7 @@ from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec
 from gossip.wire.messages import Ack, ErrorReply, Ping, PushPull, UserMessage
+from gossip.wire.security import PLAIN
 from lab.fakes.streams import encode_stream
 from tests.gossip.swim.cores import ME, QUIET, Core, EncryptedNode, address_of, alive, entry, sent
 from tests.gossip.wire.compression import compressed
@@ -34,13 +35,13 @@ SOMEBODY = ("10.0.99.9", 7946)
 def test_impossible_node(local: LocalNode, problem: str) -> None:
     """An invalid node is refused, and the error names the value."""
     with pytest.raises(UsageError, match=problem):
-        Swim(LAN, local, Random(1))
+        Swim(LAN, local, Random(1), security=PLAIN)
 
 
 def test_local_before_start() -> None:
     """Before the start there is no local member."""
     with pytest.raises(UsageError, match="not been started"):
-        Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1)).local()
+        Swim(LAN, LocalNode("me", "10.0.0.1", 7946), Random(1), security=PLAIN).local()
 
 
 def test_members_are_listed_anew_after_a_change() -> None:
@@ -57,7 +58,7 @@ def test_members_are_listed_anew_after_a_change() -> None:
 
 def test_ipv6_member() -> None:
     """A node may live at an IPv6 address."""
-    swim = Swim(LAN, LocalNode("me", "fd00::1", 7946), Random(1))
+    swim = Swim(LAN, LocalNode("me", "fd00::1", 7946), Random(1), security=PLAIN)
     swim.start(0.0)
     assert swim.local().host == "fd00::1"
 

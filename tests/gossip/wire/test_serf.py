@@ -15,6 +15,7 @@ from gossip.wire.messages import (
     UserEvent,
     UserMessage,
 )
+from gossip.wire.security import PLAIN
 from gossip.wire.stream import StreamDecoder
 from tests.golden.files import golden, golden_names
 from tests.gossip.wire.samples import ADDR, SERF
@@ -77,7 +78,7 @@ def test_filter_of_many_names() -> None:
 
 def test_stock_push_pull_state() -> None:
     """An agent's state is read, without its events."""
-    message = StreamDecoder().feed(golden("serf-0.9.4/stream-pushpull"))
+    message = StreamDecoder(security=PLAIN).feed(golden("serf-0.9.4/stream-pushpull"))
     assert isinstance(message, PushPull)
     assert serf.decode_serf(message.user_state) == SerfState(1, {"stock1": 0, "ear": 0}, (), 1, 1)
 

@@ -8,7 +8,7 @@ import pytest
 
 from gossip.errors import WireError
 from gossip.wire.messages import Ack, Message, Ping, PushPull
-from gossip.wire.security import Security
+from gossip.wire.security import PLAIN, Security
 from gossip.wire.stream import StreamDecoder, StreamLimits
 from lab.fakes.streams import encode_stream
 from tests.golden.files import golden
@@ -31,7 +31,7 @@ def feed_all(decoder: StreamDecoder, pieces: Iterable[bytes]) -> list[Message | 
 def test_known_rows_are_left_out(wrap: type[bytes]) -> None:
     """Known rows of a push/pull are skipped, the others are returned."""
     first, *others = PUSH_PULL.nodes
-    decoder = StreamDecoder(is_known=lambda row: row[b"Name"] == first.name.encode())
+    decoder = StreamDecoder(is_known=lambda row: row[b"Name"] == first.name.encode(), security=PLAIN)
     message = decoder.feed(wrap(encode_stream(PUSH_PULL)))
     assert message == replace(PUSH_PULL, nodes=tuple(others))
 
@@ -41,19 +41,19 @@ def test_known_rows_are_left_out(wrap: type[bytes]) -> None:
 class TestPieces:
     def test_whole(self, message: Message, wrap: type[bytes]) -> None:
         """A message in one piece is returned at once."""
-        decoder = StreamDecoder()
+        decoder = StreamDecoder(security=PLAIN)
         assert decoder.feed(wrap(encode_stream(message))) == message
 
     def test_byte_by_byte(self, message: Message, wrap: type[bytes]) -> None:
         """A message in many pieces is returned once, when its last byte arrives."""
-        decoder = StreamDecoder()
+        decoder = StreamDecoder(security=PLAIN)
         data = wrap(encode_stream(message))
         results = feed_all(decoder, (data[at : at + 1] for at in range(len(data))))
         assert results == [None] * (len(data) - 1) + [message]
 
     def test_trailing_junk(self, message: Message, wrap: type[bytes]) -> None:
         """Bytes behind the message are ignored."""
-        decoder = StreamDecoder()
+        decoder = StreamDecoder(security=PLAIN)
         assert decoder.feed(wrap(encode_stream(message)) + b"junk") == message
         assert decoder.feed(b"more junk") is None
 
@@ -61,13 +61,13 @@ class TestPieces:
         """An incomplete message is not returned."""
         data = wrap(encode_stream(message))
         for length in {0, 1, 2, len(data) // 2, len(data) - 1}:
-            assert StreamDecoder().feed(data[:length]) is None
+            assert StreamDecoder(security=PLAIN).feed(data[:length]) is None
 
 
 def test_stock_push_pulls_are_read() -> None:
     """A recorded push/pull and its reply are decompressed, and have the right members."""
-    asked = StreamDecoder().feed(golden("serf-0.9.4/stream-pushpull"))
-    answered = StreamDecoder().feed(golden("serf-0.9.4/stream-push-pull-reply"))
+    asked = StreamDecoder(security=PLAIN).feed(golden("serf-0.9.4/stream-pushpull"))
+    answered = StreamDecoder(security=PLAIN).feed(golden("serf-0.9.4/stream-push-pull-reply"))
     assert isinstance(asked, PushPull)
     assert isinstance(answered, PushPull)
     assert asked.join
@@ -78,7 +78,7 @@ def test_stock_push_pulls_are_read() -> None:
 
 def test_a_stock_ping_is_read() -> None:
     """A recorded ping on a stream is read."""
-    message = StreamDecoder().feed(golden("serf-0.9.4/stream-ping"))
+    message = StreamDecoder(security=PLAIN).feed(golden("serf-0.9.4/stream-ping"))
     assert message == Ping(4, "ear", bytes((127, 0, 9, 2)), 7946, "stock2")
 
 
@@ -115,14 +115,14 @@ def test_a_stock_ping_is_read() -> None:
 def test_nonsense_and_excess_are_wire_errors(data: bytes, complaint: str) -> None:
     """An invalid stream is refused with the reason, however it is split."""
     for step in (len(data), 1):
-        decoder = StreamDecoder(SMALL)
+        decoder = StreamDecoder(SMALL, security=PLAIN)
         with pytest.raises(WireError, match=complaint):
             feed_all(decoder, (data[at : at + step] for at in range(0, len(data), step)))
 
 
 def test_endless_object() -> None:
     """A header or row that does not end is refused long before the limit for the whole message."""
-    decoder = StreamDecoder()
+    decoder = StreamDecoder(security=PLAIN)
     endless = [b"\x00\x81\xa1x\xdb\x00\xff\xff\xff"] + [bytes(1000)] * 100
     with pytest.raises(WireError, match="16384"):
         feed_all(decoder, endless)
@@ -131,7 +131,7 @@ def test_endless_object() -> None:
 def test_two_rows_about_one_member() -> None:
     """A push/pull may have two rows about one member. The protocol decides which one counts."""
     twice = PushPull(False, PUSH_PULL.nodes[:1] * 2)
-    assert StreamDecoder().feed(encode_stream(twice)) == twice
+    assert StreamDecoder(security=PLAIN).feed(encode_stream(twice)) == twice
 
 
 def test_ack_without_a_payload() -> None:
@@ -186,6 +186,6 @@ def test_stock_encrypted_streams_are_read() -> None:
 def test_refusals_of_a_node_with_keys(data: bytes, complaint: str) -> None:
     """A node with keys refuses messages that are plain, too long, invalid, or encrypted with another key."""
     for step in (len(data), 1):
-        decoder = StreamDecoder(SMALL, Security(encryption()))
+        decoder = StreamDecoder(SMALL, security=Security(encryption()))
         with pytest.raises(WireError, match=complaint):
             feed_all(decoder, (data[at : at + step] for at in range(0, len(data), step)))
