@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from app.content.containerd.api import ContainerdApi
-from app.content.values import NotFound
+from app.content.values import NotFound, StoreUnavailable
 from lab.nodes.containerd import Containerd
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import Image
@@ -48,8 +48,21 @@ class Node:
         return Call(self.containerd.socket, "PullImage", f"{NAME}/{reference}", timeout_s, login)
 
     def try_pull(self, reference: str, timeout_s: float = 60.0, login: str = "") -> Outcome:
-        """Pull an image and return the result, also if it fails."""
-        return self.start_pull(reference, timeout_s, login).outcome()
+        """Pull an image and return the result, also if it fails. The next attempt may follow at once."""
+        return self.finish_pull(self.start_pull(reference, timeout_s, login))
+
+    def finish_pull(self, call: Call) -> Outcome:
+        """Wait for the result of a pull. If it has failed, also wait until containerd has deleted what it has left.
+
+        The kubelet waits 10 s before it retries, and containerd usually cleans up meanwhile. A quicker retry can fail
+        without a request, because it uses a complete download with wrong bytes. Before 1.6.37 and 1.7.23, it can also
+        build on a snapshot that is being deleted (containerd's issue 3787).
+        """
+        outcome = call.outcome()
+        if not outcome.ok:
+            with suppress(StoreUnavailable):  # the pull may have failed because containerd is down
+                self.collect_garbage()
+        return outcome
 
     def pull(self, reference: str, timeout_s: float = 60.0, login: str = "") -> float:
         """Pull an image and return the seconds. Raises `PullFailed`."""
@@ -57,16 +70,6 @@ class Node:
         if not outcome.ok:
             raise PullFailed(f"{self.name}: {reference}: {outcome.status}: {outcome.message}")
         return outcome.seconds
-
-    def pull_again(self, reference: str) -> float:
-        """Repeat a pull that has failed, and return the seconds. Raises `PullFailed`.
-
-        The kubelet waits 10 s before it retries, and meanwhile containerd deletes the snapshots of the failed attempt.
-        This waits only for that deletion. Before 1.6.37 and 1.7.23, a quicker retry can build on such a snapshot, and
-        then fails with "parent snapshot does not exist" (containerd's issue 3787).
-        """
-        self.collect_garbage()
-        return self.pull(reference)
 
     def pull_by_ctr(self, reference: str, *options: str) -> None:
         """Pull an image with containerd's command `ctr`. Raises `CommandFailed`."""

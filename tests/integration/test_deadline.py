@@ -1,6 +1,6 @@
 """A pull from a holder that is much too slow goes to the registry, if the registry can deliver.
 
-`make bench-slowdown` measures the times.
+`make bench NAME=slowdown` measures the times.
 """
 
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit
     image = held_by_a_slow_node(lab, name, *mebibytes, megabit_per_s=megabit_per_s)
     with lab.upstream.refusing(node.namespace, 403, "/blobs/"):
         if not node.try_pull(f"{name}:v1").ok:
-            node.pull_again(f"{name}:v1")
+            node.pull(f"{name}:v1")
     assert node.has_whole(image)
 
 

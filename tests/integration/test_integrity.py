@@ -148,7 +148,6 @@ def test_a_byte_changes_without_a_trace(lab: Lab):
         return True
 
     eventually(has_failed_or_is_noticed, 40, "the second node has asked for the layer")
-    second.collect_garbage()  # a busy containerd can wait for minutes before it deletes the rejected download
     eventually(lambda: damaged(first) > before, 30, "the holder knows of the damage")
     third.pull(name)
     assert third.has_whole(image)

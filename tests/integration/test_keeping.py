@@ -172,9 +172,8 @@ def test_mirror_starts_during_a_pull(lab: Lab):
         eventually(lambda: node.has_file(image.layers[0].digest), 10, "the first layer is there")
         lab.start_mirrors()
         eventually(lambda: node.rykte.api("status")["store"]["kept_bytes"], 10, "it is kept")
-    pull.outcome()  # it may have failed, since the registry has closed the connection
-    node.pull_again("running:v1")
-    node.collect_garbage()
+    node.finish_pull(pull)  # it may have failed, since the registry has closed the connection
+    _pull(node, "running")
     assert node.has_whole(image)
     node.remove("running:v1")
 
