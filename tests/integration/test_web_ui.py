@@ -8,27 +8,29 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-import gevent
 import pytest
 import requests
-from gevent.event import Event
 from gevent.pool import Pool
 from gevent.pywsgi import WSGIServer
 from msgspec.structs import replace
 from selenium.webdriver import Keys
 
 from app.admin.documents import FindingInfo
+from app.oci.key import Digest
 from lab.browser import Browser
 from lab.fakes.admin import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull, held_image
-from lab.images import build_image, write_layout
-from lab.loopback.client import pull
+from lab.images import TestImage, build_image, write_layout
 from lab.loopback.engines import fresh_host
 from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.waiting import eventually
+from tests.http_client import Client
 
 IMAGE = "registry.example/shop/web:2.0"
 #: Seconds for the web UI to show something, on an idle machine.
 _WAIT_S = 40
+#: The client's stop must be this much longer than the rest of its pull so far. The last bytes take under a second on an
+#: idle machine, so they can't change the cause.
+_LEAD_S = 10
 
 
 class Page:
@@ -103,10 +105,35 @@ def page(browser: Browser) -> Iterator[Page]:
     assert [url for url in urls if not url.startswith(f"{opened.origin}/")] == []
 
 
+def begin_pull(client: Client, image: TestImage) -> None:
+    """Request all parts of `IMAGE`, and read the responses up to the first byte of its layer.
+
+    The requests leave in one write. The mirror ends a pull after 2 s without a request, and this process may stall for
+    longer between two of them.
+    """
+    parts = [f"manifests/{image.manifest.digest}", *(f"blobs/{it.digest}" for it in (*image.configs, *image.layers))]
+    asked = [("HEAD", "manifests/2.0"), *(("GET", part) for part in parts)]
+    heads = (
+        f"{method} /v2/shop/web/{part}?ns=registry.example HTTP/1.1\r\nHost: test\r\n\r\n" for method, part in asked
+    )
+    client.socket.settimeout(_WAIT_S)
+    client.socket.sendall("".join(heads).encode())
+    assert [client.answer(has_body=method == "GET").status for method, _ in asked[:-1]] == [200] * 3
+    assert client.head()[0] == 200
+
+
+def has_stopped_for_long(mirror: LoopbackNode) -> bool:
+    """Return whether the client's stops are certain to be the running pull's cause, even with a busy mirror."""
+    (pull,) = requests.get(f"{mirror.metrics}/api/v1/pulls", timeout=_WAIT_S).json()["running"]
+    # A busy mirror is the cause from a fifth of the time on.
+    return bool(pull["unread_s"] > max(pull["seconds"] - pull["unread_s"], 5 * pull["starved_s"]) + _LEAD_S)
+
+
 def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
-    """The progress of a pull between two real mirrors moves. Then the holder is killed, and the web UI shows that."""
+    """The web UI shows the progress and the cause of a pull between two real mirrors, and then the holder's death."""
     holder, puller = (LoopbackNode.make(number, tmp_path, host=fresh_host()) for number in (1, 2))
-    write_layout(holder.layout, {IMAGE: build_image(layers=[random.Random(0).randbytes(MB) * 100])})
+    image = build_image(layers=[random.Random(0).randbytes(MB) * 100])
+    write_layout(holder.layout, {IMAGE: image})
     write_layout(puller.layout, {})
     for node, seed in ((holder, None), (puller, holder)):
         page.servers.callback(node.stop)
@@ -118,12 +145,6 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
     assert page.barriers() == []
     page.open("", "No pulls yet")
 
-    # The client stops reading at each gate. The mirror is ahead of it by the sockets' buffers, which hold under 40 MB.
-    gates = {2 * MB: Event(), 55 * MB: Event()}
-
-    def stop_at_gates(_digest: str, received: int) -> None:
-        gevent.wait([gate for offset, gate in gates.items() if received >= offset and not gate.is_set()])
-
     def shows_between(least: int, most: int) -> bool:
         return any(text.endswith("%") and least <= int(text[:-1]) <= most for text in page.browser.texts(".row .state"))
 
@@ -132,27 +153,25 @@ def test_a_real_pull_and_a_dead_node(page: Page, tmp_path: Path) -> None:
             page.browser.run("return parseFloat([...document.querySelectorAll('.row .peers')].at(-1).style.width)")
         )
 
-    pulling = gevent.spawn(pull, puller.registry, IMAGE, progress=stop_at_gates)
-    page.servers.callback(pulling.kill)
-    for gate in gates.values():
-        page.servers.callback(gate.set)  # a killed pull waits for its downloads
+    # The client stops reading twice. The mirror is ahead of it by the sockets' buffers, which hold under 40 MB.
+    client = page.servers.enter_context(Client((puller.host, puller.registry_port)))
+    begin_pull(client, image)
+    layer = client.read(2 * MB)
     eventually(partial(shows_between, 1, 45), _WAIT_S, "the pull has begun")
     page.wait_for("from node-1", ".row")
     assert 0 < filled() < 46
-    gates[2 * MB].set()
+    layer += client.read(53 * MB)
     eventually(partial(shows_between, 50, 99), _WAIT_S, "the pull is more than half done")
     assert 49 < filled() < 100
     page.browser.run("[...document.querySelectorAll('.row')].at(-1).click()")
     page.wait_for("Running on node-2")
-    gates[55 * MB].set()
-    pulling.get()
+    eventually(partial(has_stopped_for_long, puller), _WAIT_S, "the client's stops outweigh the rest of the pull")
+    layer += client.read(len(image.layers[0].content) - len(layer))
+    assert Digest.of(layer) == image.layers[0].digest
     page.wait_for("Done on node-2")
     page.wait_for("100% of the bytes came from peers: node-1")
-    # The longest step is the download or the client's stop at the gates, depending on the browser's speed.
-    (finished,) = requests.get(f"{puller.metrics}/api/v1/pulls", timeout=_WAIT_S).json()["finished"]
-    cause = requests.get(f"{puller.metrics}/api/v1/pulls/{finished['id']}", timeout=_WAIT_S).json()["cause"]
-    page.wait_for(cause["headline"], ".cause .headline")
-    page.wait_for(cause["evidence"][0], ".cause ul")
+    page.wait_for("containerd on node-2 stopped reading", ".cause .headline")
+    page.wait_for("containerd read nothing although the mirror had bytes for it", ".cause ul")
     page.wait_for("Layer", ".waterfall li:has(.peers)")
 
     page.open("nodes", "node-1")
