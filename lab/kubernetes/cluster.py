@@ -36,8 +36,8 @@ from lab.programs import cache, program
 _SUBNET = "10.77.0"
 _OPERATOR, _UPSTREAM, _SYSTEM = f"{_SUBNET}.240", f"{_SUBNET}.250", f"{_SUBNET}.251"
 _NAMES = {REGISTRY.partition(":")[0]: _UPSTREAM, SYSTEM: _SYSTEM, VENDOR: _SYSTEM}
-#: Ends an operator's command that hangs. A block from the docs counts as one, and may wait twice for five minutes.
-_COMMAND_S = 900.0
+#: Ends an operator's command that hangs. A block from the docs counts as one.
+_COMMAND_S = 300.0
 
 
 class Cluster:

@@ -43,7 +43,7 @@ from lab.nodes.upstream import PORT as UPSTREAM_PORT
 from lab.nodes.waiting import eventually
 from lab.programs import program
 
-pytestmark = pytest.mark.timeout(1800)  # the first test also waits for the cluster, the image and the install
+pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
 NODES = ("n1", "n2", "n3")
 CLOSED_PORT = 9
@@ -217,19 +217,23 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
 
 
 def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> None:
-    """`helm test` and the doctor pass, and the pulls of the two sample pods are listed."""
+    """`helm test` and the doctor pass, and the second of two nodes gets its whole image from the first."""
     mirrors.install_plain()
     placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}
-    # On a busy machine, a node's report can be late. The command then lists the other nodes' pulls, and exits with 3.
-    placeholders["kubectl rykte pulls"] = "kubectl rykte pulls || [ $? = 3 ]"
     check, try_it = shell_blocks(START_PAGE, "Check that it works", placeholders)
     # On a busy machine, the doctor can find a fault for a moment.
     said = eventually(partial(cluster.paste, check), 60, "the checks pass")
     assert said.count("\n3 nodes checked") == 2, said
-    cluster.paste(try_it)
-    # The registry works, so a late pull may fall back to it. The next test shows that the peers deliver.
-    said = eventually(partial(cluster.run, "kubectl", "rykte", "pulls"), 60, "all nodes report their pulls")
-    assert all(re.search(rf" {node} +\S+/test/web:1 ", said) for node in ("n1", "n2")), said
+    start_pods, command, rest = try_it.partition("kubectl rykte pulls")
+    cluster.paste(start_pods)
+
+    def has_finished() -> bool:
+        """The mirror polls containerd, so it can see the end of a pull after the pod has started."""
+        return any(each["image"].endswith("/test/web:1") for each in mirrors.ask("n2", "pulls")["finished"])
+
+    eventually(has_finished, 10, "the mirror of n2 has seen the end of the pull")
+    said = cluster.paste(command + rest)
+    assert re.search(r" n2 +\S+/test/web:1 +done .* 100% ", said), said
 
 
 def test_pods_start_from_another_nodes_copy_with_the_upstream_blocked(cluster: Cluster, mirrors: Release) -> None:

@@ -32,7 +32,7 @@ from lab.nodes.upstream import PORT as UPSTREAM_PORT
 from lab.nodes.upstream import Upstream
 from lab.nodes.waiting import eventually
 
-pytestmark = pytest.mark.timeout(1800)  # the first test also waits for the cluster, the image and the install
+pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
 NODES = ("n1", "n2")
 CLOSED_PORT, GOSSIP_PORT, METRICS_PORT = 9, 7946, 7951
