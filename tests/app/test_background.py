@@ -47,7 +47,7 @@ def test_pause_and_end(tasks: list[BackgroundTask]) -> None:
     tasks[0].start()
     while work.calls < 3:
         gevent.sleep(0.001)
-    gevent.sleep(0.001)
+    gevent.idle()
     assert work.calls == 3
 
 
@@ -70,7 +70,7 @@ def test_a_pause_can_be_ended(tasks: list[BackgroundTask]) -> None:
     with capture_logs():
         for calls in (1, 2, 3):
             tasks[0].wake()
-            gevent.sleep(0.001)
+            gevent.idle()
             assert work.calls == calls
 
 
@@ -89,7 +89,7 @@ def test_wake_during_a_call(tasks: list[BackgroundTask]) -> None:
     begun.wait()
     tasks[0].wake()
     end.set()
-    gevent.sleep(0.001)
+    gevent.idle()
     assert len(calls) == 2
 
 

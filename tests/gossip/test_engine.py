@@ -1,6 +1,7 @@
 """The embedded engine: the contract suite on real sockets, a blocked web hub, and errors in its thread."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 
@@ -8,6 +9,7 @@ import gevent
 import pytest
 from gevent import socket
 from gevent.monkey import get_original
+from gevent.select import select
 
 from gossip.engine import SwimEngine
 from gossip.errors import UsageError
@@ -125,20 +127,18 @@ def test_all_streams_together_are_bounded() -> None:
     announced = 6 << 20
     opening = b"\x08" + pack({"UserMsgLen": announced}) + bytes(announced - 1)
     streams = []
-    closed = 0
     for _ in range(6):
-        stream = connect(node)
-        streams.append(stream)
-        try:
-            stream.sendall(opening)
-            stream.settimeout(0.2)
-            stream.recv(1)  # gets the error message, if it arrives before the reset
-            closed += 1
-        except TimeoutError:
-            pass
-        except OSError:
-            closed += 1
-    assert closed == 1
+        streams.append(connect(node))
+        with suppress(ConnectionError):
+            streams[-1].sendall(opening)
+
+    def closed() -> list[socket.socket]:
+        """The node sends nothing but an error message or a reset, so only a closed stream is readable."""
+        return list(select(streams, [], [], 0)[0])
+
+    wait(lambda: bool(closed()))
+    gevent.sleep(SETTLE_S)
+    assert len(closed()) == 1
     assert node.alive
     for stream in streams:
         stream.close()

@@ -276,11 +276,15 @@ def test_a_mirror_that_is_silent(kubectl: FakeKubectl, fleet: FakeFleet, command
     assert _plugin(command).exit_code == code
 
 
-@pytest.mark.parametrize(("age_s", "wanted"), [(3608, "redis:latest 8s before its mirror started"), (120, "m ago")])
+@pytest.mark.parametrize(
+    ("age_s", "wanted"), [(3608, "redis:latest 8s before its mirror started"), (120, "redis:latest 2m ago")]
+)
 def test_a_pull_that_the_mirror_has_not_seen(kubectl: FakeKubectl, fleet: FakeFleet, age_s: int, wanted: str) -> None:
     """The command says when the node has downloaded the image. Only a pull before the mirror leads to the guide."""
     own = fleet.mirrors[0]
-    own.images = [replace(held_image("docker.io/library/redis:latest"), stored_at=own.state.started_at + 3600 - age_s)]
+    now = own.state.started_at + 3600
+    fleet.api.wall_clock = lambda: now
+    own.images = [replace(held_image("docker.io/library/redis:latest"), stored_at=now - age_s)]
     kubectl.write("pod", "node-0,redis nginx:1")
     said = _plugin("pulls", "pod/web").stderr
     assert wanted in said

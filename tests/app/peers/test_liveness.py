@@ -1,13 +1,12 @@
 """Which results of a new connection show that a machine is there. `tests/simulation/test_clouds.py` has whole pulls."""
 
-import time
-
 import gevent
 import pytest
 
 from app.peers.errors import NoConnection
 from app.peers.liveness import CONNECT_INTERVAL_S, LivenessChecker
 from gossip.membership import Member, MemberState
+from lab.fakes.clock import FakeClock
 
 _PEER = Member("n2", "10.0.0.2", 7946, {}, MemberState.ALIVE)
 
@@ -25,7 +24,7 @@ def test_only_a_machine_can_accept_or_refuse(error: OSError | None, is_missed: b
         if error is not None:
             raise NoConnection("refused", member.name, "no connection") from error
 
-    liveness = LivenessChecker(connect, time.monotonic)
+    liveness = LivenessChecker(connect, FakeClock())
     try:
         assert [liveness.misses(_PEER) for _ in range(3)] == [0, 0, 0]
         gevent.idle()

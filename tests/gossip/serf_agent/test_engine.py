@@ -242,8 +242,10 @@ def test_missed_events(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_agent_hangs(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent that hangs is found by the regular request, and used again when it answers."""
     monkeypatch.setattr(engine_module, "LISTING_INTERVAL_S", 0.01)
-    shared.engine._access = AgentAccess(shared.agent.host, RPC_PORT, timeout_s=0.05)
     shared.start()
+    # Only the request that hangs gets the short timeout. On a busy machine, the others could miss it too.
+    assert shared.engine._connection is not None
+    shared.engine._connection._access = AgentAccess(shared.agent.host, RPC_PORT, timeout_s=0.05)
     shared.agent.silent.add("members")
     wait(lambda: "serf agent lost, reconnecting" in shared.notices.events())
     shared.agent.silent.clear()
