@@ -1,5 +1,5 @@
-# All commands for developers; CONTRIBUTING.md explains them. You need Debian 12 with git and make, and root for packages and
-# network namespaces. The first run downloads packages with pip and apt. Later runs need no network.
+# All commands for developers; CONTRIBUTING.md explains them. You need Debian 12 or 13 with git and make, and root for packages
+# and network namespaces. The first run downloads packages with pip and apt. Later runs need no network.
 
 # The tests start hundreds of processes. Without bytecode files, each of them would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -12,36 +12,54 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Only one pip at a time may change the environment.
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
-DURATION ?= 180
 SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
 VENDOR := $(CURDIR)/app/admin/web_ui/vendor
 PYTEST := $(BIN)/python -m pytest -q
-# Runs several targets at once, and prints the output of each when it ends. There are three jobs per core, because the tests
-# with real programs mostly wait. The targets in LAB and E2E install nothing, so `setup` must run before them.
-JOBS ?= $(shell echo $$((3 * $$(nproc))))
-SIDE_BY_SIDE = @$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target --keep-going
-# Runs a list of test paths, each in its own process. With ARGS, one process runs all of them, since ARGS may select a single test.
-SUITE = $(if $(ARGS),$(PYTEST) $(1) $(2) $(ARGS),$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(1:tests/app=$(APP))))
+SUBMAKE := $(MAKE) --no-print-directory
+# How many test files run at once. Tests with real programs wait for about half of their time.
+PROCESSES ?= $(shell echo $$((2 * $$(nproc))))
+# Runs targets at once, the longest first, and prints the output of each when it ends. The second argument replaces PROCESSES.
+# Targets that are test files install nothing, so `setup` must run before them.
+SIDE_BY_SIDE = @$(SUBMAKE) --jobs=$(or $(2),$(PROCESSES)) --output-sync=target --keep-going \
+  $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
+# Runs test paths, or those in FILES, each in its own process. With ARGS, one process runs all, since ARGS may select a single test.
+SUITE = $(if $(ARGS),$(PYTEST) $(or $(FILES),$(1)) $(ARGS),$(call SIDE_BY_SIDE,$(or $(FILES),$(2),$(1)),$(3)))
+# A cluster's nodes have cgroups of their own, and so take the CPUs from other tests. Each cluster needs about one core.
+CLUSTERS ?= $(shell nproc)
+
+files_in = $(wildcard $(1:%=tests/%/test_*.py))
+# Names a second run of these files with another containerd: $(call with,1.7,FILES).
+with = $(addsuffix @containerd-$(1),$(2))
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
 # tests/app runs in three processes, divided by the first letters of its folders.
 APP := app-a-c app-d-h app-i-z
-SIMULATION := $(wildcard tests/simulation/test_*.py)
+UNIT_PARTS := $(UNIT:tests/app=$(APP))
+SIMULATION := $(call files_in,simulation)
+INTEGRATION := $(call files_in,integration)
+# The integration tests that `make test` runs.
 PULLS := tests/integration/test_pull.py tests/integration/test_check.py
-LAB := $(filter-out $(PULLS),$(wildcard tests/integration/test_*.py))
-E2E := $(wildcard tests/e2e/test_*.py)
+# The integration tests that the presubmit repeats with containerd 1.7.
+PULLS_AND_TAGS := tests/integration/test_pull.py tests/integration/test_tags.py
+# Those that the job `versions` repeats with 1.7 and 2.4 too. With 1.6, it repeats all.
+FAULTS := tests/integration/test_faults.py
+BY_VERSION := $(FAULTS) $(patsubst %,tests/integration/test_%.py,keeping check config_path parallel_pulls)
+E2E := $(call files_in,e2e)
+SERF := $(call files_in,serf)
+# The tests that run with Debian's Serf agent, and again with the current one.
+WITH_ANY_SERF := $(filter tests/serf/test_serf_% %/test_mixed_engines.py,$(SERF))
+REAL := $(INTEGRATION) $(E2E) $(SERF) $(call files_in,versions stress)
 PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.toml))
-# The benchmarks that have no target of their own.
-BENCH := gossip.cluster gossip.directory gossip.engines overhead.cold overhead.idle overhead.page \
-  retention.cost retention.small_disk dataplane.several_holders
-# Sorts targets. The longest ones start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/fuzz $(APP) $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules) \
-  $(patsubst %,tests/integration/test_%.py,tags faults image pull engines)
-LONGEST_FIRST = $(filter $(1),$(LONGEST)) $(filter-out $(LONGEST),$(1))
-# The Debian packages that the nodes of the Kubernetes cluster need, besides those of `make setup`.
-CLUSTER_PACKAGES := catatonit containernetworking-plugins openssl runc
-OTHER_CONTAINERDS := containerd-1.7 containerd-2.4 containerd-2.4-chunks
-# The newest Python for which all dependencies have wheels.
+PERIODIC := versions clusters serf stress release
+# The longest targets start first, so that they don't run alone at the end.
+LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/fuzz $(APP) \
+  $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules) \
+  $(foreach name,tags faults image pull engines,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
+# The sizes of the job `stress`. A release needs larger ones: see docs/how-to/release.md.
+SEEDS ?= 200
+SOAK_MINUTES ?= 5
+FUZZ_SECONDS ?= 20
+# The newest Python for which all dependencies have wheels. lab/setup/programs.sh has it too.
 NEWEST_PYTHON := 3.15
 # Gets these programs, and runs the following command with them in its PATH.
 WITH = @lab/setup/programs.sh $(1) && PATH="$(subst : ,:,$(1:%=$(CACHE)/programs/%/bin:))$$PATH"
@@ -49,10 +67,10 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help root parts setup run test lint unit simulation seeds integration chart docs reference e2e faults soak image bench bench-data bench-fleet bench-herd bench-new-nodes bench-peers bench-slowdown fuzz format lock proto clean
-.PHONY: $(APP) $(UNIT) $(SIMULATION) $(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short
-.PHONY: profiles $(PROFILES) demo screenshots vendor
-.PHONY: unit-newest workflows version release release-check publish
+.PHONY: help root parts cluster-parts setup run demo test lint unit unit-newest chart docs workflows simulation integration e2e
+.PHONY: periodic $(PERIODIC:%=periodic-%) profiles faults soak seeds fuzz bench image release release-check publish
+.PHONY: format screenshots reference version lock vendor proto clean FORCE
+.PHONY: $(APP) $(UNIT) $(SIMULATION) $(REAL) $(PROFILES)
 .DEFAULT_GOAL := help
 
 help: ## list these commands
@@ -64,53 +82,32 @@ run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls in the
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'
 	@$(BIN)/python -m demo.lab $(ARGS)
 
-screenshots: setup ## take the picture of the web UI in docs/images from a real run
-	@$(BIN)/python -m demo.screenshots $(ARGS)
-
 # A target that needs root has this or `setup` as its first prerequisite, and so stops before it installs anything.
 root:
 ifneq ($(shell id -u),0)
 	$(error `make $(MAKECMDGOALS)` needs root. These work without: make run, lint, unit, simulation and docs)
 endif
 
-setup: root $(VENV)/.test parts ## install everything that the tests need
+setup: root $(VENV)/.test parts
 
 parts: root | $(BIN)/python
 	@lab/setup/parts.sh
 
-test: root ## run lint, unit, chart, docs, workflows, and pulls with real containerds
-	@$(MAKE) --no-print-directory --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(PULLS) chart $(UNIT:tests/app=$(APP)) lint docs workflows)
+cluster-parts: setup
+	@lab/setup/parts.sh catatonit containernetworking-plugins openssl
+	$(SECTION) "programs" lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
+
+# --- The presubmit (.ci/run)
+
+test: root ## run lint, unit, chart and docs, and pulls with real containerds
+	$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
+	$(call SIDE_BY_SIDE,$(PULLS) chart $(UNIT_PARTS) lint docs workflows)
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" lab/setup/lint.sh
 
 unit: $(VENV)/.test ## run the tests that only need Python
-	$(call SUITE,$(UNIT),-m "not helm")
-
-unit-newest: .cache/python-$(NEWEST_PYTHON)/bin/python ## run the unit tests with the newest supported Python
-	@$(MAKE) --no-print-directory unit PYTHON=$< VENV=.cache/venv-$(NEWEST_PYTHON)
-
-simulation: $(VENV)/.test ## run the tests with simulated clusters
-	$(call SUITE,$(SIMULATION))
-
-seeds: $(VENV)/.test ## run 1,000 seeds of the simulation of pulls
-	$(BIN)/python -m lab.simulation.pulls --count 1000 $(ARGS)
-
-integration: setup ## run all other tests with real containerds, a registry and Serf agents
-	@lab/setup/programs.sh axe-core
-	$(call SUITE,$(LAB) $(if $(ARGS),$(PULLS)))
-
-$(UNIT) $(SIMULATION): $(VENV)/.test
-	$(SECTION) "$@" $(PYTEST) -m "not helm" $@
-
-$(APP): app-%: $(VENV)/.test
-	$(SECTION) "tests/app/[$*]*" $(PYTEST) tests/app/[$*]*
-
-$(PULLS) $(LAB) $(E2E) $(OTHER_CONTAINERDS) newest-containerd serf-current soak-short: root
-
-$(PULLS) $(LAB):
-	$(SECTION) "$@" $(PYTEST) $@
+	$(call SUITE,$(UNIT) -m "not helm",$(UNIT_PARTS))
 
 chart: setup $(VENV)/.chart ## test the Helm chart
 	@lab/setup/programs.sh helm
@@ -120,124 +117,138 @@ docs: $(VENV)/.docs ## build the docs site in build/docs/site, and check all lin
 	$(SECTION) "docs" $(BIN)/python -m lab.docs.site
 	@$(PYTEST) tests/docs
 
-reference: $(VENV)/.chart ## generate the reference pages and helm/README.md from the code
-	$(BIN)/python -m lab.docs.options > docs/reference/options.md
-	$(BIN)/python -m lab.docs.chart_readme > helm/README.md
-	$(BIN)/python -m lab.docs.reference
-
-e2e: setup ## test the chart on a Kubernetes cluster, and other versions of containerd, Serf and memberlist
-	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
-	$(SECTION) "programs" lab/setup/programs.sh \
-	  conformance containerd-1.7 containerd-2 coredns docker etcd helm helm-3.14 kubectl kubernetes-node kubernetes-server memberlist serf
-	$(SIDE_BY_SIDE) $(call LONGEST_FIRST,$(OTHER_CONTAINERDS) soak-short $(E2E) $(PROFILES) serf-current)
-
-$(E2E):
-	$(SECTION) "$@" $(PYTEST) $@ $(ARGS)
-
-profiles: setup ## test the promises on nodes with the settings of EKS, AKS, GKE, k3s and others; part of e2e
-	@lab/setup/programs.sh containerd-1.7 helm
-	$(SIDE_BY_SIDE) $(PROFILES)
-
-$(PROFILES): newest-containerd
-	$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
-
-# The first build of containerd 2.4 takes minutes of CPU time, so it runs beside tests that do not need it.
-containerd-2.4 containerd-2.4-chunks tests/e2e/test_chunks.py tests/e2e/test_long_download.py: newest-containerd
-newest-containerd:
-	$(SECTION) "$@" lab/setup/programs.sh containerd-2.4
-
-$(OTHER_CONTAINERDS):
-	$(SECTION) "pulls and faults with $@" $(PYTEST) tests/integration/test_pull.py tests/integration/test_faults.py \
-	  $(if $(findstring chunks,$@),,tests/integration/test_keeping.py tests/integration/test_check.py tests/integration/test_config_path.py) \
-	  $(if $(findstring chunks,$@),,tests/integration/test_parallel_pulls.py::test_replicas_of_an_image_in_download) \
-	  $(if $(filter %-2.4,$@),tests/integration/test_layouts.py) \
-	  --containerd $@
-
-serf-current:
-	$(SECTION) "Serf tests with the current agent" env RYKTE_TEST_SERF=$(CACHE)/programs/serf/bin/serf \
-	  $(PYTEST) tests/integration/test_serf_*.py tests/integration/test_mixed_engines.py
-
-soak-short:
-	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes 2
-
-faults: setup ## run the fault matrix: break something during each pull; ARGS selects rows, --important the main ones
-	@$(BIN)/python -m lab.faults $(ARGS)
-ifndef ARGS
-	@lab/setup/programs.sh containerd-2.4
-	@$(BIN)/python -m bench.herd coordinator-killed root-slow child-slow
-	@$(BIN)/python -m bench.herd cancelled root-cut --containerd containerd-2.4-chunks
-endif
-
-soak: setup ## pull, kill and restart on five nodes for ten minutes; ARGS='--minutes 60 --seed 7'
-	@$(BIN)/python -m lab.soak $(ARGS)
-
-image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=name:tag, REFRESH=1
-	@image/build.sh $(ARCH)
-
-workflows: ## check the GitHub workflows
+workflows:
 	$(call WITH,actionlint) $(SECTION:@%=%) "actionlint" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 	$(call WITH,zizmor) $(SECTION:@%=%) "zizmor" zizmor --quiet --offline --strict-collection .github
 
-version: ## copy the version from app/__init__.py to the chart
-	sed -i -E 's/^(version|appVersion): .*/\1: $(VERSION)/' helm/Chart.yaml
+simulation: $(VENV)/.test ## run the tests with simulated clusters
+	$(call SUITE,$(SIMULATION),,$(shell nproc))
+
+integration: setup ## run the tests with real containerds, a registry and Chromium
+	@lab/setup/programs.sh axe-core containerd-1.7
+	$(call SUITE,$(INTEGRATION),$(filter-out $(PULLS),$(INTEGRATION)) $(call with,1.7,$(PULLS_AND_TAGS)))
+
+# Only test_cluster.py needs the oldest Helm, and the Serf agent that Go builds.
+e2e: cluster-parts ## test the chart on Kubernetes clusters; FILES=tests/e2e/test_install.py is the presubmit's part
+	$(if $(filter %/test_cluster.py,$(or $(FILES),$(E2E))),@lab/setup/programs.sh helm-3.14 serf)
+	$(call SUITE,$(E2E),,$(CLUSTERS))
+
+$(UNIT) $(SIMULATION): $(VENV)/.test
+	$(SECTION) "$@" $(PYTEST) -m "not helm" $@
+
+$(APP): app-%: $(VENV)/.test
+	$(SECTION) "tests/app/[$*]*" $(PYTEST) tests/app/[$*]*
+
+$(REAL): root
+	$(SECTION) "$@" $(PYTEST) $@
+
+# A file with another containerd, such as tests/integration/test_pull.py@containerd-1.7.
+tests/integration/test_%: root FORCE
+	$(SECTION) "$@" $(PYTEST) $(subst @, --per-release --containerd ,$@)
+
+tests/serf/%@current: root FORCE
+	$(SECTION) "$@" env RYKTE_TEST_SERF=$(CACHE)/programs/serf/bin/serf $(PYTEST) tests/serf/$*
+
+# --- The periodic jobs. CONTRIBUTING.md says which change needs which job.
+
+periodic: root ## run all that is too slow for the presubmit; JOB=versions, clusters, serf, stress or release
+	$(if $(filter-out $(PERIODIC),$(JOB)),$(error there is no job `$(filter-out $(PERIODIC),$(JOB))`; choose from: $(PERIODIC)))
+	@status=0; for job in $(or $(JOB),$(PERIODIC)); do \
+	  lab/setup/part.sh "job $$job" $(SUBMAKE) --keep-going periodic-$$job || status=1; done; exit $$status
+
+periodic-versions: setup
+	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.6 containerd-1.7 containerd-2.4 docker
+	$(call SIDE_BY_SIDE,$(call with,2.4,$(PULLS_AND_TAGS) $(BY_VERSION) tests/integration/test_layouts.py) \
+	  $(call with,2.4-chunks,tests/integration/test_pull.py $(FAULTS)) $(call with,1.7,$(BY_VERSION)) $(call files_in,versions) \
+	  $(call with,1.6,$(BY_RELEASE)))
+
+# The files that have a test which `--containerd` changes.
+BY_RELEASE = $(or $(shell $(PYTEST) --collect-only --per-release tests/integration | sed -n 's/::.*//p' | sort -u), \
+  $(error pytest can't list the tests of tests/integration))
+
+periodic-clusters: e2e profiles
+
+periodic-serf: setup
+	$(SECTION) "programs" lab/setup/programs.sh memberlist serf
+	$(call SIDE_BY_SIDE,$(SERF) $(WITH_ANY_SERF:%=%@current))
+
+# The fault matrix judges times, so nothing runs beside it.
+periodic-stress: faults
+	$(call SIDE_BY_SIDE,seeds fuzz soak $(call files_in,stress),$(shell nproc))
+
+periodic-release: release-check unit-newest
+	@$(SUBMAKE) bench NAME=--smallest
+
+profiles: setup
+	@lab/setup/programs.sh containerd-1.7 containerd-2.4 helm
+	$(call SIDE_BY_SIDE,$(PROFILES))
+
+$(PROFILES): root
+	$(SECTION) "$@" $(PYTEST) "tests/profiles/test_story.py::test_story[$(@:profile-%=%)]"
+
+faults: setup ## break something during each pull; ARGS selects rows of the matrix, --important the main ones
+	$(SECTION) "fault matrix" $(BIN)/python -m lab.faults $(ARGS)
+ifndef ARGS
+	@lab/setup/programs.sh containerd-2.4
+	$(SECTION) "faults in a herd" $(BIN)/python -m bench.herd coordinator-killed root-slow child-slow
+	$(SECTION) "faults in a herd, with chunks" $(BIN)/python -m bench.herd cancelled root-cut --containerd containerd-2.4-chunks
+endif
+
+soak: setup ## pull, kill and restart on five nodes; SOAK_MINUTES=60 ARGS='--seed 7'
+	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes $(SOAK_MINUTES) $(ARGS)
+
+seeds: $(VENV)/.test ## simulate random pulls and faults, from a random first seed; SEEDS=1000, ARGS=FIRST
+	$(SECTION) "seeds" $(BIN)/python -m lab.simulation.pulls --count $(SEEDS) $(ARGS)
+
+fuzz: $(VENV)/.fuzz ## fuzz every decoder; FUZZ_SECONDS=180 for each, TARGETS="stream core" selects some
+	@for target in $(or $(TARGETS),$$($(BIN)/python -m tests.fuzz.guided)); do \
+	  $(SECTION:@%=%) "fuzz $$target" $(BIN)/python -m tests.fuzz.guided $$target $(FUZZ_SECONDS) || exit 1; done
+
+unit-newest:
+	@lab/setup/programs.sh python-$(NEWEST_PYTHON)
+	@$(SUBMAKE) unit PYTHON=$(CACHE)/programs/python-$(NEWEST_PYTHON)/bin/python VENV=.cache/venv-$(NEWEST_PYTHON)
+
+release-check: cluster-parts
+	$(call WITH,cosign crane helm syft) $(SECTION:@%=%) "release" $(PYTEST) tests/release $(ARGS)
+
+# --- Benchmarks and releases
+
+bench: setup $(VENV)/.plots ## run the benchmark NAME with ARGS, or list them
+	@$(BIN)/python -m bench $(NAME) $(ARGS)
+
+image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=name:tag, REFRESH=1
+	@image/build.sh $(ARCH)
 
 release: setup ## build all files of a release in dist/release; REGISTRY=host/path, SOURCE_URL=https://…, TAG=vX.Y.Z
 	@rm -rf dist/release
 	$(call WITH,helm syft) $(BIN)/python -m release.build --output=dist/release \
 	  --registry="$(REGISTRY)" --url="$$SOURCE_URL" --tag="$$TAG"
 
-release-check: setup ## build a release, publish it to a local registry, and install its chart and its wheel
-	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
-	@lab/setup/programs.sh coredns etcd kubectl kubernetes-node kubernetes-server
-	$(call WITH,cosign crane helm syft) $(SECTION:@%=%) "release" $(PYTEST) tests/release $(ARGS)
-
-publish: ## push and sign the files of `make release`; with TAG, also create the release on GitHub
+# Pushes and signs the files of `make release`. With TAG, it also creates the release on GitHub.
+publish:
 	$(call WITH,cosign crane helm) release/publish.sh dist/release
 ifdef TAG
 	$(call WITH,gh) gh release create "$$TAG" --verify-tag --notes-file dist/release/notes.md \
 	  $(if $(findstring -,$(VERSION)),--prerelease) dist/release/*
 endif
 
-bench: setup ## repeat the measurements in docs/reference/figures.md
-	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
-	@lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
-	@for script in $(BENCH); do $(SECTION:@%=%) "$$script" $(BIN)/python -m "bench.$$script" || exit 1; done
-	@$(MAKE) --no-print-directory bench-data
-
-bench-herd: setup ## measure many nodes that pull a new image at once; ARGS selects cases, all together take many hours
-	@lab/setup/programs.sh containerd-2.4
-	@for releases in containerd-1.6 containerd-2.4 'containerd-1.6 --containerd containerd-2.4'; do \
-	  $(BIN)/python -m bench.herd --off --without --containerd $$releases $(ARGS) || exit 1; done
-
-bench-new-nodes: setup ## let nodes join a kubeadm cluster, and measure their first pod without and with Rykte
-	@lab/setup/parts.sh $(CLUSTER_PACKAGES)
-	@lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
-	@$(BIN)/python -m bench.new_nodes
-
-bench-fleet: $(VENV)/.plots ## simulate rollouts on up to 1,000 nodes, and plot copies and times; ARGS=--help
-	@$(BIN)/python -m bench.fleet $(ARGS)
-
-bench-slowdown: setup ## check that faults slow pulls down only as much as promised; ARGS selects cases, ARGS=--help lists them
-	@lab/setup/programs.sh containerd-2.4
-	@$(BIN)/python -m bench.slowdown $(ARGS)
-
-bench-peers: setup $(VENV)/.plots ## compare Rykte with no mirror, a cache, and Spegel if SPEGEL=path is its binary; ARGS=--help
-	@lab/setup/programs.sh containerd-2.4
-	@$(BIN)/python -m bench.peers $(if $(SPEGEL),--spegel $(SPEGEL)) $(ARGS)
-
-bench-data: setup ## compare the speed of downloads with Go and nginx; ARGS=--short for a quick run
-	@lab/setup/parts.sh nginx-light
-	@lab/setup/programs.sh gomirror
-	@$(BIN)/python -m bench.dataplane $(ARGS)
-
-fuzz: $(VENV)/.fuzz ## fuzz every decoder for DURATION=180 seconds; TARGETS="stream core" selects some
-	@for target in $(or $(TARGETS),$$($(BIN)/python -m tests.fuzz.guided)); do \
-	  $(SECTION:@%=%) "fuzz $$target" $(BIN)/python -m tests.fuzz.guided $$target $(DURATION) || exit 1; done
-
 format: $(VENV)/.test ## format the code
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format .
 
-lock: $(VENV)/.test ## write the dependencies of setup.cfg to the lock files; UPGRADE=--upgrade for the newest versions
+# --- Chores. CONTRIBUTING.md lists them.
+
+reference: $(VENV)/.chart
+	$(BIN)/python -m lab.docs.options > docs/reference/options.md
+	$(BIN)/python -m lab.docs.chart_readme > helm/README.md
+	$(BIN)/python -m lab.docs.reference
+
+screenshots: setup
+	@$(BIN)/python -m demo.screenshots $(ARGS)
+
+version:
+	sed -i -E 's/^(version|appVersion): .*/\1: $(VERSION)/' helm/Chart.yaml
+
+lock: $(VENV)/.test
 	$(LOCK) $(UPGRADE) setup.cfg -o requirements/run.txt
 	$(LOCK) $(UPGRADE) setup.cfg --extra test -o requirements/test.txt
 	printf 'kubernetes-validate~=1.37.0\npyyaml~=6.0\n' | $(LOCK) $(UPGRADE) -c requirements/test.txt - -o requirements/chart.txt
@@ -247,26 +258,22 @@ lock: $(VENV)/.test ## write the dependencies of setup.cfg to the lock files; UP
 	echo 'py-rattler~=0.30.0' | $(LOCK) $(UPGRADE) - -o requirements/conda.txt
 	echo 'atheris~=3.0.0' | $(LOCK) $(UPGRADE) - -o requirements/fuzz.txt
 
-vendor: ## copy the web UI's library and font from npm, in the versions that lab/setup/programs.sh names
+vendor:
 	@lab/setup/programs.sh lit-html inter
 	rm -rf $(VENDOR) && mkdir -p $(VENDOR)/lit-html $(VENDOR)/inter
 	cd $(CACHE)/programs/lit-html && cp --parents LICENSE lit-html.js directive.js directive-helpers.js directives/repeat.js $(VENDOR)/lit-html
 	cd $(CACHE)/programs/inter && cp LICENSE files/inter-latin-wght-normal.woff2 $(VENDOR)/inter
 
-proto: $(VENV)/.test ## generate the protobuf code from proto/
+proto: $(VENV)/.test
 	@PATH="$(CURDIR)/$(BIN):$$PATH" bash proto/generate.sh
 
-clean: ## delete the virtual environment and all caches in this directory
+clean:
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .cache/fuzz *.egg-info
 	find app gossip lab tests bench demo -name __pycache__ -prune -exec rm -rf {} +
 
 # The script also installs python3-venv on Debian.
 $(BIN)/python:
 	@PYTHON=$(PYTHON) lab/setup/venv.sh $(VENV)
-
-.cache/python-%/bin/python:
-	$(call WITH,micromamba) micromamba create --quiet --yes --root-prefix $(CACHE)/programs/conda \
-	  --prefix $(CURDIR)/.cache/python-$* --override-channels --channel conda-forge python=$*
 
 $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/python
 	@echo "installing what Rykte needs into $(VENV)"

@@ -33,7 +33,7 @@ from math import inf
 from pathlib import Path
 from threading import Event, Thread
 
-from lab.nodes.containerd import Release, known_releases
+from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import unpack_and_discard
 from lab.nodes.image import Image
@@ -364,7 +364,7 @@ def main() -> None:
     parser.add_argument(
         "--containerd",
         action="append",
-        choices=known_releases(),
+        choices=RELEASES,
         help="a containerd release; if it is given several times, the nodes use them in turn",
     )
     parser.add_argument("--rounds", type=int, default=1)
@@ -372,7 +372,7 @@ def main() -> None:
     for row, text in _MORE_ROWS.items():
         parser.add_argument(f"--{row}", action="append_const", const=row, dest="rows", help=f"also measure {text}")
     options = parser.parse_args()
-    releases = [known_releases()[label] for label in options.containerd or ["containerd-1.6"]]
+    releases = [RELEASES[label] for label in options.containerd or ["containerd-1.6"]]
     print(", ".join(release.label for release in releases))
     print(f"{'case':29} uplink  on disk     done    late  still  mirrors' CPU  containerds' CPU  idle", flush=True)
     failed = sum(

@@ -4,7 +4,7 @@ Method: a kubeadm cluster has one node, which holds an image of 61 MB. Both regi
 image waits for a blank node, and the time runs from the start of `kubeadm join` until the pod is ready. Five nodes join
 one after another without Rykte, and then five with helm/values-autoscaled.yaml. Every second one pulls in parallel.
 
-Run it as root: `make bench-new-nodes`. The exit code is 1 if the registry sends a byte of the layer despite Rykte.
+Run it as root: `make bench NAME=new-nodes`. The exit code is 1 if the registry sends a byte of the layer despite Rykte.
 """
 
 # ruff: noqa: E402 - the lab's gRPC client needs the patch before its imports
@@ -28,16 +28,15 @@ from lab.kubernetes.images import pause_image
 from lab.kubernetes.release import AUTOSCALED, TAINT, Release
 from lab.nodes.waiting import eventually
 
-_JOINS = 5
 _MB = 1_000_000
 _REGISTRY_MEGABIT_PER_S = 200
 
 
-def join_nodes(cluster: Cluster, label: str, image: str, layer: TestBlob, taints: list[str]) -> int:
+def join_nodes(cluster: Cluster, label: str, image: str, layer: TestBlob, taints: list[str], joins: int) -> int:
     """Let nodes join one after another, and print the results. Return the layer's bytes that the registry has sent."""
     times_s = []
     at_start = cluster.sent_bytes(layer)
-    for number in range(_JOINS):
+    for number in range(joins):
         name = f"{label}-{number}"
         is_serial = number % 2 == 0
         cluster.add(name, Settings(kubelet={"serializeImagePulls": is_serial}))
@@ -58,7 +57,9 @@ def join_nodes(cluster: Cluster, label: str, image: str, layer: TestBlob, taints
 
 
 def main() -> int:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--joins", type=int, default=5, help="nodes that join without Rykte, and as many with it")
+    joins = parser.parse_args().joins
     with Cluster(["n1"], KUBEADM) as cluster:
         content = pause_image(Random(0).randbytes(60 * _MB))
         image = cluster.push(content, "shop/web")
@@ -66,10 +67,10 @@ def main() -> int:
         assert cluster.nodes["n1"].pull(image).outcome().ok
         for registry in (cluster.upstream, cluster.system):
             registry.namespace.slow_down(_REGISTRY_MEGABIT_PER_S)
-        join_nodes(cluster, "without", image, content.layers[0], [])
+        join_nodes(cluster, "without", image, content.layers[0], [], joins)
         mirrors.install_plain(AUTOSCALED)
         mirrors.kubectl("rollout", "status", "deployment/rykte-untaint")
-        return 1 if join_nodes(cluster, "with", image, content.layers[0], [TAINT]) else 0
+        return 1 if join_nodes(cluster, "with", image, content.layers[0], [TAINT], joins) else 0
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from itertools import count
 
 from demo.loopback import PAUSE_S, say
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.cri import Call
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
@@ -32,7 +32,7 @@ def cluster(nodes: int, port: int) -> Iterator[tuple[Lab, str]]:
     """Start the lab. Yield it, and the URL of its web UI."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     names = [f"node-{number + 1}" for number in range(nodes)]
-    with Lab(releases()[-1], names) as lab, forwarded(lab.nodes[names[0]].namespace, port) as url:
+    with Lab(DEFAULT_RELEASE, names) as lab, forwarded(lab.nodes[names[0]].namespace, port) as url:
         lab.heal()
         lab.start_mirrors()
         lab.upstream.namespace.slow_down(REGISTRY_LINK)

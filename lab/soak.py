@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from lab.browser import Browser
-from lab.nodes.containerd import Release, known_releases
+from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -285,14 +285,13 @@ def soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = Fal
 
 def main() -> int:
     """Run the test with the selected containerd."""
-    known = known_releases()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--containerd", choices=known, default="containerd-2")
+    parser.add_argument("--containerd", choices=RELEASES, default="containerd-2")
     parser.add_argument("--web-ui", action="store_true", help=f"keep the web UI of {STEADY[0]} open in Chromium")
     chosen = parser.parse_args()
-    return 0 if soak(known[chosen.containerd], chosen.minutes, chosen.seed, with_web_ui=chosen.web_ui) else 1
+    return 0 if soak(RELEASES[chosen.containerd], chosen.minutes, chosen.seed, with_web_ui=chosen.web_ui) else 1
 
 
 if __name__ == "__main__":

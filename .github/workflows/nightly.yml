@@ -6,11 +6,11 @@ on:
 permissions:
   contents: read
 jobs:
-  nightly:
+  periodic:
     strategy:
       fail-fast: false
       matrix:
-        arguments: [faults, fuzz, seeds, soak ARGS=--minutes=60, unit-newest, release-check]
-    uses: ./.github/workflows/make.yml
+        job: [versions, clusters, serf, stress, release]
+    uses: ./.github/workflows/run.yml
     with:
-      arguments: ${{ matrix.arguments }}
+      command: make periodic JOB=${{ matrix.job }}

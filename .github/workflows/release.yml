@@ -6,15 +6,19 @@ on:
 permissions:
   contents: read
 jobs:
-  test:
+  presubmit:
+    uses: ./.github/workflows/run.yml
+    with:
+      command: .ci/run
+  periodic:
     strategy:
       matrix:
-        target: [test, simulation, integration, e2e, release-check]
-    uses: ./.github/workflows/make.yml
+        job: [versions, clusters, serf, stress, release]
+    uses: ./.github/workflows/run.yml
     with:
-      arguments: ${{ matrix.target }}
+      command: make periodic JOB=${{ matrix.job }} SEEDS=1000 SOAK_MINUTES=60 FUZZ_SECONDS=180
   publish:
-    needs: test
+    needs: [presubmit, periodic]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
@@ -25,7 +29,7 @@ jobs:
       id-token: write # for keyless signatures
     env:
       TAG: ${{ github.ref_name }}
-      GIT_CONFIG_COUNT: 1 # see make.yml
+      GIT_CONFIG_COUNT: 1 # see run.yml
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"
     steps:

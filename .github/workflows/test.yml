@@ -9,11 +9,7 @@ concurrency:
   group: test-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
-  test:
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [test, simulation, integration, e2e]
-    uses: ./.github/workflows/make.yml
+  presubmit:
+    uses: ./.github/workflows/run.yml
     with:
-      arguments: ${{ matrix.target }}
+      command: .ci/run

@@ -167,8 +167,8 @@ class Share:
 
         If that content is the manifest or the config, the root is probably busy with another image, so it is replaced.
         Otherwise each waiting node would give up on the layers too, and download its own copy (case `root-occupied` of
-        `make bench-herd`). The root stays if the coordinator had assigned a parent, since the root has then done its
-        part. Case: `test_an_occupied_root`.
+        `make bench NAME=herd`). The root stays if the coordinator had assigned a parent, since the root has then done
+        its part. Case: `test_an_occupied_root`.
         """
         self._reporter.follow(self._digest, self._registry)
         if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):

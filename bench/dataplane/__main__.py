@@ -7,7 +7,7 @@ starts with another one. Figures are medians over the rounds with quartiles, and
 round. CPU time is that of all processes of a server, including the kernel's work for its sockets. The client's CPU time
 is listed separately. The client discards bodies in the kernel. For relaying, only the relaying node's CPU time counts.
 
-Run it on an idle machine: `make bench-data`, or `make bench-data ARGS=--short` for a quick run.
+Run it on an idle machine: `make bench NAME=data`, or `make bench NAME=data ARGS=--short` for a quick run.
 """
 
 import argparse

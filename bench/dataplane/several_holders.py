@@ -11,7 +11,7 @@ import argparse
 import statistics
 from collections.abc import Sequence
 
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.waiting import eventually
@@ -27,7 +27,7 @@ def main() -> None:
     rounds = parser.parse_args().rounds
     print(__doc__)
     print("holders, Mbit/s     seconds   bodies from several holders")
-    with Lab(releases()[-1], ("n1", "n2", "n3", "n4")) as lab:
+    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3", "n4")) as lab:
         lab.heal()
         lab.start_mirrors()
         for rates in _ROWS:

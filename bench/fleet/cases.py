@@ -28,7 +28,7 @@ CASES = {
 
 def with_table(page: str, name: str, rows: Iterable[Sequence[str]]) -> str:
     """Return the page with a new table between the two marks that have this name."""
-    begin, end = (f"<!-- {mark}: make bench-fleet, {name} -->\n" for mark in ("begin", "end"))
+    begin, end = (f"<!-- {mark}: make bench NAME=fleet, {name} -->\n" for mark in ("begin", "end"))
     before, after = page.partition(begin)[0], page.partition(end)[2]
     return "".join([before, begin, *(f"| {' | '.join(row)} |\n" for row in rows), end, after])
 

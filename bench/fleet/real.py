@@ -4,34 +4,34 @@ All nodes share this machine's CPUs, so faster links would only measure those. `
 nothing used. Usage: python -m bench.fleet.real; needs root, `make setup` and 4 GB of memory.
 """
 
+import argparse
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
 from bench.fleet.cases import CASES
 from bench.herd import Case, pull_all
-from lab.nodes.containerd import known_releases
+from lab.nodes.containerd import RELEASES
 from lab.nodes.lab import Lab
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.fleet import SPREAD_S, Fleet
 
-_NODES, _ROUNDS = 24, 3
 #: On a small machine, more mirrors at once would miss the lab's time limit for a start.
 _STARTED_AT_ONCE = 6
 _MBIT = 125_000
 
 
-def _run_real(fleet: Fleet) -> None:
+def _run_real(fleet: Fleet, rounds: int) -> None:
     names = [f"n{number}" for number in range(fleet.nodes)]
     case = Case(fleet.nodes, [fleet.layers_mb], uplink=int(fleet.uplink / _MBIT), links=int(fleet.sends / _MBIT))
-    with Lab(known_releases()["containerd-2.4"], names, fixed_tags="") as lab:
+    with Lab(RELEASES["containerd-2.4"], names, fixed_tags="") as lab:
         lab.heal()
         for number, node in enumerate(lab.nodes.values()):
             node.rykte.options = ("--zone", f"zone{number % fleet.zones}") if fleet.zones > 1 else ()
         for first in range(0, fleet.nodes, _STARTED_AT_ONCE):
             lab.start_mirrors(*names[first : first + _STARTED_AT_ONCE])
         pull_all(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
-        for _ in range(_ROUNDS):
+        for _ in range(rounds):
             before = _crossed_bytes(lab)
             result = pull_all(lab, replace(case, start_s=lambda node, _: SPREAD_S * (node + 1) / fleet.nodes))
             _show("real", fleet, result.uplink, (_crossed_bytes(lab) - before) / fleet.size, result.late_s)
@@ -49,11 +49,15 @@ def _show(kind: str, fleet: Fleet, copies: float, crossed: float, last_s: float)
 
 def main() -> None:
     """Print a line for each rollout."""
-    fleets = [replace(CASES["slow"][1], nodes=_NODES, zones=zones) for zones in (1, 3)]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--nodes", type=int, default=24)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    fleets = [replace(CASES["slow"][1], nodes=options.nodes, zones=zones) for zones in (1, 3)]
     for fleet in fleets:
-        _run_real(fleet)
+        _run_real(fleet, options.rounds)
     with closing(Simulator()) as simulator:
-        for fleet in (replace(each, seed=seed) for each in fleets for seed in range(_ROUNDS)):
+        for fleet in (replace(each, seed=seed) for each in fleets for seed in range(options.rounds)):
             (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
             _show("simulated", fleet, rollout.copies, rollout.crossed, rollout.last_s)
 

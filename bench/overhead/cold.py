@@ -17,7 +17,7 @@ from itertools import count
 from statistics import median
 
 from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 
@@ -33,7 +33,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pairs", type=int, default=60)
     pairs = parser.parse_args().pairs
-    with Lab(releases()[0], ("n1", "n2", "n3", "n4", "n5")) as lab:
+    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3", "n4", "n5")) as lab:
         lab.heal()
         nodes = lab.nodes["n1"], lab.nodes["n2"]
         times: dict[str, list[dict[str, float]]] = {"herd": [], "off": []}

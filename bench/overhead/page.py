@@ -30,7 +30,7 @@ from lab.browser import Browser
 from lab.fakes.admin import fake_cluster
 from lab.images import write_layout
 from lab.loopback.mirrors import LoopbackNode, wait_for
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.port_forward import forwarded
@@ -115,7 +115,7 @@ def large(nodes: int, images: int) -> None:
 
 def pull(rounds: int) -> None:
     name = "shop/web:1"
-    with Lab(releases()[-1], ("n1", "n2")) as lab, Browser() as browser, ExitStack() as ending:
+    with Lab(DEFAULT_RELEASE, ("n1", "n2")) as lab, Browser() as browser, ExitStack() as ending:
         holder, puller = lab.nodes.values()
         lab.heal()
         lab.start_mirrors()

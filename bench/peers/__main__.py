@@ -17,7 +17,7 @@ from bench.peers.candidates import Cache, NoMirror, Rykte, Spegel
 from bench.peers.cases import CASES, Content, measure
 from lab.built_image import ROOT, build_image
 from lab.nodes.command import run
-from lab.nodes.containerd import known_releases
+from lab.nodes.containerd import RELEASES
 from lab.nodes.image import Image
 
 _RESULTS = Path(__file__).with_name("results.json")
@@ -34,10 +34,11 @@ def main() -> None:
     except KeyboardInterrupt:
         raise SystemExit("stopped; the complete runs are saved") from None
     finally:
-        results = json.loads(_RESULTS.read_text())
-        _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
-        plots.draw(results, ROOT / "docs/images")
-        print(f"wrote {_PAGE.relative_to(ROOT)} and its plots")
+        if options.save:
+            results = json.loads(_RESULTS.read_text())
+            _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
+            plots.draw(results, ROOT / "docs/images")
+            print(f"wrote {_PAGE.relative_to(ROOT)} and its plots")
 
 
 def _options() -> argparse.Namespace:
@@ -47,11 +48,12 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
     parser.add_argument("--scale", type=int, default=1, help="divide the 300 MB of random bytes by this number")
     parser.add_argument("--draw", action="store_true", help="only write the table and plots from the saved results")
+    parser.add_argument("--no-save", dest="save", action="store_false", help="only print the results")
     options = parser.parse_args()
     if unknown := set(options.cases) - CASES.keys():
         parser.error(f"there is no case {min(unknown)}; choose from {', '.join(CASES)}")
     if options.spegel and not (options.spegel.is_file() and os.access(options.spegel, os.X_OK)):
-        parser.error(f"{options.spegel} is not a program; set SPEGEL to the path of Spegel's binary")
+        parser.error(f"{options.spegel} is not a program; set --spegel to the path of Spegel's binary")
     if min(options.runs, options.scale) < 1:
         parser.error("--runs and --scale must be at least 1")
     return options
@@ -61,7 +63,7 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
     """Put the records of the chosen cases into `results`, and save them after each run of a case."""
     candidates = [NoMirror(), Cache(), Rykte(), *([Spegel(options.spegel)] if options.spegel else [])]
     cases = {name: CASES[name] for name in options.cases or CASES}
-    release = known_releases()["containerd-2.4"]
+    release = RELEASES["containerd-2.4"]
     conditions = _conditions(release.check(), candidates)
     generated = Image.of("peers", *[25_000_000 // options.scale] * 12)
     contents = {False: Content(generated, sum(layer.size for layer in generated.layers))}
@@ -86,7 +88,8 @@ def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Pa
             results[name]["busy"].append(busy)
             for each, figures in measured.items():
                 results[name]["runs"][each].append(figures)
-            _save(results)
+            if options.save:
+                _save(results)
 
 
 def _save(results: dict[str, Any]) -> None:

@@ -82,7 +82,7 @@ def _bars(axes: Axes, record: Record, figure: str) -> None:
 
 def _save(figure: Figure, records: Sequence[Record], path: Path) -> None:
     runs = " or ".join(sorted({sample(record) for record in records}))
-    note = f"Less is better. Bars are medians, and lines show the range.\nmake bench-peers: {runs}"
+    note = f"Less is better. Bars are medians, and lines show the range.\nmake bench NAME=peers: {runs}"
     figure.supxlabel(note, fontsize=9)
     path.parent.mkdir(exist_ok=True)
     figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})

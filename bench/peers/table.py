@@ -18,7 +18,7 @@ FIGURES = {
     "memory_mb": "memory in MB",
     "ready_s": "seconds until ready",
 }
-BEGIN, END = "<!-- `make bench-peers` writes from here -->\n", "<!-- to here -->\n"
+BEGIN, END = "<!-- `make bench NAME=peers` writes from here -->\n", "<!-- to here -->\n"
 #: If other programs use more than this share of the CPUs, times say little.
 _MAX_BUSY = 0.3
 

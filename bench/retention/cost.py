@@ -27,7 +27,7 @@ from statistics import median
 
 import gevent
 
-from lab.nodes.containerd import known_releases, releases
+from lab.nodes.containerd import RELEASES
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -120,13 +120,13 @@ def lost_in_repeated_pulls(lab: Lab, pulls: int) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.retention.cost", description=__doc__.partition("\n")[0])
-    parser.add_argument("--containerd", action="append", choices=known_releases(), help="default: 1.6 and 2")
+    parser.add_argument("--containerd", action="append", choices=RELEASES, help="default: 1.6 and 2")
     parser.add_argument("--pulls", type=int, default=100, help="number of pulls for each figure")
     options = parser.parse_args()
     heads = f"{'containerd':<16}{'ms without':>12}{'ms with':>10}{'ms added':>10}"
     print(f"{heads}  layers lost in {options.pulls} pulls, and in as many repeated ones")
     has_lost = False
-    for release in [known_releases()[label] for label in options.containerd or ()] or releases():
+    for release in [RELEASES[label] for label in options.containerd or ("containerd-1.6", "containerd-2")]:
         with Lab(release, ("n1", "n2")) as lab:
             for node in lab.nodes.values():
                 node.containerd.discard_layers()

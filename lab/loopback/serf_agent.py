@@ -72,7 +72,7 @@ class SerfAgent(MemberlistLog):
         """
         program = program or os.environ.get("RYKTE_TEST_SERF") or "serf"
         binary = shutil.which(program)
-        assert binary is not None, f"no {program}: run `make setup` for Debian's agent, `make e2e` for the current one"
+        assert binary is not None, f"no {program}: run `make setup`, or `lab/setup/programs.sh serf`"
         self._binary = binary
         self.name = name
         self.host = host

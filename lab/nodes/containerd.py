@@ -30,10 +30,14 @@ class Release:
     in_chunks: bool = False
 
     def check(self) -> str:
-        """Return the version. Raises `RuntimeError` if the program is missing."""
+        """Return the version. Raises `RuntimeError` if the program is missing, or is not what the label says."""
+        series = self.label.split("-")[1]
         if not os.access(self.binary, os.X_OK):
-            raise RuntimeError(f"no containerd at {self.binary}: run `make e2e`, or `make setup` for 1.6 and 2")
-        return run(str(self.binary), "--version").split()[2]
+            raise RuntimeError(f"no containerd at {self.binary}: run `lab/setup/programs.sh containerd-{series}`")
+        version = run(str(self.binary), "--version").split()[2]
+        if not version.removeprefix("v").startswith(f"{series}."):
+            raise RuntimeError(f"{self.binary} is containerd {version}, but the tests expect {series}")
+        return version
 
     @property
     def ctr(self) -> Path:
@@ -43,22 +47,25 @@ class Release:
         return 2 if self.check().startswith(("1.", "v1.")) else 3
 
 
-def releases() -> tuple[Release, ...]:
-    """Return the containerd releases that `make setup` installs: Debian 12's 1.6, and a 2.x of a later Debian."""
-    first = os.environ.get("RYKTE_TEST_CONTAINERD16") or "/usr/bin/containerd"
-    second = os.environ.get("RYKTE_TEST_CONTAINERD2") or directory("containerd-2") / "containerd"
-    return Release("containerd-1.6", Path(first)), Release("containerd-2", Path(second))
+def _release(program: str, label: str = "", *, in_chunks: bool = False) -> Release:
+    return Release(label or program, directory(program) / "containerd", in_chunks)
 
 
-def known_releases() -> dict[str, Release]:
-    """Return the releases that `make setup` and `make e2e` install, by label."""
-    newest = directory("containerd-2.4") / "containerd"
-    more = (
-        Release("containerd-1.7", directory("containerd-1.7") / "containerd"),
-        Release("containerd-2.4", newest),
-        Release("containerd-2.4-chunks", newest, in_chunks=True),
+#: The release that `make setup` gets, and that the tests use unless they are told otherwise.
+DEFAULT_RELEASE = _release("containerd-2")
+if _own := os.environ.get("RYKTE_TEST_CONTAINERD2"):
+    DEFAULT_RELEASE = Release("containerd-2", Path(_own))
+#: All releases that `lab/setup/programs.sh` can get, by label.
+RELEASES = {
+    release.label: release
+    for release in (
+        _release("containerd-1.6"),
+        _release("containerd-1.7"),
+        DEFAULT_RELEASE,
+        _release("containerd-2.4"),
+        _release("containerd-2.4", "containerd-2.4-chunks", in_chunks=True),
     )
-    return {release.label: release for release in (*releases(), *more)}
+}
 
 
 # The configuration of every containerd here. All its files are in the node's directory.

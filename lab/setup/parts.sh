@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that the tests use, and gets a containerd 2.x beside Debian's 1.6.
+# Installs the Debian packages that the tests use, and gets a containerd 2.x.
 # Can be run again, and is quick if everything is installed. It starts, enables and changes no service.
 # usage: parts.sh [DEBIAN_PACKAGE...]    additional packages to install
 #
-# RYKTE_TEST_CONTAINERD16    a containerd 1.x binary to use instead of Debian's package
-# RYKTE_TEST_CONTAINERD2     a containerd 2.x binary to use instead of the downloaded one
+# RYKTE_TEST_CONTAINERD2    a containerd 2.x binary to use instead of the downloaded one
 set -euo pipefail
 
-packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus serf skopeo systemd umoci util-linux "$@")
-[ -n "${RYKTE_TEST_CONTAINERD16:-}" ] || packages+=(containerd)
+packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus runc serf skopeo systemd umoci util-linux "$@")
 containerd2=${RYKTE_TEST_CONTAINERD2:-${RYKTE_CACHE:-$HOME/.cache/rykte}/programs/containerd-2/bin/containerd}
 export DEBIAN_FRONTEND=noninteractive
 apt=(apt-get -o DPkg::Lock::Timeout=120 -o Acquire::Retries=6 -qq)
@@ -64,11 +62,8 @@ install_packages() {
 }
 
 print_versions() {
-    local binary
-    for binary in "${RYKTE_TEST_CONTAINERD16:-/usr/bin/containerd}" "$containerd2"; do
-        [ -x "$binary" ] || fail "$binary is missing or not executable"
-        printf '%s: %s\n' "$binary" "$("$binary" --version)"
-    done
+    [ -x "$containerd2" ] || fail "$containerd2 is missing or not executable"
+    "$containerd2" --version
     dpkg-query -W -f '${Package} ${Version}\n' chromium docker-registry serf
 }
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Gets programs that Debian 12 lacks, or has only in other versions. It installs nothing: each program has its directory in
+# Gets programs that Debian lacks, or that must have a certain version. It installs nothing: each program has its directory in
 # the cache. Can be run again, and is quick if everything is there. It gets a program again only if its source below changes.
 # Packages come by name through apt, pip, micromamba, npm and Go, so this machine's settings for these clients apply.
 # usage: programs.sh PROGRAM...
@@ -16,6 +16,7 @@ containerd=github.com/containerd/containerd/v2/cmd
 declare -A sources=(
     [actionlint]="conda_forge actionlint 1.7.12 1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209"
     [axe-core]="npm axe-core 4.14.1 e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745"
+    [containerd-1.6]="debian bookworm containerd"
     [containerd-1.7]="debian trixie containerd"
     [containerd-2]="debian forky containerd"
     [containerd-2.4]="go_install $containerd/containerd@v2.4.2 $containerd/containerd-shim-runc-v2@v2.4.2 $containerd/ctr@v2.4.2"
@@ -38,6 +39,8 @@ declare -A sources=(
     [memberlist]="go_build lab/setup/memberlist"
     [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
     [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
+    [python-3.11]="conda_environment python=3.11"
+    [python-3.15]="conda_environment python=3.15"
     [serf]="go_install github.com/hashicorp/serf/cmd/serf@v0.11.0"
     [syft]="conda_forge syft 1.44.0 52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90"
     [zizmor]="conda_forge zizmor 1.23.1 80188255dbd17fba8b2f2d84dd0f5fc67c3e4c62ea40618fb561f409488b8355"
@@ -48,7 +51,7 @@ fail() {
     exit 1
 }
 
-# Unpacks packages of a later Debian suite. PATTERN is a regular expression that selects some of their dependencies, too.
+# Unpacks packages of a Debian suite, whichever this machine has. PATTERN is a regular expression that selects some of their dependencies, too.
 # usage: debian SUITE PACKAGE[,PACKAGE...] [PATTERN]
 debian() {
     local address names packages own=(

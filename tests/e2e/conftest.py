@@ -1,17 +1,5 @@
-"""Provides the fixtures and reports of `tests/integration`, for the tests of `make e2e`."""
+"""Provides the clean-up and the reports of `tests/integration`."""
 
-from tests.integration.conftest import (
-    pytest_configure,
-    pytest_generate_tests,
-    pytest_runtest_makereport,
-    release,
-    shared_lab,
-)
+from tests.integration.conftest import pytest_configure, pytest_runtest_makereport
 
-__all__ = [
-    "pytest_configure",
-    "pytest_generate_tests",
-    "pytest_runtest_makereport",
-    "release",
-    "shared_lab",
-]
+__all__ = ["pytest_configure", "pytest_runtest_makereport"]

@@ -1,4 +1,4 @@
-"""Fixtures for tests with real programs: the lab, and its logs in reports. `tests/e2e` uses them too."""
+"""Fixtures for tests with real programs: the lab, and its logs in reports. Other folders of tests use them too."""
 
 import signal
 from collections.abc import Generator, Iterator
@@ -6,27 +6,34 @@ from types import FrameType
 
 import pytest
 
-from lab.nodes.containerd import Release, known_releases, releases
+from lab.nodes.containerd import DEFAULT_RELEASE, RELEASES, Release
 from lab.nodes.lab import Lab
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--containerd`, which selects releases to test with. It also accepts those that only `make e2e` installs."""
-    labels = known_releases().keys()
-    parser.addoption("--containerd", action="append", choices=labels, help="test with this one; repeatable")
+    """Add `--containerd`, which selects releases to test with, and `--per-release`."""
+    parser.addoption("--containerd", action="append", choices=RELEASES, help="test with this one; repeatable")
+    parser.addoption("--per-release", action="store_true", help="run only the tests that `--containerd` changes")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run a test with each containerd release that its mark names. Without a mark, use those of `--containerd`, or else
-    those of `make setup`.
+    the default release.
     """
     if "release" not in metafunc.fixturenames:
         return
-    known = known_releases()
     mark = metafunc.definition.get_closest_marker("containerd")
-    chosen = metafunc.config.getoption("--containerd", None) or [release.label for release in releases()]
+    chosen = metafunc.config.getoption("--containerd", None) or [DEFAULT_RELEASE.label]
     labels = mark.args if mark is not None else chosen
-    metafunc.parametrize("release", [known[label] for label in labels], ids=labels, indirect=True, scope="module")
+    metafunc.parametrize("release", [RELEASES[label] for label in labels], ids=labels, indirect=True, scope="module")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    """With `--per-release`, deselect the tests that a run with the default release has already covered."""
+    if config.getoption("--per-release", False):
+        covered = [it for it in items if "release" not in it.fixturenames or it.get_closest_marker("containerd")]
+        config.hook.pytest_deselected(items=covered)
+        items[:] = [it for it in items if it not in covered]
 
 
 def pytest_configure(config: pytest.Config) -> None:

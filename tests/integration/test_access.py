@@ -317,7 +317,9 @@ def test_an_upgrade_from_open_nodes(net: Net) -> None:
     keys = net.keys("keys of the upgrade")
     images = ({NAME: IMAGE}, {NAME: IMAGE}, {}, {})
     nodes = [
-        Machine(net, f"node-{number}", held, "--open", keys=keys, program=(sys.executable, "-m", "tests.integration.older"))
+        Machine(
+            net, f"node-{number}", held, "--open", keys=keys, program=(sys.executable, "-m", "tests.integration.older")
+        )
         for number, held in enumerate(images, 1)
     ]
     seeds = ",".join(node.namespace.address for node in nodes[:2])

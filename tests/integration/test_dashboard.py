@@ -80,7 +80,7 @@ def prometheus(shared_lab: Lab, tmp_path: Path) -> Iterator[Prometheus]:
         shared_lab.upstream.namespace.full_speed()
 
 
-@pytest.mark.containerd("containerd-1.6")
+@pytest.mark.containerd("containerd-2")
 def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, prometheus: Prometheus):
     """After some pulls and a node that has left, each query has data and the true value, and no alert fires."""
     first, second, third = (shared_lab.nodes[name] for name in ("n1", "n2", "n3"))
@@ -146,7 +146,7 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
     assert [alert for alert in prometheus.api("alerts")["alerts"] if alert["state"] == "firing"] == []
 
 
-@pytest.mark.containerd("containerd-1.6")
+@pytest.mark.containerd("containerd-2")
 def test_unused_mirror_raises_an_alert(shared_lab: Lab, prometheus: Prometheus):
     """If a mirror starts without hosts.toml files, the doctor reports it, and Prometheus has an alert for the node."""
     node = shared_lab.nodes["n2"]

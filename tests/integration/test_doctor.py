@@ -13,7 +13,7 @@ import pytest
 from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
 from app.oci.key import CHECK_REGISTRY
 from lab.nodes import clock_behind
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -26,10 +26,9 @@ _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-al
 
 
 @pytest.fixture(scope="module")
-def shared_lab() -> Iterator[Lab]:
-    """Two nodes, each with another containerd release, and a registry. Nothing is started."""
-    first, *more = releases()
-    with Lab(first, ("n1", "n2"), fixed_tags="^$", more_releases=more) as lab:
+def shared_lab(release: Release) -> Iterator[Lab]:
+    """Two nodes and a registry. Nothing is started."""
+    with Lab(release, ("n1", "n2"), fixed_tags="^$") as lab:
         yield lab
 
 
@@ -41,9 +40,9 @@ def lab(shared_lab: Lab) -> Lab:
     return shared_lab
 
 
-@pytest.fixture(params=["n1", "n2"], ids=[release.label for release in releases()])
-def node(lab: Lab, request: pytest.FixtureRequest) -> Node:
-    return lab.nodes[request.param]
+@pytest.fixture
+def node(lab: Lab) -> Node:
+    return lab.nodes["n1"]
 
 
 def checks_of(report: Any) -> set[str]:

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -23,7 +23,7 @@ _AT_ONCE_S = 10
 def shared_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of three nodes, which is not started yet. All tests run once with each entry of `_ENGINES`."""
     engines: Sequence[str] = request.param
-    with Lab(releases()[0], ("n1", "n2", "n3"), engines) as lab:
+    with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3"), engines) as lab:
         yield lab
 
 

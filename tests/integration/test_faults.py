@@ -1,4 +1,4 @@
-"""The most important rows of the fault matrix, with each containerd of `make setup`. `make faults` runs all rows."""
+"""The most important rows of the fault matrix. `make faults` runs all rows."""
 
 import pytest
 

@@ -26,7 +26,7 @@ from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 from tests.integration.test_tags import requests_during, wait_until_known
 
-pytestmark = pytest.mark.containerd("containerd-1.6")
+pytestmark = pytest.mark.containerd("containerd-2")
 
 DEFAULT_PORT = 8000
 

@@ -1,6 +1,6 @@
 """Nodes that pull the same new image at the same time share one download from the registry.
 
-The simulation and `make bench-herd` show how many bytes that saves. On a busy machine, any node may give up waiting.
+The simulation and `make bench NAME=herd` show how many bytes that saves. On a busy machine, any node may stop waiting.
 """
 
 from collections.abc import Iterator

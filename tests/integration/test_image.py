@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from lab.built_image import NAME, ROOT, BuiltImage, build_image
-from lab.nodes.containerd import known_releases
+from lab.nodes.containerd import RELEASES
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.lab import Lab
@@ -63,7 +63,7 @@ class _Container:
         words = ["--rm", "--read-only", "--net-host", "--user", self._user, *_WITHOUT_CAPABILITIES, "--seccomp"]
         words += ["--snapshotter", self._containerd.snapshotter, *options, NAME, f"c{uuid4().hex[:8]}", *command]
         # the `ctr` of containerd 1.6 can't set a user
-        ctr = [known_releases()["containerd-2"].ctr, "--address", self._containerd.socket, "--namespace", "k8s.io"]
+        ctr = [RELEASES["containerd-2"].ctr, "--address", self._containerd.socket, "--namespace", "k8s.io"]
         with self._log.open("wb") as log:
             self._running = subprocess.Popen([*ctr, "run", *words], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 

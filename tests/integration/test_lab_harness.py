@@ -22,10 +22,10 @@ _OWNER = """
 import signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)
 from tests.integration.conftest import pytest_configure
-from lab.nodes.containerd import releases
+from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.lab import Lab
 pytest_configure(None)
-with Lab(releases()[0], ["a", "b"]) as lab:
+with Lab(DEFAULT_RELEASE, ["a", "b"]) as lab:
     lab.start_upstream()
     lab.start_containerds()
     print("up", flush=True)

@@ -18,7 +18,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.waiting import eventually
 
-pytestmark = pytest.mark.containerd("containerd-1.6")
+pytestmark = pytest.mark.containerd("containerd-2")
 
 CGROUPS = Path("/sys/fs/cgroup")
 

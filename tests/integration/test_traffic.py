@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lab.nodes.containerd import Release, releases
+from lab.nodes.containerd import DEFAULT_RELEASE, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import pull_everywhere
 from lab.nodes.http import ask
@@ -19,8 +19,6 @@ from lab.nodes.rykte import METRICS_PORT
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 from tests.integration.test_tags import wait_until_served
-
-pytestmark = pytest.mark.containerd("containerd-1.6")
 
 #: The links also carry headers, gossip and the doctor's checks.
 _CLOSE = 0.02
@@ -35,12 +33,11 @@ _METRICS = {
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Three nodes that leave tags to the registry. n2 and n3 have containerd 2. Their mirrors are not started."""
-    with Lab(release, ("n1", "n2", "n3"), fixed_tags="team/fixed:", more_releases=[releases()[-1]] * 2) as lab:
+    with Lab(release, ("n1", "n2", "n3"), fixed_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
         lab.heal()
         for node in lab.nodes.values():
             # With a limit, a body never changes to several holders, which would discard the bytes on their way.
             node.rykte.options = ("--upload-rate", "100GB", "--zone", "east" if node.name == "n3" else "west")
-            node.rykte.options += ("--max-slowdown", "off")  # the sums need each pull's source to be known
         yield lab
 
 
@@ -128,6 +125,8 @@ def downloaded(node: Node, digest: str) -> int:
 def test_bytes_by_source(shared_lab: Lab) -> None:
     """After a failover, a miss, a hit, a shared download and an outage, all reports agree with the lab within 2 %."""
     lab, (first, second, third) = shared_lab, shared_lab.nodes.values()
+    for node in lab.nodes.values():
+        node.rykte.options += ("--max-slowdown", "off")  # the sums need each pull's source to be known
     fail_over(lab)
     line = logged(third, "failover", 16)
     assert line["outcome"] == "done"

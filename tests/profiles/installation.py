@@ -21,7 +21,7 @@ import yaml
 
 from lab.kubernetes.helm import CHART, rendered
 from lab.nodes.command import run
-from lab.nodes.containerd import known_releases
+from lab.nodes.containerd import RELEASES
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process, inside
@@ -47,7 +47,7 @@ class Installation(Lab):
         self.profile = PROFILES[name]
         self.registries: dict[str, Process] = {}
         self.containers: dict[str, Process] = {}
-        super().__init__(known_releases()[self.profile.release], ("n1", "n2"))
+        super().__init__(RELEASES[self.profile.release], ("n1", "n2"))
         file = CHART / f"distributions/{name}.yaml"
         values = yaml.safe_load(file.read_text()) if file.exists() else {}
         values |= {"image.repository": f"{PUBLIC}/rykte", "image.tag": "v1"}

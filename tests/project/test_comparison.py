@@ -1,4 +1,4 @@
-"""The table of docs/explanation/comparison.md shows the results of `make bench-peers`."""
+"""The table of docs/explanation/comparison.md shows the results of `make bench NAME=peers`."""
 
 import json
 from pathlib import Path
@@ -14,7 +14,7 @@ def table(runs: dict[str, list[dict[str, float | str]]], busy: float = 0.0) -> s
 
 
 def test_page_has_the_saved_results():
-    """Nobody has edited the table by hand; `make bench-peers ARGS=--draw` writes it."""
+    """Nobody has edited the table by hand; `make bench NAME=peers ARGS=--draw` writes it."""
     page = (ROOT / "docs/explanation/comparison.md").read_text()
     assert with_table(page, json.loads((ROOT / "bench/peers/results.json").read_text())) == page
 

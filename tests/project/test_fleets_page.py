@@ -1,4 +1,4 @@
-"""The tables of docs/explanation/fleets.md show the results of `make bench-fleet`."""
+"""The tables of docs/explanation/fleets.md show the results of `make bench NAME=fleet`."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_the_tables_show_the_saved_results() -> None:
-    """Nobody has edited the tables by hand; `make bench-fleet ARGS=--draw` writes them."""
+    """Nobody has edited the tables by hand; `make bench NAME=fleet ARGS=--draw` writes them."""
     page = (ROOT / "docs/explanation/fleets.md").read_text()
     for name, rows_of, file in ("fleets", fleet_rows, "results.json"), ("clouds", cloud_rows, "clouds.json"):
         results = json.loads((ROOT / "bench/fleet" / file).read_text())

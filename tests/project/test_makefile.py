@@ -1,4 +1,4 @@
-"""The Makefile and the table of commands in CONTRIBUTING.md agree about root."""
+"""The Makefile, the workflows and CONTRIBUTING.md agree about root and about the periodic jobs."""
 
 import os
 import re
@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
 NEEDS = dict(re.findall(r"^\| `make (.+?)` \|.*\| (.+) \|$", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
@@ -23,3 +24,12 @@ def test_without_root(tmp_path, goals):
         assert re.fullmatch(f".*`make {goals}` needs root.*\n", done.stderr)
     else:
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("workflow", ["nightly", "release"])
+def test_workflows_run_all_periodic_jobs(workflow):
+    """The nightly run and a release need each job of the Makefile, and CONTRIBUTING.md explains each."""
+    (jobs,) = map(str.split, re.findall(r"^PERIODIC := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    steps = yaml.safe_load((ROOT / f".github/workflows/{workflow}.yml").read_text())["jobs"]
+    assert steps["periodic"]["strategy"]["matrix"]["job"] == jobs
+    assert re.findall(r"^\| `(\w+)` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE) == jobs

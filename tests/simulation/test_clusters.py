@@ -4,8 +4,8 @@ import pytest
 
 from gossip.membership import MemberState
 from gossip.swim.effects import Notice
-from tests.simulation.cluster import Cluster
 from tests.contracts.membership import Recorder
+from tests.simulation.cluster import Cluster
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -1,4 +1,4 @@
-"""Real mirrors in small simulated fleets. `make bench-fleet` runs large ones."""
+"""Real mirrors in small simulated fleets. `make bench NAME=fleet` runs large ones."""
 
 from collections.abc import Callable, Iterator
 from contextlib import closing

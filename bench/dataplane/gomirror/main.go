@@ -1,4 +1,4 @@
-// A minimal mirror in Go, for the comparison in `make bench-data`. It serves blob files with http.ServeContent, or works as a
+// A minimal mirror in Go, for the comparison in `make bench NAME=data`. It serves blob files with http.ServeContent, or works as a
 // reverse proxy with buffers of 32 KiB. It has no log, no metrics, no access control and no peers, so it is as fast as such a
 // mirror can be.
 //

@@ -1,4 +1,4 @@
-"""Sends requests that keep a mirror busy, without a credential: `python -m tests.integration.attack KIND HOST BLOB SECONDS`.
+"""Sends requests that keep a mirror busy, without a credential: `python -m tests.stress.attack KIND HOST BLOB SECONDS`.
 
 The kinds are the functions in `ATTACKS`. `BLOB` is the path of a large blob.
 """

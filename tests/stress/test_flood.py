@@ -88,7 +88,7 @@ def test_flood(tmp_path: Path, namespace: Namespace, sealed: bool) -> None:
     options = ("--key-file", str(keys)) if sealed else ()
     nodes = [Node(number, tmp_path, namespace, options) for number in (1, 2, 3)]
     victim = nodes[0]
-    words = [sys.executable, "-m", "tests.integration.flood", victim.gossip_host, "7946", str(PACKETS_PER_S), str(FLOOD_S)]
+    words = [sys.executable, "-m", "tests.stress.flood", victim.gossip_host, "7946", str(PACKETS_PER_S), str(FLOOD_S)]
     flood = Process(words, namespace, tmp_path / "hosts", tmp_path / "flood.log")
     try:
         for node in nodes:

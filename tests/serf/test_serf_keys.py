@@ -12,7 +12,7 @@ from lab.loopback.engines import PORT, TIMEOUT_S, fresh_host, wait
 from lab.loopback.mirrors import LoopbackNode
 from lab.loopback.serf_agent import SerfAgent
 from tests.gossip.wire.encryption import KEYS
-from tests.integration.serf_cluster import Cluster, RykteNode
+from tests.serf.serf_cluster import Cluster, RykteNode
 
 OLD, NEW, OTHER = KEYS[:3]
 

@@ -1,5 +1,7 @@
 """A repeated request gets the same response: nothing that a mirror learns from the first request causes a 404 later."""
 
+import pytest
+
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -8,6 +10,7 @@ from lab.nodes.waiting import eventually
 _REPOSITORY, _BLOBS = "team/asked-twice", 144
 
 
+@pytest.mark.containerd("containerd-1.6", "containerd-2")
 def test_repeated_requests(shared_lab: Lab):
     """144 blobs with one, two and three holders are each requested twice in a row, and are found each time."""
     lab, image = shared_lab, Image.of("asked-twice", *range(1000, 1000 + _BLOBS))

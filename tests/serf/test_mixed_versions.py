@@ -12,9 +12,9 @@ from gossip.wire.serf import encode_serf, encode_tags
 from lab.loopback.engines import PORT, fresh_host, wait
 from lab.loopback.serf_agent import SerfAgent
 from lab.programs import program
-from tests.e2e.memberlist_node import MemberlistNode
 from tests.gossip.wire.encryption import KEYS
-from tests.integration.serf_cluster import RykteNode, wait_for_a_calm_minute
+from tests.serf.memberlist_node import MemberlistNode
+from tests.serf.serf_cluster import RykteNode, wait_for_a_calm_minute
 
 KEY, NEW = KEYS[:2]
 DEBIAN = "/usr/bin/serf"

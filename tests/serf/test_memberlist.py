@@ -15,9 +15,9 @@ from gossip.wire.messages import SerfMessage, SerfState, UserEvent
 from gossip.wire.serf import decode_serf, encode_serf, encode_tags
 from lab.loopback.engines import fresh_host, wait
 from tests.contracts.membership import states
-from tests.e2e.memberlist_node import MemberlistNode
 from tests.gossip.wire.encryption import KEYS
-from tests.integration.serf_cluster import RykteNode
+from tests.serf.memberlist_node import MemberlistNode
+from tests.serf.serf_cluster import RykteNode
 
 #: The Lamport times of the Go node at the start. Our nodes have to continue from there.
 STATE = SerfState(ltime=700, status_ltimes={"go": 600}, event_ltime=800, query_ltime=900)

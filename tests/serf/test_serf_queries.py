@@ -7,7 +7,7 @@ import pytest
 
 from lab.loopback.engines import PORT, fresh_host, wait
 from lab.loopback.serf_agent import SerfAgent
-from tests.integration.serf_cluster import Cluster, RykteNode
+from tests.serf.serf_cluster import Cluster, RykteNode
 
 EVERYBODY = {"agent", "rykte1", "rykte2", "rykte3"}
 

@@ -1,13 +1,13 @@
-# Runs make as root on Debian 12, which the Makefile needs. The other workflows call this one.
-name: make
+# Runs a command as root on Debian 12, which the Makefile needs. The other workflows call this one.
+name: run
 on:
   workflow_call:
     inputs:
-      arguments: {type: string, required: true}
+      command: {type: string, required: true}
 permissions:
   contents: read
 jobs:
-  make:
+  run:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -22,6 +22,6 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: make $ARGUMENTS
+      - run: $COMMAND
         env:
-          ARGUMENTS: ${{ inputs.arguments }}
+          COMMAND: ${{ inputs.command }}

@@ -1,4 +1,4 @@
-"""Sends invalid gossip at a steady rate: `python -m tests.integration.flood HOST PORT PACKETS_PER_S SECONDS`.
+"""Sends invalid gossip at a steady rate: `python -m tests.stress.flood HOST PORT PACKETS_PER_S SECONDS`.
 
 There are four kinds of packets in equal numbers: random bytes, truncated packets, packets with some changed bytes, and
 compressed random bytes. The changed packets have the largest effect, because some announce members that do not exist. A

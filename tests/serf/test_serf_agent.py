@@ -7,7 +7,7 @@ import pytest
 from gossip.membership import MemberState
 from lab.loopback.engines import PORT, fresh_host, wait
 from lab.loopback.serf_agent import SerfAgent
-from tests.integration.serf_cluster import Cluster, RykteNode, wait_for_a_calm_minute
+from tests.serf.serf_cluster import Cluster, RykteNode, wait_for_a_calm_minute
 
 
 @pytest.fixture

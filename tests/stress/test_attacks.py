@@ -19,7 +19,7 @@ from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
 from lab.nodes.waiting import eventually
-from tests.integration.attack import ATTACKS
+from tests.stress.attack import ATTACKS
 
 #: The second layer is larger than the buffers of a connection, so that a client that reads nothing keeps the mirror
 #: busy.
@@ -122,7 +122,7 @@ def test_flood_from_the_nodes_address(scene: Scene, kind: str, host: str) -> Non
 
 
 def _flood(scene: Scene, client: Namespace, host: str, kind: str) -> None:
-    words = [sys.executable, "-m", "tests.integration.attack", kind, host, LARGE, str(ATTACK_S)]
+    words = [sys.executable, "-m", "tests.stress.attack", kind, host, LARGE, str(ATTACK_S)]
     attack = Process(words, client, scene.hosts, scene.folder / f"{kind}.log")
     attack.start("nice", "-n", "19")  # other tests run at the same time
     try:

@@ -1,0 +1,62 @@
+"""All benchmarks. The periodic job `release` runs each at its smallest size, so that none breaks unnoticed."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+_CONTAINERDS = ("lab/setup/programs.sh containerd-1.6 containerd-2.4",)
+_CLUSTER = ("make --silent cluster-parts",)
+_OTHER_SERVERS = ("lab/setup/parts.sh nginx-light", "lab/setup/programs.sh gomirror")
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    module: str
+    summary: str
+    #: The arguments of the shortest run. It must not write into the docs.
+    smallest: str
+    #: Commands that get what it needs, besides `make setup`.
+    set_up: tuple[str, ...] = ()
+
+
+BENCHMARKS = {
+    "peers": Benchmark(
+        "bench.peers",
+        "the same pulls with no mirror, a cache, Rykte and Spegel",
+        "new --runs 1 --scale 20 --no-save",
+        _CONTAINERDS,
+    ),
+    "herd": Benchmark("bench.herd", "many nodes pull a new image at once", "small --off --without", _CONTAINERDS),
+    "slowdown": Benchmark(
+        "bench.slowdown",
+        "how much slow links and frozen mirrors delay a pull",
+        "holder-frozen --containerd containerd-2.4",
+        _CONTAINERDS,
+    ),
+    "new-nodes": Benchmark("bench.new_nodes", "the first pod of a node that joins a cluster", "--joins 1", _CLUSTER),
+    "fleet": Benchmark("bench.fleet", "simulated rollouts on up to 1,000 nodes", "slow --nodes 6 --seeds 1 --no-save"),
+    "fleet-real": Benchmark(
+        "bench.fleet.real", "a simulated rollout beside a real one", "--nodes 3 --rounds 1", _CONTAINERDS
+    ),
+    "data": Benchmark(
+        "bench.dataplane", "the speed of downloads, beside Go and nginx", "--rounds 1 --megabytes 50", _OTHER_SERVERS
+    ),
+    "several-holders": Benchmark(
+        "bench.dataplane.several_holders", "a large layer from several slow holders", "--rounds 1"
+    ),
+    "gossip": Benchmark("bench.gossip.cluster", "how fast gossip spreads changes, and finds failures", "--nodes 10"),
+    "directory": Benchmark("bench.gossip.directory", "lookups and updates of the directory", "10"),
+    "engines": Benchmark(
+        "bench.gossip.engines", "our gossip engine beside Serf", "--seconds 2 --changes 2 --simulated 10"
+    ),
+    "cold": Benchmark("bench.overhead.cold", "what the mirror adds to the pull of a new image", "--pairs 2"),
+    "idle": Benchmark("bench.overhead.idle", "an idle node in a large cluster", "--size 10 --images 2 --seconds 5"),
+    "page": Benchmark(
+        "bench.overhead.page", "the commands and the web UI in a large cluster", "--nodes 10 --images 50 --rounds 1"
+    ),
+    "retention": Benchmark(
+        "bench.retention.cost", "what it costs to keep layers", "--pulls 3 --containerd containerd-2", _CONTAINERDS
+    ),
+    "small-disk": Benchmark("bench.retention.small_disk", "kept layers on a nearly full disk", "", _CLUSTER),
+}

@@ -1,0 +1,17 @@
+"""Provides the fixtures and reports of `tests/integration`."""
+
+from tests.integration.conftest import (
+    pytest_configure,
+    pytest_generate_tests,
+    pytest_runtest_makereport,
+    release,
+    shared_lab,
+)
+
+__all__ = [
+    "pytest_configure",
+    "pytest_generate_tests",
+    "pytest_runtest_makereport",
+    "release",
+    "shared_lab",
+]
