@@ -2,7 +2,7 @@
 
 It needs atheris (libFuzzer for Python), which `make fuzz` installs. It stops with an error if an input raises an
 exception, uses more than `_MEMORY_MB`, or takes longer than `_TIMEOUT_S`. Then it prints the name of a file with the
-input. To make a test of this input, write it as hexadecimal digits into a file `found/NAME/*.hex`. Without arguments,
+input. To make a test of this input, add it to the target's seeds in `targets.py`. Without arguments,
 it prints the names of all targets.
 """
 

@@ -1,13 +1,10 @@
-"""Runs each target of `targets` with its seeds, with variations of them, and with inputs that `make fuzz` has found."""
+"""Runs each target of `targets` with its seeds, and with variations of them."""
 
-from pathlib import Path
 from random import Random
 
 import pytest
 
 from tests.fuzz.targets import TARGETS
-
-FOUND = Path(__file__).parent / "found"
 
 
 @pytest.mark.parametrize("name", TARGETS)
@@ -23,10 +20,3 @@ def test_seeds(name: str) -> None:
         for at in rng.sample(range(len(seed)), min(3, len(seed))):
             changed[at] = rng.randrange(256)
         target.run(bytes(changed))
-
-
-@pytest.mark.parametrize("name", TARGETS)
-def test_found_inputs(name: str) -> None:
-    """No target fails with the inputs that `make fuzz` has found."""
-    for path in sorted(FOUND.glob(f"{name}/*.hex")):
-        TARGETS[name].run(bytes.fromhex(path.read_text()))
