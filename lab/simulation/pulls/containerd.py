@@ -302,7 +302,7 @@ class Containerd:
         return self.root / "blobs/sha256" / blob.digest.partition(":")[2]
 
     def check(self, name: str) -> str:
-        """Pull a name of the mirror's check, and return the error. `tests/integration/test_check.py` pins its meaning."""
+        """Pull a name of the mirror's check, and return the error. `tests/integration/test_check.py` pins it."""
         with self._lease() as lease:
             return self._check(name, lease)
 
@@ -403,7 +403,8 @@ class Containerd:
         info = self.contents.setdefault(blob.digest, new)
         if not info.labels:
             info.labels.add(key=f"containerd.io/distribution.source.{registry.ADDRESS[0]}".encode())
-            for number, child in enumerate(blob.children):
+            links_only_config = self.host.discards_layers and blob.media_type == registry.MANIFEST
+            for number, child in enumerate(blob.children[:1] if links_only_config else blob.children):
                 info.labels.add(key=b"containerd.io/gc.ref.content.%d" % number, value=child.digest.encode())
         info.labels[0].value = b",".join(sorted({*info.labels[0].value.split(b","), repository.encode()} - {b""}))
 
@@ -521,7 +522,9 @@ class Channel:
     containerd: Containerd
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
-        def call(request: Any, **_: object) -> Any:
+        def call(request: Any, metadata: Sequence[tuple[str, str]] = (), **_: object) -> Any:
+            if method.endswith("Images/List") and ("containerd-namespace", NAMESPACE) not in metadata:
+                return pb.ListImagesResponse()
             return self._respond(method.rpartition(".")[2], request)
 
         call.future = self._check

@@ -64,6 +64,8 @@ class Host:
     latency_s: float = 0.0002
     #: Other hosts can't connect to it, although the gossip works.
     has_firewall: bool = False
+    #: containerd links no manifest to its layers (`discard_unpacked_layers`). The model does not delete them.
+    discards_layers: bool = False
 
 
 @dataclass(frozen=True)
@@ -317,6 +319,8 @@ class Outcome:
     log: list[str] = field(default_factory=list)
     #: By the time of a look and the mirror that was asked: its responses for `/api/v1/nodes` and `pulls`, merged.
     seen: dict[tuple[float, str], Any] = field(default_factory=dict)
+    #: The same for `/api/v1/status` and `doctor`. They also depend on the real machine, such as its paths.
+    inspected: dict[tuple[float, str], Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     crossed_bytes: int = 0
     #: How often the mirrors have let containerd check the registry.

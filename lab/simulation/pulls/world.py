@@ -103,14 +103,17 @@ class Mirror:
         node.stop()
         gossip.close()
 
-    def look(self, seen: Callable[[Any], None]) -> None:
-        """Pass on the state and the pulls of all nodes, and then run the doctor. Runs in the mirror's process."""
+    def look(self, seen: Callable[[Any], None], inspected: Callable[[Any], None]) -> None:
+        """Pass on the state and the pulls of all nodes, and then this node's status and the doctor's result.
+
+        Runs in the mirror's process.
+        """
         get = self._get
         found = get("/api/v1/nodes?scope=cluster").json | get("/api/v1/pulls?scope=cluster").json
         for latest in [each for each in found["finished"] if each["digest"]][:1]:
             found["rollout"] = get(f"/api/v1/rollouts/{latest['id']}").json
         seen(found | {"finished": [get(f"/api/v1/pulls/{each['id']}").json for each in found["finished"]]})
-        get("/api/v1/doctor")
+        inspected({"status": get("/api/v1/status").json, "doctor": get("/api/v1/doctor").json})
 
     @property
     def responds(self) -> bool:
@@ -248,7 +251,8 @@ class Computer:
     def look(self, at_s: float) -> None:
         if self._mirror is not None and self._mirror.process.runs:
             seen = partial(self._world.outcome.seen.__setitem__, (at_s, self.name))
-            self._mirror.process.spawn(self._mirror.look, seen)
+            inspected = partial(self._world.outcome.inspected.__setitem__, (at_s, self.name))
+            self._mirror.process.spawn(self._mirror.look, seen, inspected)
 
     def suffer(self, fault: Fault) -> None:
         effects = {
