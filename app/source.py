@@ -6,6 +6,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from app.content.values import Descriptor
+from app.oci.entry import Entry
 from app.oci.key import Key
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ class Client:
     shares_slots: bool = False  # it is containerd 2.1 or later, whose pulls share the `DOWNLOAD_SLOTS`
     in_chunks: bool = False  # it offers to download in parallel chunks: it has sent `Range: bytes=0-`
     has_left: Callable[[], bool] = lambda: False  # returns whether it has closed its connection
-    is_builder: bool = False  # it is BuildKit: it stores no tag, so nothing shows that the registry has resolved one
+    is_builder: bool = False  # it is BuildKit, which stores no tag, and has one lease for the whole build
     is_measuring: bool = False  # it is one of Rykte's commands, so its requests belong to no pull
 
 
@@ -41,10 +42,11 @@ class Query:
     start: int | None = None  # the client downloads everything from this byte on; None for all other requests
     skips: int = 0  # the client has this many bytes, but gets the whole content instead of a range, and skips them
     client: Client = Client()
-    begins_pull: bool = False  # a HEAD request with `ns`: containerd resolves a name, and asks the registry after a 404
+    begins_pull: bool = False  # a HEAD request with `ns`: containerd resolves a name, and has a next host
     platform: str = ""  # the tag's image must have a manifest for this platform; empty if the request names none
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
+    entry: Entry = Entry.PLAIN  # the host of hosts.toml that the client asks
 
     @property
     def is_download(self) -> bool:
@@ -104,6 +106,8 @@ ResponseBody: TypeAlias = Iterable[bytes] | Body
 WsgiApp: TypeAlias = Callable[[dict[str, Any], Any], ResponseBody]
 #: The app sets this key in the environment of a request that the client is allowed to send.
 ADMITTED = "rykte.admitted"
+#: The registry port sets this key to the request's `Entry`, and removes that from the path.
+ENTRY = "rykte.entry"
 #: The server sets this key to a function that returns whether the client has closed the connection.
 CLIENT_LEFT = "rykte.client_left"
 

@@ -29,7 +29,7 @@ from app.admin.reports import ImagesReport, Reports, StateReport
 from app.admin.status import NodeStatus
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
 from app.peers.messages import BadMessage
-from app.upstream.health import REFERRAL_TTL_S
+from app.upstream.health import FAILURE_TTL_S
 from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
@@ -166,7 +166,7 @@ class Api:
         if asked.scope == "cluster":
             explainer = explainer.for_new_node({each.registry for each in overview.outages_of(reports)})
         told = explainer.explain(asked.image)
-        failures = overview.failures_of(reports, image, self.wall_clock() - REFERRAL_TTL_S)
+        failures = overview.failures_of(reports, image, self.wall_clock() - FAILURE_TTL_S)
         return replace(told, summary=" ".join([*failures, told.summary]))
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:

@@ -14,9 +14,11 @@ from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
 from app.doctor.network import Identity, Network, attempt
 from app.doctor.node import CheckedNode
 from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
+from app.hosts.layouts import resolves
 from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
-from app.oci.key import CHECK_REGISTRY, canonical, host_of, is_check_registry, is_local
+from app.oci.entry import Entry
+from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY, canonical, host_of, is_check_registry, is_local
 
 _MAX_ASKED = 8  # one `HostsCheck` sends at most this many requests
 
@@ -26,6 +28,9 @@ class _File:
     """A hosts.toml, which may not exist.
 
     - `hosts`: the hosts in order, each with the `Authorization` header that containerd sends to it, or an empty text.
+      All entries of a mirror count as one host with the mirror's address.
+    - `resolving`: those of them that containerd asks for tags.
+    - `entries`: the kinds of the mirror's entries, apart from the plain one.
     - `server`: the host that is asked last, instead of the registry itself.
     - `problem`: the mistake that makes containerd ignore the file.
     - `unreadable`: why this process can't read the file.
@@ -37,6 +42,8 @@ class _File:
 
     path: Path
     hosts: Mapping[str, str] = field(default_factory=dict)
+    resolving: Collection[str] = ()
+    entries: Collection[Entry] = ()
     server: str | None = None
     problem: str | None = None
     unreadable: str | None = None
@@ -73,6 +80,10 @@ class HostsCheck:
             mirrors.update(dict.fromkeys(ours, file))
         if names := list(self._resolved_privately(registries)):
             yield Finding("private-tags-exposed", ", ".join(names))
+        if names := list(self._behind_other_names()):
+            yield Finding("registry-behind-other-name", join_names(names))
+        if names := [str(file.path) for file in self._files if self._has_single_entry(file)]:
+            yield Finding("hosts-single-entry", join_names(names))
         if refused := list(self._refused()):
             yield Finding("credential-refused", join_names(refused))
         unreadable = [f"{file.path}: {file.unreadable}" for file in self._files if file.unreadable is not None]
@@ -145,8 +156,31 @@ class HostsCheck:
         for name in sorted(each for each in registries if f"{host_of(each)}/".startswith(tuple(private))):
             file = self._file_of(name)
             for host in self._mirrors(file):
-                if "resolve" in map(str.lower, file.document["host"][host].get("capabilities") or ["resolve"]):
+                if host in file.resolving:
                     yield f"{name} ({file.path})"
+
+    def _behind_other_names(self) -> Iterator[str]:
+        """Yield the files that lead a registry's names to a private or policy registry, unless it is one too."""
+        for prefixes in (self._node.private, self._node.policy) if self._node else ():
+            listed = {each.partition("/")[0] for each in prefixes}
+            for file in self._files:
+                name = file.path.parent.name
+                registry = Registry.of_directory(name)
+                if "" in listed or (registry and host_of(registry.host) in listed) or not self._mirrors(file):
+                    continue
+                urls = (*file.hosts, file.server or "")
+                hosts = {host_of(url.rpartition("://")[2].partition("/")[0]) for url in urls}
+                yield from (f"{file.path} leads {name} to {host}" for host in sorted(hosts & listed))
+
+    def _has_single_entry(self, file: _File) -> bool:
+        """Return whether containerd asks a mirror for tags before the registry, and never after it."""
+        name = file.path.parent.name
+        registry = Registry.of_directory(name)
+        if name == PROBE_REGISTRY or (registry and is_local(registry.host)):
+            return False  # the cluster never resolves their tags
+        mirrors = [each for each in self._mirrors(file) if each in file.resolving]
+        is_air_gap = file.server in (file.hosts if file.written else mirrors)
+        return bool(mirrors) and not is_air_gap and not any(it.follows_registry for it in file.entries)
 
     def _refused(self) -> Iterator[str]:
         """Yield the files whose credential a mirror refuses, with the reason.
@@ -275,15 +309,18 @@ def _read(path: Path) -> _File:
         return _File(path, problem=f"no TOML: {error}")
     if (problem := next(mistakes(document), None)) is not None:
         return _File(path, problem=problem)
-    hosts = {}
-    for host, table in document.get("host", {}).items():
+    hosts: dict[str, str] = {}
+    tables = [(*Entry.of_url(url), table) for url, table in document.get("host", {}).items()]
+    for _, host, table in tables:
         headers = {name.lower(): value for name, value in table.get("header", {}).items()}
         credential = headers.get("authorization")
-        hosts[host] = credential if isinstance(credential, str) else ""
+        hosts[host] = hosts.get(host) or (credential if isinstance(credential, str) else "")
     brackets = BRACKETS.search(text)
     return _File(
         path,
         hosts,
+        {host for _, host, table in tables if resolves(table)},
+        {entry for entry, _, _ in tables} - {Entry.PLAIN},
         document.get("server"),
         brackets=brackets and brackets[1],
         written=HEAD in text,

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from random import Random
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -601,7 +602,8 @@ class Fetch:
         return 0.0 if self._pull is None else self._pull.silent_s
 
     def check_registry(self) -> bool:
-        return self.services.registries.can_deliver(self._key)
+        resolved_at = -inf if self._pull is None else self._pull.registry_resolved_at
+        return self.services.registries.can_deliver(self._key, resolved_at)
 
     @property
     def registry_has_failed(self) -> bool:

@@ -87,6 +87,8 @@ class _NodeProgress:
     parent: str = ""
     children: list[str] = field(default_factory=list)
     depth: int = 0
+    #: When the node's present attempt was first heard of.
+    joined_at: float = 0.0
     #: When the node last refused a child.
     refused_at: float = -inf
     #: When the node last received bytes, or was assigned a source.
@@ -196,7 +198,7 @@ class _HerdTable:
     #: The shortest time that any node has waited for its very first bytes.
     start_s: float = inf
     #: When the last two downloads from the registry failed before their node had received a byte of any content. The
-    #: cause may be a credential or a rate limit. After two such failures, all nodes are sent to the registry at once.
+    #: cause may be a credential or a rate limit. After two such failures, all waiting nodes go to the registry at once.
     #: Otherwise they would meet the same refusal one after another, each after a wait. Case: `test_all_are_refused`.
     refused_at: list[float] = field(default_factory=list)
     used_at: float = 0.0
@@ -313,6 +315,17 @@ class _HerdTable:
     def downloader(self, now: float) -> str:
         """Return a live node that downloads from the registry, or ""."""
         return next((name for name in self.downloaders if self.rows[name].is_fresh(now)), "")
+
+    def has_seen_refusals(self, node: str, now: float) -> bool:
+        """Whether two downloads were refused, the second one while this node was waiting; see `refused_at`.
+
+        A later attempt shares a download again. Otherwise all nodes would rush at a registry that has just recovered,
+        each for its own copy. Case: `test_the_retry_of_a_failed_rollout`.
+        """
+        if len(self.refused_at) < 2:
+            return False
+        first_at, second_at = self.refused_at
+        return now - first_at < settings.HERD_TTL_S and self.rows[node].joined_at <= second_at
 
     def has_gate(self, zone: str, now: float) -> bool:
         gate = self.rows.get(self.zones[zone].gate)
@@ -483,7 +496,7 @@ class Coordinator:
 
     def _without_parent(self, herd: _HerdTable, ask: ParentRequest, now: float) -> UseRegistry | KeepWaiting:
         """Decide by the rules 2 to 5 in this module's description."""
-        if len(herd.refused_at) == 2 and now - herd.refused_at[0] < settings.HERD_TTL_S:
+        if herd.has_seen_refusals(ask.node, now):
             return self._grant(herd, ask, now)
         if herd.downloader(now) or herd.has_more(herd.rows[ask.node], now):
             return KeepWaiting()
@@ -679,7 +692,7 @@ class Coordinator:
         row = herd.rows.get(node)
         if row is None:
             self._make_room(herd)
-            row = herd.rows[node] = _NodeProgress(now, self._zone(node), grew_at=now)
+            row = herd.rows[node] = _NodeProgress(now, self._zone(node), joined_at=now, grew_at=now)
             self._rows += 1
         if offset > row.offset:
             pause_s = now - row.grew_at

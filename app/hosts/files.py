@@ -441,6 +441,7 @@ class HostsFiles:
         Raises `MirrorError` if they can't be seen from here.
         """
         place, file, moved_from = directory.path.parent, directory.original, ""
+        is_shared = self._is_shared(directory)
         if directory.is_only_ours:
             source = self._source(registry)
             if source in self._later:
@@ -452,7 +453,7 @@ class HostsFiles:
                 if not (self._certs_dir / self._name(hidden)).is_dir():
                     raise MirrorError(f"{place} is not created, because it would hide {self._source(hidden)}")
             if source is None:
-                return None, OriginalSettings()
+                return None, OriginalSettings(is_shared=is_shared)
             if source.parent == self._certs_dir:
                 other = self._open(source.name)
                 place, file, moved_from = source, other.current if other.is_foreign else other.original, source.name
@@ -465,7 +466,16 @@ class HostsFiles:
                 " can't be seen here: replace the link by a copy"
             )
         content = file.content if file else None
-        return file, OriginalSettings(str(place / HOSTS_FILE), content, certificate_files(place), moved_from)
+        return file, OriginalSettings(str(place / HOSTS_FILE), content, certificate_files(place), moved_from, is_shared)
+
+    def _is_shared(self, directory: _Directory) -> bool:
+        """Return whether containerd reads this directory's hosts.toml under several names, because of links."""
+        own = Path(os.path.realpath(directory.path.parent)) / HOSTS_FILE
+        roots = [root for root in (self._certs_dir, *self._later) if _is_readable(root)]
+        others = [root / name for root in roots for name in self._files.names(root)]
+        links = [each for each in others if each.is_symlink() or os.path.islink(each / HOSTS_FILE)]  # noqa: PTH114
+        targets = {os.path.realpath(each / HOSTS_FILE) for each in links if each != directory.path.parent}
+        return not targets.isdisjoint((str(own), os.path.realpath(own)))
 
     def _source(self, registry: Registry) -> Path | None:
         """Return the directory that containerd would use without ours, or one of `later` that can't be searched."""

@@ -4,6 +4,7 @@ These rules follow from containerd's behaviour. Source: its docs/hosts.md and it
 
 - containerd tries the hosts in the order of the file. Ours come first, then those that were configured before.
   So a private mirror, a plain-http registry or a client certificate still works when we respond with 404.
+  `layouts.py` adds the entry by which the mirror learns that they have failed.
 - Hosts that get a token of Rykte are left out. They are the mirrors of other nodes, by which a new node has booted. Its
   own mirror asks those peers anyway, and an address that has gone since would delay each request that we can't serve.
 - containerd reads only one directory for a registry: the first that exists of `host_port_`, `host:port` and `_default`,
@@ -31,7 +32,9 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from app.oci.key import InvalidName, canonical, host_of, is_local, parse_registry
+from app.hosts.layouts import Hosts, with_entries
+from app.oci.entry import Entry
+from app.oci.key import PROBE_REGISTRY, InvalidName, canonical, host_of, is_local, parse_registry
 
 #: The directory for all registries that have none of their own.
 DEFAULT = "_default"
@@ -206,13 +209,14 @@ class OriginalSettings:
 
     They come from one directory. `content` is its hosts.toml, and `path` names that file in errors. `beside` has the
     names of its files, some of which may be certificates. If our file will be in another directory, `moved_from` is
-    this one: a name in the certs directory, or an absolute path.
+    this one: a name in the certs directory, or an absolute path. `is_shared`: links lead other registries to our file.
     """
 
     path: str = ""
     content: bytes | None = None
     beside: tuple[str, ...] = ()
     moved_from: str = ""
+    is_shared: bool = False
 
 
 def parse_mirror(text: str) -> tuple[str, dict[str, Any]]:
@@ -251,23 +255,30 @@ def hosts_toml(registry: Registry, mirrors: Mirrors, existing: OriginalSettings)
     server = {} if last is None else {"server": last, **(mirrors.table(last) if last in mirrors.urls else {})}
     is_own = existing.content and not existing.moved_from
     head = generator_line(existing.content) + HEAD + INCLUDES if is_own else HEAD
-    return (head + _tables({**server, **document}, mirrors, existing)).encode()
+    return (head + _tables({**server, **document}, registry, mirrors, existing)).encode()
 
 
-def _tables(document: dict[str, Any], mirrors: Mirrors, existing: OriginalSettings) -> str:
+def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, existing: OriginalSettings) -> str:
     """Return the document with the mirrors as its first hosts, in a form that the node's containerd reads."""
-    hosts = document.pop("host", {})
-    ours = {url: {**hosts.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
-    behind = {url: table for url, table in hosts.items() if url not in ours}
+    old = document.pop("host", {})
+    ours = {url: {**old.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
+    behind = {url: table for url, table in old.items() if url not in ours}
+    hosts: Hosts = ours | behind
+    if mirrors.upstream and not (is_local(registry.host) or registry.host == PROBE_REGISTRY):
+        is_alone = registry.host != DEFAULT and not existing.is_shared
+        hosts = with_entries(hosts, document, registry.host if is_alone else None)
     # an existing file with an IPv6 address in a dotted key was written for containerd 1.x
     was_dotted = any("[" in url for url in behind) and not BRACKETS.search((existing.content or b"").decode())
     was_dotted &= not mirrors.is_surely_2
     if not was_dotted and (mirrors.containerd > 1 or not any("[" in url for url in ours)):
-        return tomli_w.dumps({**document, "host": ours | behind})
+        return tomli_w.dumps({**document, "host": hosts})
+    # Dotted keys can't follow a table. Later hosts stay tables, so that containerd still reads them after an upgrade.
+    urls = list(hosts)
+    last_dotted = max(number for number, url in enumerate(urls) if was_dotted or url not in behind)
     parts = [tomli_w.dumps(document), "\n[host]\n"]
-    parts += [_dotted(f'"{url}"', table) for url, table in (ours | behind if was_dotted else ours).items()]
-    if behind and not was_dotted:
-        parts += ["\n", tomli_w.dumps({"host": behind})]
+    parts += [_dotted(f'"{url}"', hosts[url]) for url in urls[: last_dotted + 1]]
+    if tables := {url: hosts[url] for url in urls[last_dotted + 1 :]}:
+        parts += ["\n", tomli_w.dumps({"host": tables})]
     return "".join(parts)
 
 
@@ -275,7 +286,7 @@ def without_mirrors(content: bytes, urls: Collection[str]) -> bytes:
     """Return a file of ours without these mirrors. An invalid file is returned as it is."""
     try:
         document = tomllib.loads(content.decode())
-        hosts = {url: table for url, table in document["host"].items() if url not in urls}
+        hosts = {url: table for url, table in document["host"].items() if Entry.of_url(url)[1] not in urls}
     except (ValueError, RecursionError, KeyError, AttributeError):
         return content
     rest = {} if document.get("server") in urls else document
@@ -356,7 +367,7 @@ def _document(registry: Registry, mirrors: Mirrors, existing: OriginalSettings) 
     if "host" not in document:
         document = certificates(existing.beside) | document
     else:
-        document["host"] = {url: table for url, table in document["host"].items() if not _is_mirror(table)}
+        document["host"] = _without_old_entries(document["host"], mirrors)
     if existing.moved_from:
         for table in (document, *document.get("host", {}).values()):
             for key in [key for key in table if key.lower() in ("ca", "client")]:  # containerd ignores the case
@@ -364,9 +375,11 @@ def _document(registry: Registry, mirrors: Mirrors, existing: OriginalSettings) 
     return document
 
 
-def _is_mirror(table: Mapping[str, Any]) -> bool:
-    """Return whether containerd sends a token of Rykte to this host."""
-    return _TOKEN.search(str(table.get("header"))) is not None
+def _without_old_entries(hosts: Hosts, mirrors: Mirrors) -> Hosts:
+    """Leave out all entries of the mirrors that get a token of Rykte, and the further entries of our own."""
+    with_token = {Entry.of_url(url)[1] for url, table in hosts.items() if _TOKEN.search(str(table.get("header")))}
+    own = {entry.url(mirrors.urls[0]) for entry in Entry if entry is not Entry.PLAIN}
+    return {url: table for url, table in hosts.items() if url not in own and Entry.of_url(url)[1] not in with_token}
 
 
 def moved(value: Any, directory: str) -> Any:

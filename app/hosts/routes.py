@@ -25,8 +25,10 @@ from urllib.parse import quote, urlsplit
 
 import tomli_w
 
+from app.hosts.layouts import resolves
 from app.hosts.plan import mistakes, moved
-from app.oci.key import CHECK_REGISTRY, Key
+from app.oci.entry import Entry
+from app.oci.key import CHECK_REGISTRY, Key, api_host
 
 ROUTES_REGISTRY = f"routes.{CHECK_REGISTRY}"
 ROUTES_HEADER = "Rykte-Routes"
@@ -48,7 +50,7 @@ class UpstreamHost:
 
     def url(self, key: Key, kind: str) -> str:
         """Return the URL that containerd requests for a key. `kind` is `manifests` or `blobs`."""
-        itself = "registry-1.docker.io" if key.registry == "docker.io" else key.registry
+        itself = api_host(key.registry)
         api = self.api or f"https://{itself}/v2"
         query = "" if urlsplit(api).netloc == itself else f"?ns={quote(key.registry, safe='')}"
         return f"{api}/{key.repository}/{kind}/{key.reference}{query}"
@@ -74,7 +76,7 @@ def parse_route(directory: str, content: bytes, is_own_token: Callable[[str], bo
             tables = [(url, _lower(table)) for url, table in document.get("host", {}).items()]
             tables.append((document.get("server", ""), document))
             if not any(mistakes({"host": dict(tables)})):
-                hosts = [_host(url, table, directory) for url, table in tables if _is_upstream(table, is_own_token)]
+                hosts = [_host(url, it, directory) for url, it in tables if _is_upstream(url, it, is_own_token)]
                 distinct = tuple(each for number, each in enumerate(hosts, 1) if each not in hosts[number:])
                 return Route(distinct, has_no_header=not any(table.get("header") for _, table in tables))
     return Route()
@@ -105,9 +107,9 @@ def _lower(table: Mapping[str, Any]) -> dict[str, Any]:
     return {name.lower(): value for name, value in table.items()}
 
 
-def _is_upstream(table: Mapping[str, Any], is_own_token: Callable[[str], bool]) -> bool:
-    resolves = "resolve" in map(str.lower, table.get("capabilities") or ("resolve",))
-    return resolves and not is_own_token(str(table.get("header", {}).get("Authorization")))
+def _is_upstream(url: str, table: Mapping[str, Any], is_own_token: Callable[[str], bool]) -> bool:
+    has_token = is_own_token(str(table.get("header", {}).get("Authorization")))
+    return resolves(table) and not has_token and Entry.of_url(url)[0] is Entry.PLAIN
 
 
 def _host(url: str, table: Mapping[str, Any], directory: str) -> UpstreamHost:

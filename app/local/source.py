@@ -11,7 +11,7 @@ from app.content.values import Blob, Descriptor, Image, NotFound, StoreError
 from app.local.body import LocalBody
 from app.local.verification import Check, Verdict, Verifier
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key
+from app.oci.key import Digest, Key, canonical
 from app.oci.media_types import MANIFEST_TYPES
 from app.source import VERIFIED_BYTES, Content, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
@@ -60,13 +60,22 @@ class LocalSource:
             return None
         if descriptor.media_type in MANIFEST_TYPES:
             # Check paths below `blobs/` too: containerd requests a manifest there after a 404 below `manifests/`.
-            if not self.admission.gives_manifest(query.key, self.store.inventory.repositories(descriptor.digest)):
+            if not self._gives_manifest(query.key, descriptor.digest):
                 return None
         elif query.kind is Kind.MANIFEST:
             return None
         if descriptor.size <= VERIFIED_BYTES and not self._is_right(descriptor):
             return None
         return Content(descriptor, partial(self._open, descriptor), age_s)
+
+    def _gives_manifest(self, key: Key, digest: Digest) -> bool:
+        inventory = self.store.inventory
+        if not self.admission.gives_manifest(key, inventory.repositories(digest)):
+            return False
+        # A policy registry's manifests are served only in its outage, and only under the port that they came from. Any
+        # closed port of its host is down too, and a tenant could name one to get past the secret and the policies.
+        named = ((canonical(registry), repository) for registry, repository in inventory.named_repositories(digest))
+        return not self.admission.has_policy(key) or (canonical(key.registry), key.repository) in named
 
     def _look_up(self, query: Query) -> tuple[Descriptor, float | None]:
         reference = query.key.reference

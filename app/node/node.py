@@ -62,9 +62,9 @@ from app.pulls.attempts import Attempts
 from app.pulls.table import Pulls
 from app.rates.exchange import RATES_PREFIX, RateExchange
 from app.registry.content import ContentHandler
+from app.registry.entries import EntryLayer
 from app.registry.probes import Probes
 from app.registry.record import DeferredCalls, RequestRecorder
-from app.registry.redirects import RedirectLayer
 from app.registry.views import DIRECTORY_PREFIX, FastLayer, MessageLayer, create_app
 from app.retention.retention import LayerRetention
 from app.retention.room import spareness
@@ -73,8 +73,11 @@ from app.source import Query, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.check import RegistryCheck
+from app.upstream.confirmations import Confirmations
+from app.upstream.hints import Retries
 from app.upstream.registries import Registries
 from app.upstream.rule import TagRule
+from app.upstream.watch import PullWatcher
 from gossip.errors import GossipError
 from gossip.membership import Member
 
@@ -110,6 +113,7 @@ class Node:
         self.metrics = Metrics()
         self._admission = config.admission()
         self._recent = RecentDownloads(time.monotonic)
+        self._retries = Retries(time.monotonic)
         self._retention: LayerRetention | None = None
         self._try_pull: Callable[[str, float], str] = lambda _name, _timeout_s: ""  # a layout can't pull
         self._build_store()
@@ -133,8 +137,9 @@ class Node:
         self._pull_histories = pull_history.PullHistories(self.membership, self.peers.post, time.time)
         self._reports = Reports(self._status, self.pulls, self._pull_histories, time.monotonic, time.time)
         self._api = self._make_api()
-        access_layer = self._make_access_layer()
-        self.registry_app = RedirectLayer(self._check, access_layer)
+        content = self._make_content_handler()
+        access_layer = self._make_access_layer(content)
+        self.registry_app = EntryLayer(self._check, content, access_layer)
         self.admits = self.registry_app.admits
         self.refused = access_layer.refused
         self.admin_app: WsgiApp = self._make_admin_app()
@@ -172,6 +177,7 @@ class Node:
             self._retention.start()
         self._herd.start()
         self._attempts.start()
+        self._watcher.start()
         self._verifier.start()
         self._doctor.start()
         self._reports.start()
@@ -205,6 +211,7 @@ class Node:
             self._retention.stop()
         self.store.stop()
         self.directory.stop()
+        self._watcher.stop()
         self._registries.stop()
         self._resolver.stop()
         self._rechecks.stop()
@@ -277,6 +284,7 @@ class Node:
 
     def _arrived(self, digest: Digest) -> None:
         self._recent.arrived(digest)
+        self._retries.arrived(digest)
         self._services.arrived(digest)
         self.pulls.arrived(digest)
         if self._retention is not None:
@@ -320,7 +328,8 @@ class Node:
         """Build the parts that find content in the cluster, and the rule that decides who resolves a tag."""
         config = self._config
         self._check = RegistryCheck(self._try_pull, self._certs_dir, self._access.is_containerd)
-        self._registries = Registries(self._check, self.pulls, time.monotonic, self._rng, self._has_image_from)
+        self._registries = Registries(self._check, time.monotonic, self._rng, self._has_image_from)
+        self._watcher = PullWatcher(self._registries, self.pulls, time.monotonic)
         self._resolver = Resolver(
             directory=self.directory,
             peers=self.peers,
@@ -339,18 +348,17 @@ class Node:
         self._tag_rule = TagRule(
             config.fixed_tags,
             config.fallback_tags,
+            self._admission,
             self._registries,
+            self._watcher,
+            self.pulls,
+            Confirmations(self.store, time.time),
             self.store,
             peer_may_have=lambda key: bool(self.directory.sample(key.fingerprint, 1)),
             metrics=self.metrics,
-            clock=time.time,
-            policy=config.policy_registries,
+            clock=time.monotonic,
             is_open=config.open,
-            on_resolved=self.pulls.resolved_by_cluster,
-            pull_age_s=self.pulls.leases.age_s,
         )
-        if isinstance(self.store, ContainerdStore):
-            self.store.changed_elsewhere = self._tag_rule.recorded_elsewhere
         self._tracker = Tracker(
             self.store,
             self.directory,
@@ -402,7 +410,7 @@ class Node:
         if self._retention is not None:
             self._retention.requested(query)
 
-    def _make_access_layer(self) -> AccessLayer:
+    def _make_content_handler(self) -> ContentHandler:
         config = self._config
         herd = self._herd
         local = LocalSource(
@@ -412,7 +420,7 @@ class Node:
             admission=self._admission,
             may_serve=self._may_serve,
         )
-        content = ContentHandler(
+        return ContentHandler(
             [local, *herd.sources, self._peer_source],
             RequestRecorder(self.metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
             config.default_registry,
@@ -424,8 +432,12 @@ class Node:
                 can_share=herd.can_share,
             ),
             self._tag_rule,
+            self._retries,
             self._requested,
         )
+
+    def _make_access_layer(self, content: ContentHandler) -> AccessLayer:
+        config = self._config
         check_node = partial(self._check_node, MAX_DIAGNOSIS_AGE_S)
         app = create_app(content, metrics=self.metrics, node_name=config.node_name, check_node=check_node)
         services: dict[str, tuple[MessageHandler, int]] = {
@@ -434,7 +446,7 @@ class Node:
             RATES_PREFIX: (self._rates.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
             pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_HISTORY_BYTES),
-            **herd.services,
+            **self._herd.services,
         }
         return AccessLayer(
             self._access,

@@ -22,6 +22,7 @@ class Admission:
     filters: Collection[re.Pattern[str]]  # content whose name matches one is refused
     resolve_tags: bool  # if False, all tags are refused
     private: tuple[str, ...]  # the prefixes of private repositories, see `config.values.private_registry`
+    policy: tuple[str, ...]  # the same for the repositories of policy registries, see `app/upstream/rule.py`
 
     @property
     def restricted(self) -> bool:
@@ -62,6 +63,10 @@ class Admission:
         None may be private. Otherwise a private manifest would become public as soon as a public index lists it.
         """
         return has_repository(repositories, key) and not self.has_private(repositories)
+
+    def has_policy(self, key: Key) -> bool:
+        """Return whether this name is one of a policy registry."""
+        return is_listed(self.policy, key.registry, key.repository)
 
     def has_private(self, repositories: Collection[tuple[str, str]]) -> bool:
         """Return whether one of these `(registry, repository)` pairs is private."""

@@ -158,6 +158,11 @@ def canonical(registry: str) -> str:
     return _DOCKER_HUB if name in _DOCKER_HUB_HOSTS else name
 
 
+def api_host(registry: str) -> str:
+    """Return the host that containerd asks for this registry, unless a hosts.toml names another."""
+    return "registry-1.docker.io" if registry == _DOCKER_HUB else registry
+
+
 @lru_cache(maxsize=256)
 def host_of(registry: str) -> str:
     """Return the canonical name without the port, which containerd's labels lack."""

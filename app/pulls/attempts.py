@@ -77,7 +77,7 @@ class Attempts:
 
     pulls: Pulls
     exchange: RateExchange
-    can_deliver: Callable[[Key], bool]  # whether the registry works; see `Registries.can_deliver`
+    can_deliver: Callable[[Key, float], bool]  # whether the registry works; see `Registries.can_deliver`
     clock: Callable[[], float]
     max_slowdown: float  # infinite: there is no deadline
 
@@ -267,7 +267,8 @@ class Attempts:
         # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
         # the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
-        return self.can_deliver(pull.key) and self.exchange.may_leave(pull.registry, follows_at)
+        can_deliver = self.can_deliver(pull.key, pull.registry_resolved_at)
+        return can_deliver and self.exchange.may_leave(pull.registry, follows_at)
 
     def _expected_rate(self, pull: Pull) -> float:
         return self.exchange.expected_rate(pull.registry)

@@ -11,8 +11,11 @@ that its pull has begun to download.
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cache
+from math import inf
 
-from gevent.pool import Pool
+import gevent
+from gevent.event import Event
+from gevent.pool import Group
 
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound, StoreError
@@ -20,10 +23,18 @@ from app.oci.key import Digest, Key
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
 from app.pulls.start import Lease, PullStart
 
-#: Maximum number of starts that one lease remembers. A kubelet starts up to 185 pulls within `RESOLVE_TIMEOUT_S`.
+#: Maximum number of names that one lease remembers. A kubelet starts up to 185 pulls within `RESOLVE_TIMEOUT_S`. The
+#: first ones stay, and a pull's own start comes milliseconds after its lease. So a flood of starts can't displace it.
 _MAX_STARTS = 256
-#: Maximum number of starts that wait for containerd's list of leases. Further ones keep the state `UNCLEAR`.
-_MAX_LISTINGS = 256
+#: Minimum time between two listings for starts. All starts that arrive meanwhile share the next one. A start needs no
+#: token, so a stranger could otherwise keep containerd busy.
+_LISTING_INTERVAL_S = 0.01
+#: Maximum number of images that are looked up when a lease ends. For further names, the event of the image must do.
+_MAX_LOOKUPS = 32
+#: A pull that is quicker than this may end before a poll has read its lease.
+_QUICK_PULL_TIMEOUT_S = 5.0
+#: An image's time may be this far in the future. Beyond it, the clock was set back, and the image is an old one.
+_MAX_CLOCK_ERROR_S = 1.0
 
 
 class Leases:
@@ -45,7 +56,10 @@ class Leases:
         self._on_image = on_image
         self._alive: dict[str, Lease] = {}
         self._ended: list[Lease] = []  # kept for a while, since the store can report their images late
-        self._listings = Pool(_MAX_LISTINGS)
+        #: The starts that wait for the next listing, each with the event that ends its wait.
+        self._waiting: dict[PullStart, Event] = {}
+        self._listings = Group()
+        self._is_listing = False
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -55,48 +69,76 @@ class Leases:
     def needs_poll(self) -> bool:
         """Whether a pull may still be running under one of the leases.
 
-        A killed client leaves its lease behind for a day, so the polls stop `ABANDONED_TIMEOUT_S` after the last start.
+        A killed client leaves its lease behind for a day, so the polls stop `ABANDONED_TIMEOUT_S` after it began.
         """
         since = self._clock() - ABANDONED_TIMEOUT_S
-        return bool(self._listings) or any(it.starts and it.starts[-1].at > since for it in self._alive.values())
+        return bool(self._waiting) or any(it.starts and it.created_at > since for it in self._alive.values())
 
     def holds(self, digests: Collection[Digest]) -> bool:
         """Return whether a living lease lists one of these digests."""
         return any(not each.digests.isdisjoint(digests) for each in self._alive.values())
 
-    def to_clock(self, unix_time: float) -> float:
-        """Convert a Unix time from containerd to the monotonic clock."""
-        return unix_time - self._wall_clock() + self._clock()
+    def stored_at(self, image: Image) -> float:
+        """Return when containerd has stored this image, by the monotonic clock."""
+        at = self._to_clock(image.updated_at)
+        return at if at <= self._clock() + _MAX_CLOCK_ERROR_S else -inf
 
-    def age_s(self, tag: Key, image: Image) -> float:
-        """Return how long ago the earliest pull began that can have stored this image. 0 if none is known.
+    def began_at(self, name: Key, image: Image) -> float | None:
+        """Return when the earliest pull began that can have stored this image. None if none has, as for an import.
 
-        The registry has resolved the tag at that time. In an outage, the most recently resolved digest of a tag wins.
+        The registry has resolved the name at that time. In an outage, the most recently resolved digest of a tag wins.
         A tenant could delay a pull until the tag has moved, and let it finish just after a new attempt has begun. If
         the image got the time of that attempt, the old image would look like the latest one.
         """
-        stored_at = self.to_clock(image.updated_at)
+        stored_at = self.stored_at(image)
         digest = image.target.digest
-        now = self._clock()
-        leases = (each for each in (*self._alive.values(), *self._ended) if digest in (each.digests or each.awaited))
-        starts = (start for each in leases if stored_at <= each.ended_at for start in each.starts)
-        return now - min((start.at for start in starts if start.key == tag and start.at <= stored_at), default=now)
+        times = []
+        for lease in self._leases_at(stored_at):
+            is_own = digest in (lease.digests or lease.awaited)
+            start = lease.starts.get(name)
+            if start is None and is_own and len(lease.starts) >= _MAX_STARTS:
+                times.append(lease.created_at)  # a flood may have kept the start out after all
+            elif start and start.at <= stored_at and (is_own or _may_be_quick(lease, stored_at - start.at)):
+                times.append(start.at)
+        return min(times, default=None)
 
     def stored(self, key: Key, image: Image) -> None:
         """Record that containerd has named an image."""
-        stored_at = self.to_clock(image.updated_at)
-        for lease in (*self._alive.values(), *self._ended):
-            if lease.created_at <= stored_at <= lease.ended_at:
-                lease.has_image |= image.target.digest in lease.digests
-                for start in lease.starts:
-                    start.has_digest |= start.key == key and start.at <= stored_at
+        stored_at = self.stored_at(image)
+        for lease in self._leases_at(stored_at):
+            lease.has_image |= image.target.digest in lease.digests
+            if (start := lease.starts.get(key)) and start.at <= stored_at:
+                start.has_digest = True
+                lease.has_image |= start.leases == [lease]
+        # The kubelet may have tried other secrets first. Those attempts have ended, and their pod has its image.
+        for start in (each.starts[key] for each in self._ended if key in each.starts):
+            start.has_digest |= start.at <= stored_at < start.at + _QUICK_PULL_TIMEOUT_S
+
+    def resolving(self, name: Key) -> list[PullStart]:
+        """Return the starts with this name whose pulls may still wait for a digest."""
+        return [it.starts[name] for it in self._alive.values() if name in it.starts and not (it.digests or it.awaited)]
+
+    def _leases_at(self, at: float) -> list[Lease]:
+        return [each for each in (*self._alive.values(), *self._ended) if each.created_at <= at <= each.ended_at]
+
+    def _to_clock(self, unix_time: float) -> float:
+        return unix_time - self._wall_clock() + self._clock()
 
     # -- calls of containerd --
 
-    def find_leases(self, start: PullStart) -> None:
-        """Set `PullStart.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`."""
-        if not self._listings.full():
-            self._listings.spawn(self._find_leases, start).join(LEASE_LISTING_TIMEOUT_S)
+    def find_leases(self, start: PullStart) -> PullStart:
+        """Set `PullStart.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`.
+
+        Return the start, or an earlier one if this request only repeats it: containerd does so after each 401 or 429,
+        and at the mirror's next entry. Each of its leases then knows the name already.
+        """
+        listed = self._waiting[start] = Event()
+        if not self._is_listing:
+            self._is_listing = True
+            self._listings.spawn(self._serve_starts)
+        listed.wait(LEASE_LISTING_TIMEOUT_S)
+        earlier = [each.starts[start.key] for each in start.leases]
+        return max(earlier, key=lambda each: each.at) if earlier and start not in earlier else start
 
     def poll(self, wanted: Collection[Digest] = ()) -> None:
         """Update the table. Raises `StoreError`, and then no lease counts as ended.
@@ -109,32 +151,29 @@ class Leases:
                 self._read(lease, wanted)
         self._find_awaited()
 
-    def _find_leases(self, start: PullStart) -> None:
-        """Find the leases that may belong to this start: the recent ones that did not list anything before it."""
-        # Leave out the leases that list a digest already. Their pulls have resolved their names, so they can't be the
-        # pull that starts now.
-        resolved = {lease for lease in self._alive.values() if lease.digests}
+    def _serve_starts(self) -> None:
+        """List the leases for as long as starts are waiting. Each start gets a listing that began after it."""
         try:
-            self._list()
-        except StoreError:
-            return  # the start stays unclear, and the store reports that containerd does not respond
-        recent = [lease for lease in self._alive.values() if abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S]
-        possible = [lease for lease in recent if lease not in resolved and len(lease.starts) < _MAX_STARTS]
-        unclaimed = [lease for lease in possible if not lease.is_claimed]
-        # If a start has only one possible lease, it claims that lease, and later starts ignore the lease. A pull has
-        # failed only when all its possible leases have ended, so without claims, a failed pull on a busy node would
-        # look alive for as long as the pulls around it run. A start claims nothing if the list of leases comes too
-        # late: the client has its response by then, so its own lease may be gone, and the remaining lease may be
-        # another pull's.
-        if len(unclaimed) == 1 and self._clock() - start.at < LEASE_LISTING_TIMEOUT_S:
-            unclaimed[0].is_claimed = True
-        # A lease has no image name, so the mirror matches leases to pulls only by their time, and can be wrong. It may
-        # have given this pull's lease to an earlier request of a client that has no lease. So if all recent leases are
-        # given to other pulls, still consider all of them for this pull. Otherwise the mirror could not see from the
-        # lease whether this pull is still waiting or has failed.
-        start.leases = unclaimed or possible
-        for lease in start.leases:
-            lease.starts.append(start)
+            while batch := list(self._waiting):
+                # Leave out the leases that list a digest already. Their pulls have resolved their names, so they can't
+                # be a pull that starts now.
+                resolved = {lease for lease in self._alive.values() if lease.digests}
+                with suppress(StoreError):  # the store reports that containerd does not respond
+                    self._list()
+                    for start in batch:
+                        self._attach(start, [each for each in self._alive.values() if each not in resolved])
+                for start in batch:
+                    self._waiting.pop(start).set()
+                gevent.sleep(_LISTING_INTERVAL_S)
+        finally:
+            self._is_listing = False
+
+    def _attach(self, start: PullStart, leases: list[Lease]) -> None:
+        for lease in leases:
+            has_room = len(lease.starts) < _MAX_STARTS or start.key in lease.starts
+            if has_room and abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S:
+                lease.starts.setdefault(start.key, start)
+                start.leases.append(lease)
 
     def _list(self) -> None:
         # Only leases that were known before the call can count as ended. Another greenlet may add a newer lease during
@@ -142,7 +181,7 @@ class Leases:
         known = list(self._alive.values())
         listed = self._store.leases()
         for name, created_at in listed.items():
-            self._alive.setdefault(name, Lease(name, self.to_clock(created_at)))
+            self._alive.setdefault(name, Lease(name, self._to_clock(created_at)))
         for lease in known:
             if lease.id not in listed:
                 self._end(lease)
@@ -154,25 +193,20 @@ class Leases:
         except NotFound:
             self._end(lease)
         except StoreError:
-            # If a lease can't be read, assume that its pull may have a digest, and go on. A tenant's lease can be too
-            # large to read, and must not keep the other leases from being polled.
-            lease.may_have_digest = True
+            pass  # a tenant's lease can be too large to read, and must not keep the other leases from being polled
         else:
             lease.digests |= digests.intersection(wanted) if lease.digests else digests
-            lease.may_have_digest |= bool(digests)
 
     def _find_awaited(self) -> None:
         """For each empty lease, record the manifests of other pulls that it may be waiting for (`Lease.awaited`)."""
         locked = cache(self._store.locked_manifests)
         for lease in list(self._alive.values()):
             # Record the awaited manifests only for a young lease. The lease of a pull that hangs would otherwise
-            # collect the manifests of all later pulls. `age_s` would then date a new image by the start of the hanging
-            # pull, and make the image look old.
+            # collect the manifests of all later pulls. `began_at` would then date a new image by the start of the
+            # hanging pull, and make the image look old.
             if lease.starts and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
                 with suppress(StoreError):
                     lease.awaited |= locked()
-                    holders = (each for each in self._alive.values() if not each.digests.isdisjoint(locked()))
-                    lease.may_have_digest |= any(_repositories(each) & _repositories(lease) for each in holders)
 
     def _end(self, lease: Lease) -> None:
         """Record that a lease is gone. Raises `StoreError`.
@@ -180,7 +214,8 @@ class Leases:
         containerd stores the image before it ends the lease, but on a busy node the event can be seconds late. Without
         this lookup, a pull that has succeeded would count as failed.
         """
-        for key in dict.fromkeys(start.key for start in lease.starts):
+        # Look up only the first names. One of them is the lease's own, and a stranger can add many more.
+        for key in list(lease.starts)[:_MAX_LOOKUPS]:
             with suppress(NotFound):
                 self._on_image(key, self._store.look_up(key))
         if self._alive.get(lease.id) is lease:
@@ -190,5 +225,6 @@ class Leases:
                 self._ended.append(lease)
 
 
-def _repositories(lease: Lease) -> set[tuple[str, str]]:
-    return {(start.key.registry, start.key.repository) for start in lease.starts}
+def _may_be_quick(lease: Lease, duration_s: float) -> bool:
+    """Return whether this lease may be that of a pull that has ended before a poll could see its digest."""
+    return not lease.digests and duration_s < _QUICK_PULL_TIMEOUT_S

@@ -292,6 +292,12 @@ class Pull:
         return {self.index or self.manifest, self.manifest} if self.manifest else self.parts.keys()
 
     @property
+    def registry_resolved_at(self) -> float:
+        """When the registry gave this pull the digest for its tag. Minus infinity if that is not known."""
+        is_by_tag = self.manifest is not None and "@" not in self.name
+        return self.began_at if is_by_tag and self.resolution.resolver == "registry" else -inf
+
+    @property
     def is_whole(self) -> bool:
         """Whether containerd has all parts."""
         return self.config is not None and not any(self.open_parts())

@@ -18,6 +18,7 @@ image's name. A *tick* is one call of `look`. A *namespace* is always one of con
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, count, islice
 from math import inf
@@ -52,6 +53,7 @@ _LAYER_INGEST_TIMEOUT_S = 0.1
 #: A pull that begins within this time after a failed one is its retry. The kubelet retries after five minutes at most.
 _FAILED_PULL_TTL_S = 600.0
 _MAX_RUNNING = 256  # if more pulls are running, one of them is ended early; see `_pull_to_evict`
+_MAX_STARTS = 1024
 _MAX_FINISHED = 64  # finished pulls that are kept
 #: Maximum number of parts of a pull. Real images have at most 127 layers.
 _MAX_PARTS = 1_000
@@ -93,8 +95,9 @@ class Pulls:
         #: The bytes of all pulls so far, and when the last ones arrived.
         self.received = 0
         self.received_at = 0.0
-        #: For each image name: the first request of its latest pull, until containerd stores the image.
-        self._starts: LimitedDict[Key, PullStart] = LimitedDict(_MAX_RUNNING)
+        #: For each image name: the first request of its latest pull, until containerd stores the image. A start needs
+        #: no token, so those without a living lease are evicted first.
+        self._starts: LimitedDict[Key, PullStart] = LimitedDict(_MAX_STARTS, _has_living_lease)
         #: Blobs that containerd has pulled without a request to the mirror. They wait for the event of their image.
         self._unseen: LimitedDict[Digest, Part] = LimitedDict(_MAX_PARTS)
         self._sample_numbers = count()
@@ -115,28 +118,43 @@ class Pulls:
         return not self._admission.admits(pull.key.registry, pull.key.repository)
 
     def start_of(self, name: Key) -> PullStart:
-        """Return the latest start of a pull with this name, or a new one in the state `UNCLEAR` if none is known."""
+        """Return the latest start of a pull with this name, or a new one if none is known."""
         return self._starts.get(name) or PullStart(name, self._clock())
+
+    def children(self, index: Digest) -> Collection[Digest]:
+        """Return the manifests that an index lists. Empty unless containerd has it."""
+        with suppress(StoreError, MalformedManifest):
+            if (content := self._read(index)) is not None:
+                return {child.digest for child in parse_manifest(content, str(index)).children}
+        return ()
+
+    def has_registry_digest(self, name: Key) -> bool:
+        """Return whether a running pull may have got its digest for this name from the registry."""
+        pulls = (each for each in self.running if _repository(each.key) == _repository(name) and each.manifest)
+        named = (each for each in pulls if each.name in (name.image_name, each.key.image_name))
+        return any(each.resolution.resolver == "registry" for each in named)
 
     def resolved_by_cluster(self, tag: Key, resolution: TagResolution) -> None:
         """Record that the mirror has responded to the request for this tag with a digest."""
-        self.start_of(tag).resolution = resolution
+        # Several pods may wait for the tag, and the request does not say whose it is.
+        for start in self.start_of(tag), *self.leases.resolving(tag):
+            start.resolution = resolution
         if self.running and self.running[-1].name == tag.image_name and not self.running[-1].is_containerd:
             # Update the pull's record too. Clients other than containerd download the manifest by its tag, so their
             # record exists already, and would go on saying that the registry has resolved the tag.
             self.running[-1].resolution = resolution
 
     def unresolved(self, name: Key, began_at: float, problem: str) -> None:
-        """List an attempt that has failed because the registry gave no digest.
+        """List an attempt that has failed before its first download, usually because the registry gave no digest.
 
         It replaces the previous such attempt of this name. The kubelet retries for ever, and would fill the list.
         """
-        if self.start_of(name).leases == []:
+        if name in self._starts and not self._starts[name].leases:
             # Forget the start now, since it has no lease whose end would show that it is over. Otherwise a later pull
             # of the repository could be given this start's name.
             del self._starts[name]
         pull = Pull(name, name.image_name, None, began_at, id=self._new_id(), active_at=began_at, problem=problem)
-        log.info("pull received no digest", image=pull.name, problem=problem)
+        log.info("pull failed before its first download", image=pull.name, problem=problem)
         self._end(pull, PullState.FAILED)
 
     def requested(self, query: Query) -> None:
@@ -234,13 +252,13 @@ class Pulls:
         image again. So a name counts only for the pulls that began before containerd stored it.
         """
         self.leases.stored(key, image)
-        stored_at = self.leases.to_clock(image.updated_at)
+        stored_at = self.leases.stored_at(image)
         top = image.target.digest
         start = self._starts.pop(key) if key in self._starts and self._starts[key].at <= stored_at else None
         # Search the finished pulls only for a name that was just pulled. A listing of the store can repeat 10,000 old
         # names, and each would cost such a search.
         known = (*self.finished, *self.running) if start else self.running
-        pulls = [pull for pull in known if self._has_top(pull, key.registry, top)]
+        pulls = [pull for pull in known if self._has_top(pull, key.registry, top) and not self._lacks_platform(pull)]
         unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
         for pull in unnamed:
             self._take_name(pull, start or PullStart(key, pull.began_at))
@@ -254,6 +272,14 @@ class Pulls:
     def _has_top(self, pull: Pull, registry: str, top: Digest) -> bool:
         """Return whether this is a pull of the image with this index or manifest."""
         return pull.registry == registry and (top in (pull.index, pull.manifest) or top in self._targets(pull))
+
+    def _lacks_platform(self, pull: Pull) -> bool:
+        """Return whether containerd has an index, and has taken none of its images.
+
+        From version 2.1 on, it names such an index, and fails the pull only after that.
+        """
+        self._load_children(pull)
+        return pull.is_at_index and not self._has_any(pull.children or ())
 
     def _list_without_requests(self, start: PullStart, other: Pull) -> None:
         """Record a pull that has succeeded without a download, because the `other` pull has brought all its parts.
@@ -443,7 +469,7 @@ class Pulls:
         """Return why a pull has failed before its layers, or None."""
         if pull.awaits_manifest:
             return "fell back to the registry, but no manifest has arrived: the registry may hang or limit the rate"
-        if pull.is_at_index and not self._has_any(pull.children or ()):
+        if self._lacks_platform(pull):
             return "resolved to an index, of which containerd took no image: it may lack this platform"
         return None
 
@@ -464,9 +490,8 @@ class Pulls:
         """
         key = query.key
         if query.begins_pull or isinstance(key.reference, Tag):
-            start = self._starts[key] = PullStart(key, self._clock())
-            if query.begins_pull:
-                self.leases.find_leases(start)
+            start = PullStart(key, self._clock())
+            self._starts[key] = self.leases.find_leases(start) if query.begins_pull else start
         for pull in self.running[:]:
             is_same = key.image_name == pull.name or key.reference in (pull.index, pull.manifest)
             if not is_same or pull.registry != key.registry:
@@ -780,6 +805,10 @@ def _awaits_record(start: PullStart, now: float) -> bool:
     if start.leases:
         return any(lease.is_alive and not lease.digests for lease in start.leases)
     return now - start.at < RESOLVE_TIMEOUT_S
+
+
+def _has_living_lease(start: PullStart) -> bool:
+    return any(lease.is_alive for lease in start.leases)
 
 
 def _pull_to_evict(pulls: Sequence[Pull], maximum: int) -> Pull | None:

@@ -1,12 +1,13 @@
 """Responds to requests for content: parses them and asks the sources in order.
 
 This is the pull part of the OCI distribution spec. It reads WSGI's environment and uses no framework, since Flask's
-view and `FastLayer` call the same `ContentHandler`. Nothing is compressed, since a digest covers the bytes as they are,
-and no content is redirected.
+view and `FastLayer` call the same `ContentHandler`. Nothing is compressed, since a digest covers the bytes as they are.
+Only the first entry redirects, and only to the registry; see `app/oci/entry.py`.
 """
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from math import inf
@@ -17,14 +18,18 @@ import structlog
 from werkzeug.http import parse_etags
 
 from app.access.access import FORCE, FORWARDED_BY, LOAD, PLACED, PLATFORM, TAG_AGE, variable
-from app.oci.key import Key, Tag
+from app.hosts.routes import UpstreamHost
+from app.oci.entry import Entry
+from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag, api_host, is_local
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
 from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
-from app.registry.oci import OciError, OciFault, OciResponse, parse_path, requested_span, unknown
+from app.registry.oci import OciError, OciFault, OciResponse, parse_path, redirect_or_404, requested_span, unknown
 from app.registry.record import RecordedBody, RequestRecord, RequestRecorder
-from app.source import CLIENT_LEFT, Client, Content, Kind, Query, Source, SourceGone, Span
+from app.source import CLIENT_LEFT, ENTRY, Client, Content, Kind, Query, Source, SourceGone, Span
 from app.transfer.uploads import NoSlot, Uploads
+from app.upstream import hints
+from app.upstream.hints import Retries
 from app.upstream.rule import TagRoute, TagRule
 
 #: WSGI's environment (PEP 3333).
@@ -58,31 +63,33 @@ class ContentHandler:
     exclusion: Callable[[Key, bool], str | None]
     uploads: Uploads
     tag_rule: TagRule
+    retries: Retries
     requested: Callable[[Query], None]
     _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:
-        """Return the response to a GET or HEAD request, also after an unexpected `Exception`."""
+        """Return the response to a GET or HEAD request with a credential, also after an unexpected `Exception`."""
         method = environ["REQUEST_METHOD"]
         path = environ["PATH_INFO"][:300]
         try:
-            query = self._parse(environ)
+            query = self._adapted(self._parse(environ), environ)
         except OciError as error:
             log.info("request refused", method=method, path=path, problem=str(error))
             return error.response()
+        if query.entry is Entry.LAST and not self.tag_rule.asks_registry(query):
+            return redirect_or_404(self._hint(query, environ))  # the entry before the registry has declined it already
         record = RequestRecord(self.recorder, query, method)
         try:
             return self._find(query, environ, record)
         except OciError as error:
             hint = None
             if error.fault.status == 404 and query.forwarded_by is None:
-                if containerd := major_version(environ.get("HTTP_USER_AGENT", "")):
-                    hint = self.tag_rule.hint(query, containerd)
-                self.tag_rule.not_found(query)
+                hint = self._hint(query, environ)
+                self._declined(query)
             record.first_byte()
             record.close(problem=None if error.fault.status == 404 else str(error))
             if hint:
-                return OciResponse("307 TEMPORARY REDIRECT", [("Location", hint), ("Content-Length", "0")])
+                return redirect_or_404(hint)
             # containerd does not read the body of a 404. If there is one, it needs a new connection for each request.
             return error.response(with_body=not (error.fault.status == 404 and query.client.is_containerd))
         except BaseException as error:  # also if this greenlet is killed: each request is recorded
@@ -91,6 +98,101 @@ class ContentHandler:
                 raise
             log.exception("request failed", method=method, path=path, error=repr(error))
             return OciError(OciFault.INTERNAL).response()
+
+    def respond_first(self, environ: Environ) -> OciResponse:
+        """Return the response of the first entry: a redirect to the registry, or one that leads to the next host.
+
+        Anybody can send this request. So the response has no body, and nothing is logged unless a pull has begun.
+        """
+        try:
+            query = self._parse(environ)
+        except OciError:
+            return redirect_or_404(None)
+        key = query.key
+        # Without `ns`, the image's name has the mirror's own address, so there is no registry to redirect to.
+        if not _ns(environ.get("QUERY_STRING", "")) or environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
+            return redirect_or_404(None)
+        is_name = self.tag_rule.asks_registry(query)
+        if not (self._redirects_name(query, environ) if is_name else self._redirects_retry(query, environ)):
+            return redirect_or_404(self._hint(query, environ))
+        scheme = "http" if query.entry is Entry.FIRST_HTTP else "https"
+        return redirect_or_404(UpstreamHost(f"{scheme}://{api_host(key.registry)}/v2").url(key, query.kind.value))
+
+    def _redirects_name(self, query: Query, environ: Environ) -> bool:
+        """Return whether the first entry sends a request for a name to the registry, and record that."""
+        if not query.begins_pull:
+            return True  # containerd's GET after a HEAD without a digest. It would ask no other host
+        if self.tag_rule.registries.hangs(query.key):
+            return False  # containerd 1.x would wait for ever, and 2.x for 30 s
+        self.requested(query)
+        if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ['REMOTE_PORT']}"):
+            record = RequestRecord(self.recorder, query, "HEAD")
+            _bypass(query, record)
+            record.first_byte()
+            record.close()
+        return True
+
+    def _redirects_retry(self, query: Query, environ: Environ) -> bool:
+        """Return whether to redirect a request that has failed at the registry, so that the pod gets the true error.
+
+        The sources are asked as usual first. Otherwise each node of a failed rollout would download its own copy.
+        """
+        if not self._may_redirect(query, environ):
+            return False
+        if self.retries.take(query) and not self._is_served(self._adapted(query, environ)):
+            self.retries.redirected(query)
+        return self.retries.is_redirected(query)
+
+    def _may_redirect(self, query: Query, environ: Environ) -> bool:
+        # A range may be the first of several chunks. containerd would ask the same host for the others, and fail.
+        key = query.key
+        is_special = key.registry == PROBE_REGISTRY or is_local(key.registry)
+        return not ("HTTP_RANGE" in environ or is_special or self.tag_rule.registries.hangs(key))
+
+    def _is_served(self, query: Query) -> bool:
+        """Return whether a source would serve this request. If none would, this node may have become its root."""
+        self.requested(query)
+        is_name = isinstance(query.key.reference, Tag)
+        if self.exclusion(query.key, query.kind is Kind.MANIFEST) or (not is_name and self.tag_rule.withholds(query)):
+            return False
+        for _, content in self._found(query):
+            with suppress(SourceGone):
+                if query.is_download:
+                    content.open(Span(0, content.descriptor.size)).close()
+                return True
+        return False
+
+    def _declined(self, query: Query) -> None:
+        self.tag_rule.not_found(query)
+        if query.entry is Entry.SECOND and not self.tag_rule.asks_registry(query):
+            self.retries.declined(query)
+
+    def _hint(self, query: Query, environ: Environ) -> str | None:
+        """Return where to redirect containerd instead of a 404, or None; see `app/upstream/hints.py`."""
+        key = query.key
+        version = major_version(environ.get("HTTP_USER_AGENT", ""))
+        if version is None or key.registry == PROBE_REGISTRY:  # the doctor's test image is in no registry
+            return None
+        is_download = query.is_download and isinstance(key.reference, Digest)
+        if not (is_download or (query.begins_pull and version >= 2)):
+            return None
+        if query.entry.follows_registry:
+            return hints.NEXT_HOST_HINT
+        if query.entry.redirects and self._may_redirect(query, environ):
+            return hints.NEXT_ATTEMPT_HINT
+        if is_download:
+            return hints.download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
+        # Anybody can read the first entry's hint, so it tells only of a registry that hangs.
+        may_tell = not query.entry.redirects or self.tag_rule.registries.hangs(key)
+        return hints.resolve_hint(key.registry, self.tag_rule.registries.last_report(key) if may_tell else None)
+
+    def _adapted(self, query: Query, environ: Environ) -> Query:
+        """Adapt a download to the client. This learns about containerd, so a stranger's request must not get here."""
+        if query.forwarded_by is not None or query.client.is_measuring or not _is_full_get(environ):
+            return query
+        has_ns = bool(_ns(environ.get("QUERY_STRING", "")))
+        user_agent = environ.get("HTTP_USER_AGENT", "")
+        return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=has_ns)
 
     def _parse(self, environ: Environ) -> Query:
         """Raises `OciError`."""
@@ -103,13 +205,12 @@ class ContentHandler:
             return Query(kind, key, mirror[:_NODE_NAME_SHOWN], platform=platform, placed=_PLACED in environ)
         if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
             return Query(kind, key, client=Client(is_measuring=True))
-        if environ["REQUEST_METHOD"] != "GET" or "HTTP_IF_NONE_MATCH" in environ:
-            client = Client(is_builder=user_agent.startswith(BUILDKIT))
-            return Query(kind, key, client=client, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD")
+        entry = environ.get(ENTRY, Entry.PLAIN)
+        if not _is_full_get(environ):
+            return Query(kind, key, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD", entry=entry)
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
         client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False), is_builder=user_agent.startswith(BUILDKIT))
-        query = Query(kind, key, start=None if rest is None else int(rest[1]), client=client)
-        return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=bool(ns))
+        return Query(kind, key, start=None if rest is None else int(rest[1]), client=client, entry=entry)
 
     def _find(self, query: Query, environ: Environ, record: RequestRecord) -> OciResponse:
         self.requested(query)
@@ -121,13 +222,12 @@ class ContentHandler:
             raise unknown(query.kind, f"{query.key}: {reason}")
         is_own = query.forwarded_by is None
         resolves = is_own and self.tag_rule.needs_choice(query)
-        choice = self.tag_rule.choose(query.key) if resolves else TagRoute.FIRST
-        is_tag = isinstance(query.key.reference, Tag)
+        choice = self.tag_rule.choose(query) if resolves else TagRoute.FIXED
         if choice is TagRoute.REGISTRY or (is_own and not resolves and self.tag_rule.withholds(query)):
-            record.refusal = _TAG_BYPASSES if is_tag else _MANIFEST_BYPASSES
-            record.is_left = True
+            _bypass(query, record)
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
-        query = replace(query, latest=True) if choice is TagRoute.LATEST and is_tag else query
+        if choice is not TagRoute.FIXED and isinstance(query.key.reference, Tag):
+            query = replace(query, latest=True)
         for source, content in self._found(query):
             record.found = source.name, content
             try:
@@ -168,6 +268,16 @@ class ContentHandler:
             record.refusal = "sending too much already (--upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None
         return OciResponse(status, headers, RecordedBody(body, record))
+
+
+def _is_full_get(environ: Environ) -> bool:
+    return environ["REQUEST_METHOD"] == "GET" and "HTTP_IF_NONE_MATCH" not in environ
+
+
+def _bypass(query: Query, record: RequestRecord) -> None:
+    """Record that the request is left to the registry on purpose."""
+    record.refusal = _TAG_BYPASSES if isinstance(query.key.reference, Tag) else _MANIFEST_BYPASSES
+    record.is_left = True
 
 
 def _lazy_mount(query: Query, environ: Environ) -> str | None:

@@ -135,8 +135,10 @@ class Listener:
         """Return whether this client has as many connections without a credential as it may have."""
         if len(self._connections) < self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
             return False
-        strangers = sum(of == origin and not each.is_admitted for each, of in self._connections.items())
-        return strangers >= self.max_strangers
+        return len(self._strangers(origin)) >= self.max_strangers
+
+    def _strangers(self, origin: str) -> list[Connection]:
+        return [each for each, of in self._connections.items() if of == origin and not each.is_admitted]
 
     def _handle(self, client: socket, address: tuple[Any, ...]) -> None:
         origin = _client_of(address[0])
@@ -148,6 +150,10 @@ class Listener:
                 end(client)
                 return
             may_stay = bool(head) and self.admits(head, environ_of(address, client.getsockname()))
+            if may_stay:
+                # The request may need no credential, so it takes the place of another such connection of its client.
+                # Otherwise the client could open any number of them.
+                self._close_one([each for each in self._strangers(origin) if not each.is_new])
         has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
         if not has_room:
             self.refused("connections", address[0])

@@ -12,7 +12,7 @@ from io import BytesIO
 from typing import Any
 
 _HEAD = re.compile(
-    rb"(GET|HEAD) (/v2/[A-Za-z0-9/._:-]{0,1024})(?:\?([A-Za-z0-9/._:%&=-]{0,512}))? HTTP/1\.1\r\n"
+    rb"(GET|HEAD) ((?:/[a-z-]{1,16})?/v2/[A-Za-z0-9/._:-]{0,1024})(?:\?([A-Za-z0-9/._:%&=-]{0,512}))? HTTP/1\.1\r\n"
     rb"((?:[A-Za-z-]{1,32}: [!-~](?:[ -~]{0,1022}[!-~])?\r\n){0,16})\r\n"
 )
 #: Known fields, each with its key in WSGI's environment. Each may occur once.

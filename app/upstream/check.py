@@ -26,7 +26,9 @@ from app.content.values import StoreError
 from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT, Registry
 from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
+from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, Digest, Key, is_local
+from app.upstream.health import ANSWER_TIMEOUT_S
 from app.upstream.result import CheckReport, CheckResult, read_error, report
 
 log = structlog.get_logger()
@@ -40,6 +42,8 @@ _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION
 #: the manifest, containerd requests the digest as a blob. If the mirror responded 404 to that request, containerd could
 #: report the mirror's 404 instead of the registry's error.
 _NOWHERE = "end:"
+#: In place of a redirect's target: the mirror confirms the random digest, so that containerd takes its next steps.
+RESOLVED = "resolved:"
 #: The time limit of a *control* check, which only goes from containerd to the mirror. It usually takes 20 ms.
 _CONTROL_TIMEOUT_S = 2.0
 #: containerd refuses longer image names. A check's host may be longer than the image's, so the check's name is cut to
@@ -124,12 +128,17 @@ class RegistryCheck:
         """
         return environ["PATH_INFO"].rpartition("/")[2] in self._running
 
-    def redirect(self, environ: Mapping[str, Any]) -> str | None:
-        """Return the URL to which this request must be redirected, or None if it must get a 404."""
+    def redirect(self, environ: Mapping[str, Any], entry: Entry) -> str | None:
+        """Return the URL to which this request must be redirected, `RESOLVED`, or None if it must get a 404.
+
+        A node without a file for checks uses the entries of `_default`, as on Bottlerocket.
+        """
         rest, _, digest = environ["PATH_INFO"].rpartition("/")
         check = self._running.get(digest)
         if check is None:
             return None
+        if entry.follows_registry:
+            return _NOWHERE  # the first entry has led to the registry already
         check.routes = environ.get(variable(ROUTES_HEADER), "")
         is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))
         if "HTTP_AUTHORIZATION" in environ or not (is_plain or check.allows_headers):
@@ -156,9 +165,12 @@ class RegistryCheck:
         self._run(check, "control", timeout_s)
         return decode_routes(check.routes) or routes
 
-    def _arrives(self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
+    def _arrives(
+        self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S, target: str = _NOWHERE
+    ) -> bool:
         """Run a control check. Return whether its request reaches this mirror, and containerd ends the pull in time."""
-        check = _RunningCheck(CHECK_REGISTRY, allows_headers=_route_of(CHECK_REGISTRY, routes).has_no_header)
+        targets = {"manifests": target, "blobs": _NOWHERE}
+        check = _RunningCheck(CHECK_REGISTRY, targets, _route_of(CHECK_REGISTRY, routes).has_no_header)
         error = self._run(check, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
@@ -185,12 +197,17 @@ class RegistryCheck:
         may_trust_more = host.check_registry not in routes or is_local(key.registry)
         if result in (CheckResult.UNTRUSTED, CheckResult.EXPIRED) and may_trust_more:
             return CheckReport(CheckResult.ERRS)
-        # Blame the registry for a timeout only if a control check, which goes only from containerd to the mirror, ends
-        # in time. Otherwise a containerd that hangs, or a further host in the hosts.toml of `CHECK_REGISTRY`, would
-        # look like an outage of the registry.
-        if result is CheckResult.SILENT and not self._arrives(routes):
+        if result is CheckResult.SILENT and not self._only_registry_hangs(routes):
             return _UNKNOWN
         return report(result, error)
+
+    def _only_registry_hangs(self, routes: Mapping[str, Route]) -> bool:
+        """Return whether a check's timeout is the registry's fault. It does not say which step has taken the time.
+
+        So two control checks must end in time. One fails, as after a refusal: containerd may hang, or a further host in
+        the hosts.toml of `CHECK_REGISTRY`. The other one gets a digest: an image verifier may hang.
+        """
+        return self._arrives(routes) and self._arrives(routes, ANSWER_TIMEOUT_S, RESOLVED)
 
     def _run(self, check: _RunningCheck, repository: str, timeout_s: float) -> str | None:
         """Let containerd pull the check's name, and return the error of that pull.

@@ -17,6 +17,8 @@ from app.oci.key import Digest, Key, has_repository
 
 #: The time of a tag that the registry has never confirmed, as far as anybody knows.
 _NEVER = 0.0
+#: A confirmation that lies at most this far in the future is still taken for a recent one.
+_MAX_CLOCK_ERROR_S = 60.0
 #: Maximum number of confirmations in memory. The others are read from the store.
 _MAX_KEPT = 4096
 
@@ -73,7 +75,9 @@ class Confirmations:
     def age_s(self, tag: Key, image: Image) -> float | None:
         """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
         at = self._at(tag, image)
-        return None if at == _NEVER else max(0.0, self.clock() - at)
+        age_s = self.clock() - at
+        # After the clock was set back, a confirmation can lie in the future. With the age 0, it would win every outage.
+        return None if at == _NEVER or age_s < -_MAX_CLOCK_ERROR_S else max(0.0, age_s)
 
     def _at(self, tag: Key, image: Image) -> float:
         digest = image.target.digest

@@ -4,28 +4,97 @@ containerd reports one error of all its hosts, and the mirror's 404 can hide tha
 
 | Request | containerd reports |
 | --- | --- |
-| HEAD, version 1.x | the registry's error |
-| HEAD, version 2 | any other status before a 404, and a 404 before a failure of the login or the connection |
+| HEAD, version 1.x | the first error that is no 404 |
+| HEAD, version 2 | any other status before a 404, and a 404 before the first failure of a login or a connection |
 | GET | the error of the first host |
 
-A pull would then read "not found" although the image exists, and programs that read this text would not retry it. So
-the mirror responds to these requests with a redirect to `rykte:HINT` instead of a 404. containerd can't follow it, and
-goes on to the registry. It shows the hint only if the registry fails too.
+A tag is redirected to the registry, so the first error is the registry's own. Other requests can't be: a peer may have
+the content. With a 404, their pull would read "not found" although the image exists, and programs that read this text
+would not retry it. So the mirror declines them by a redirect to `rykte:HINT`. containerd can't follow it, and goes on
+to the next host. It shows the hint only if the registry fails too. The next attempt is then redirected; see `Retries`.
 
 An error status with the hint as its reason phrase would read better. But containerd 2 would report that status instead
-of the registry's, and the mirror can't supply the registry's: its checks have no credential, so they end at the login.
-A rate limit or a wrong tag would then be reported as a missing pull secret.
+of the registry's.
 
-A hint is sent before the registry is asked, and containerd logs it also for pulls that work. So it states only what
-an earlier check has seen, and otherwise names possible causes, in the words that programs and people search for. It
-never contains text that a registry has chosen, and reveals only what anybody can learn there without a login.
+containerd logs a hint also for pulls that work. So it states only what an earlier check has seen, and otherwise names
+possible causes, in the words by which programs decide to retry. It never contains text that a registry has chosen, and
+reveals only what anybody can learn there without a login.
 """
 
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from app.limited_dict import LimitedDict
+from app.oci.key import Digest, Key, Tag
+from app.source import Query
+from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
 from app.upstream.result import CheckReport, CheckResult
+
+#: For a request that the first entry will redirect at the next attempt.
+NEXT_ATTEMPT_HINT = (
+    "rykte: the next attempt shows the registry's error (maybe Too Many Requests, Service Unavailable or a timeout)"
+)
+#: For an entry whose error comes after another one, and so appears only in containerd's log.
+NEXT_HOST_HINT = "rykte: try the next host"
+#: Maximum number of requests that `Retries` remembers.
+_MAX_RETRIES = 1024
+
+
+@dataclass(slots=True)
+class _Declined:
+    key: Key
+    at: float
+    is_redirected: bool = False
+
+
+class Retries:
+    """The requests that the mirror has left to the registry, and whose content has not arrived since.
+
+    If containerd repeats one of them, it has failed there. The first entry may then redirect it, so that the pod gets
+    the registry's error.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        """`clock` is monotonic."""
+        self._clock = clock
+        self._declined: LimitedDict[tuple[Digest | Tag, bool], _Declined] = LimitedDict(_MAX_RETRIES)
+
+    def declined(self, query: Query) -> None:
+        self._declined[_id(query)] = _Declined(query.key, self._clock())
+
+    def arrived(self, digest: Digest) -> None:
+        """Call this for each blob that the store gets."""
+        for begins_pull in False, True:
+            self._declined.pop((digest, begins_pull), None)
+
+    def take(self, query: Query) -> bool:
+        """Return whether this request has failed at the registry. It does so once, since anybody can send a request."""
+        known = self._find(query)
+        if known is None or known.is_redirected:
+            return False
+        del self._declined[_id(query)]
+        return self._clock() - known.at < FAILURE_TTL_S
+
+    def redirected(self, query: Query) -> None:
+        self._declined[_id(query)] = _Declined(query.key, self._clock(), is_redirected=True)
+
+    def is_redirected(self, query: Query) -> bool:
+        """Return whether this request has just been redirected. containerd repeats it after the registry's 401."""
+        known = self._find(query)
+        return known is not None and known.is_redirected and self._clock() - known.at < ANSWER_TIMEOUT_S
+
+    def _find(self, query: Query) -> _Declined | None:
+        known = self._declined.get(_id(query))
+        return known if known and known.key == query.key else None
+
+
+def _id(query: Query) -> tuple[Digest | Tag, bool]:
+    """A pull by digest requests its manifest twice, by HEAD and by GET, and that is no retry."""
+    return query.key.reference, query.begins_pull
 
 
 def resolve_hint(registry: str, last_check: CheckReport | None) -> str:
-    """Return the target of the redirect for a name that the registry must resolve."""
+    """Return the target of the redirect for a name that the registry must resolve, if it can't be redirected there."""
     if last_check is None or not last_check.error:
         return _unknown(registry, "login, certificate, proxy or timeout", "log")
     seen = f"rykte: fell back to {registry}, whose last check"
@@ -37,7 +106,7 @@ def resolve_hint(registry: str, last_check: CheckReport | None) -> str:
 
 
 def download_hint(registry: str, *, is_manifest: bool) -> str:
-    """Return the target of the redirect for content that the registry must send.
+    """Return the target of the redirect for content that the registry must send, if no attempt can be redirected.
 
     Checks download nothing, so this hint can only list possible causes.
     """

@@ -72,6 +72,9 @@ _ERRORS = {
     # The atomic group keeps the time linear if a registry's text repeats these words.
     r"\A(?>.*?failed to resolve ).*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
 }
+#: The error of a step after the registry has given a digest. An image verifier, for example, can't reach the check's
+#: invented registry. Its "dial tcp" would count as an outage.
+_LATER_STEP = re.compile(r'[^"]*failed to pull and unpack image "[^"]*": (?!failed to resolve )')
 _BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
 #: The usual errors that have no status. The first one that containerd's text contains is reported.
 _PHRASES = (
@@ -103,6 +106,8 @@ def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
     A check has no client certificate, and a host that `wants_certificate` may just close the connection. For such a
     host, a broken connection counts as a demand for a credential. Otherwise a working registry would count as down.
     """
+    if _LATER_STEP.match(text):
+        return CheckResult.WORKS
     errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.UNREACHABLE}
     otherwise = CheckResult.ERRS if "failed to resolve" in text else CheckResult.WORKS
     return next((result for error, result in errors.items() if re.search(error, text)), otherwise)

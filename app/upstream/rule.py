@@ -1,10 +1,12 @@
 """The tag rule: the registry decides what a tag means, and the cluster moves the bytes.
 
-The mirror sends containerd to the registry for each tag, by a 404. So pulls follow a tag that moves, and the registry
-checks the credential. The cluster resolves a tag only in three cases:
+The mirror's first entry redirects each tag to the registry. So pulls follow a tag that moves, and the registry checks
+the credential. If that request fails, containerd comes to the next entry; see `app/oci/entry.py`. The cluster resolves
+a tag only in three cases:
 
 - The tag never moves (`--fixed-tags`).
-- The tag is in `--fallback-tags`, the last attempt has received no digest from the registry, and a check gets none.
+- The tag is in `--fallback-tags`, this attempt and an earlier one have failed, and a check gets no digest either; see
+  `fallback.py`.
 - The registry is down; see `health.py`.
 
 Some registries apply their policies only when a manifest is downloaded. Harbor, for example, blocks vulnerable images
@@ -18,45 +20,52 @@ A *check* is a test pull without a credential; see `check.py`. A name is *held* 
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from math import inf
 
+import gevent
 import structlog
 
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound
 from app.limited_dict import LimitedDict
-from app.oci.admission import is_listed
-from app.oci.key import PROBE_REGISTRY, Digest, InvalidName, Key, Tag, parse_image_name
+from app.oci.admission import Admission
+from app.oci.entry import Entry
+from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag, is_local
 from app.pulls.record import TagResolution
+from app.pulls.table import Pulls
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
-from app.upstream.hints import download_hint, resolve_hint
+from app.upstream.fallback import FailedTags
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
+from app.upstream.watch import PullWatcher
 
 log = structlog.get_logger()
 
 #: For this long after the cluster has resolved a name, requests for the same repository count as part of that pull. If
 #: such a request finds no content, the name becomes a dead end (see below). And if the name is a policy registry's, the
-#: cluster may serve the manifests, which the pull needs in an outage.
+#: cluster may serve that image's manifests, which the pull needs in an outage.
 _RESOLUTION_TTL_S = 60.0
 #: A fixed tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The registry
 #: may have deleted that content, and then every retry would fail in the same way. So for this long, the tag is treated
 #: as a fallback tag, and the registry is asked first.
 _DEAD_END_TTL_S = 600.0
+#: Time between two looks at the concurrent requests of a fallback tag; see `FailedTags.may_become_due`.
+_FALLBACK_POLL_INTERVAL_S = 0.1
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
 
 
 class TagRoute(Enum):
-    """The way to resolve a tag."""
+    """Who resolves a name, and why. The values are those of `TagResolution.resolver`."""
 
     REGISTRY = "registry"
-    FIRST = "first"  # the first source that has the tag
-    LATEST = "latest"  # the source whose digest the registry confirmed last
+    FIXED = "fixed"  # the first source that has the tag
+    FALLBACK = "fallback"  # the source whose digest the registry confirmed last
+    OUTAGE = "outage"  # the same
 
 
 @dataclass(eq=False)
@@ -65,50 +74,67 @@ class TagRule:
 
     fixed: re.Pattern[str]  # both are searched in `registry/repository:tag`
     fallback: re.Pattern[str]
+    admission: Admission
     registries: Registries
+    watcher: PullWatcher
+    pulls: Pulls
+    confirmations: Confirmations
     store: ContentStore
     peer_may_have: Callable[[Key], bool]  # looks at the peers' filters in memory, which give some false positives
     metrics: Metrics
-    clock: Callable[[], float]  # wall clock in seconds: containerd's timestamps are compared with it
-    policy: tuple[str, ...]  # the prefixes of the repositories of policy registries, see `is_listed`
+    clock: Callable[[], float]  # monotonic
     #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
     #: stranger could make containerd send requests to any host.
     is_open: bool
-    #: Called for each tag that the cluster resolves.
-    on_resolved: Callable[[Key, TagResolution], None]
-    #: See `Leases.age_s`.
-    pull_age_s: Callable[[Key, Image], float]
 
     def __post_init__(self) -> None:
-        self.confirmations = Confirmations(self.store, self.clock)
+        self._failed = FailedTags()
         # Repository -> the name that the cluster last resolved, and when.
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
+        # The index or manifest that the cluster has resolved a name to -> when it last did so.
+        self._images: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
         self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
 
     def needs_choice(self, query: Query) -> bool:
         """Return whether `choose` decides about this request: it has a tag, or begins a policy registry's pull."""
         is_by_digest = query.begins_pull and query.kind is Kind.MANIFEST
-        return isinstance(query.key.reference, Tag) or (is_by_digest and self._has_policy(query.key))
+        return isinstance(query.key.reference, Tag) or (is_by_digest and self.admission.has_policy(query.key))
+
+    def asks_registry(self, query: Query) -> bool:
+        """Return whether the registry gets this name before the cluster.
+
+        The first entry shows the result to anybody, so it must not depend on whether a node has the name.
+        """
+        key = query.key
+        # containerd has its own rules for TLS on localhost, which a redirect would lose.
+        can_redirect = key.registry != PROBE_REGISTRY and not is_local(key.registry)
+        return self.needs_choice(query) and can_redirect and not self._is_fixed(key)
 
     def withholds(self, query: Query) -> bool:
         """Return whether this request by digest must go to a policy registry, which has resolved its pull's name."""
-        key = query.key
-        # Also withhold a request for a blob if it begins a pull. After a 404 for a pull by digest, containerd tries to
-        # resolve the same digest as a blob. If the mirror served that request, the pull would go on although the
-        # registry has refused it.
-        may_be_manifest = query.kind is Kind.MANIFEST or query.begins_pull
-        return may_be_manifest and self._has_policy(key) and self._last_resolved(key) is None
+        if not self.admission.has_policy(query.key):
+            return False
+        # After a failure for a pull by digest, containerd tries to resolve the same digest as a blob. If the mirror
+        # served that request, the pull would go on although the registry has refused it.
+        return query.begins_pull or (query.kind is Kind.MANIFEST and not self._is_of_resolved_image(query.key))
 
-    def choose(self, tag: Key) -> TagRoute:
-        """Decide who resolves this name. After a failed pull, this may wait for checks of the registry."""
-        if self._is_fixed(tag):
-            return TagRoute.FIRST
-        falls_back = self._falls_back(tag)
-        if not self._is_held(tag):
+    def choose(self, query: Query) -> TagRoute:
+        """Decide who resolves this name. If the registry has failed, this may wait for checks."""
+        name = query.key
+        if self._is_fixed(name):
+            return TagRoute.FIXED
+        has_failed = self._has_failed(query)
+        failed_at = self.clock()
+        if has_failed and self._falls_back(name):
+            self._failed.failed(name, failed_at)
+        if not self._is_held(name):
             return TagRoute.REGISTRY  # the cluster could not resolve the name, so no check is worth the wait
-        is_lost = self.registries.gives_no_digest(tag) if falls_back else self.registries.confirm_outage(tag)
-        return TagRoute.LATEST if is_lost else TagRoute.REGISTRY
+        if has_failed and self._may_fall_back(name, failed_at):
+            # Look again after the check. Another attempt may have received a digest meanwhile.
+            is_lost = self.registries.gives_no_digest(name) and self._may_fall_back(name, failed_at)
+            return TagRoute.FALLBACK if is_lost else TagRoute.REGISTRY
+        return TagRoute.OUTAGE if self.registries.confirm_outage(name, has_failed=has_failed) else TagRoute.REGISTRY
 
     def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[TagRoute, str]:
         """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
@@ -116,12 +142,14 @@ class TagRule:
         `is_held`: some node could resolve the tag. `is_down`: other nodes have found the registry down.
         """
         is_down |= self.registries.is_suspect(tag) and self.registries.is_down(tag)
+        last_check = self.registries.last_report(tag)
+        check_works = last_check is not None and last_check.result is CheckResult.WORKS
         if is_held and self._is_fixed(tag):
-            return TagRoute.FIRST, "the tag matches --fixed-tags"
-        if is_held and self._falls_back(tag) and self.registries.last_check(tag) is not CheckResult.WORKS:
-            return TagRoute.LATEST, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
+            return TagRoute.FIXED, "the tag matches --fixed-tags"
+        if is_held and self._failed.is_due(tag, self.clock()) and not check_works:
+            return TagRoute.FALLBACK, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
         if is_held and is_down:
-            return TagRoute.LATEST, f"{tag.registry} is down"
+            return TagRoute.OUTAGE, f"{tag.registry} is down"
         if is_down:
             why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
         elif is_held and self._matches(self.fixed, tag):
@@ -130,126 +158,106 @@ class TagRule:
             why = f"{tag.registry} checks the credential, and says which image the tag means now"
         return TagRoute.REGISTRY, why
 
-    def requested(self, query: Query) -> None:
-        """Call this first for each request."""
-        key = query.key
-        if query.kind is not Kind.MANIFEST or key.registry == PROBE_REGISTRY or isinstance(key.reference, Tag):
-            return
-        if query.begins_pull:
-            self.registries.bypassed(key)
-            self.confirmations.seen(key.reference)
-        elif query.is_download:
-            self.registries.came_back(key, key.reference)
+    def redirected(self, name: Key, connection: str) -> bool:
+        """Record that the first entry sends a pull to the registry. Return whether it is known to be a new one."""
+        self._failed.redirected(name, connection, self.clock())
+        return self.watcher.redirected(self.pulls.start_of(name), is_held=self._is_held(name))
 
-    def resolved(self, tag: Key, choice: TagRoute, digest: Digest, age_s: float | None) -> None:
+    def requested(self, query: Query) -> None:
+        """Call this first for each request that has the token."""
+        key = query.key
+        names_manifest = query.begins_pull and query.kind is Kind.MANIFEST
+        if names_manifest and isinstance(key.reference, Digest) and key.registry != PROBE_REGISTRY:
+            self.confirmations.seen(key.reference)
+
+    def resolved(self, name: Key, choice: TagRoute, digest: Digest, age_s: float | None) -> None:
         """Record that the cluster resolves the name to this digest, which the registry confirmed `age_s` ago."""
-        if choice is TagRoute.LATEST:
-            self.on_resolved(tag, TagResolution("fallback" if self._falls_back(tag) else "outage", age_s))
-        else:
-            self.on_resolved(tag, TagResolution("fixed", age_s))
-        self.registries.bypassed(tag)
-        self.registries.proven(tag)
-        if isinstance(tag.reference, Tag):
-            self.confirmations.add(tag, digest, age_s)
-        self._resolved[tag.registry, tag.repository] = tag, self.clock()
-        if choice is TagRoute.LATEST:
+        self.pulls.resolved_by_cluster(name, TagResolution(choice.value, age_s))
+        self.registries.proven(name)
+        self._failed.used(name)
+        if isinstance(name.reference, Tag):
+            self.confirmations.add(name, digest, age_s)
+        self._resolved[name.registry, name.repository] = name, self.clock()
+        self._images[replace(name, reference=digest)] = self.clock()
+        if choice is not TagRoute.FIXED:
             self.metrics.outage_tags.inc()
             details = {"digest": str(digest), "confirmed_s_ago": None if age_s is None else round(age_s)}
-            log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(tag), **details)
-
-    def hint(self, query: Query, containerd: int) -> str | None:
-        """Return where to redirect this major version of containerd instead of a 404; see `hints.py`."""
-        key = query.key
-        if key.registry == PROBE_REGISTRY:  # the doctor's test image is in no registry
-            return None
-        if query.begins_pull and containerd >= 2:
-            return resolve_hint(key.registry, self.registries.last_report(key))
-        if query.is_download and isinstance(key.reference, Digest):
-            return download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
-        return None
+            log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(name), **details)
 
     def not_found(self, query: Query) -> None:
-        """Record that the client gets a 404, and so goes to the registry."""
+        """Record that an entry with the token declines this request, so that the client asks its next host."""
         key = query.key
-        if query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
-            self._referred(query)
+        if query.begins_pull and query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
+            self._watch(query)
         if isinstance(key.reference, Digest) and query.is_download:
-            tag = self._last_resolved(key)
-            if tag is not None:
-                self._dead_ends[tag] = self.clock()
+            name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
+            if name is not None and self.clock() - at < _RESOLUTION_TTL_S:
+                self._dead_ends[name] = self.clock()
 
     def recorded(self, tag: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name. Returns at once."""
-        now = self.clock()
-        digest = image.target.digest
-        content = self.store.contents.get(digest)
-        committed_at = (content and content.committed_at) or now
         if isinstance(tag.reference, Digest):
-            # For a pull by digest, record only that it has succeeded; a digest needs no confirmation. If containerd had
-            # the manifest already, it has sent no further request, and the pull would otherwise look failed.
-            self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
-            return
-        pulled_s = self.pull_age_s(tag, image)
-        age_s = self.registries.stored(tag, digest, now - image.updated_at, now - committed_at)
-        if age_s is not None:
-            # Date the confirmation by the earliest pull that can have stored the image, if that began before the latest
-            # request for the tag. Otherwise a delayed pull could make an old image look new; see `Leases.age_s`.
-            self.confirmations.add(tag, digest, max(age_s, pulled_s))
-        elif pulled_s > 0 and not self.confirmations.has(tag, digest):
-            # Date the confirmation by the pull's lease. Another pull has downloaded the manifest, so this pull has
-            # never requested it, and only the lease shows that the image was pulled and not imported.
-            self.confirmations.add(tag, digest, pulled_s)
-        else:
+            return  # a digest needs no confirmation
+        digest = image.target.digest
+        began_at = self.pulls.leases.began_at(tag, image)
+        # If the cluster has led a pull to this image since, the digest may not be the registry's.
+        if began_at is None or began_at <= self._images.get(replace(tag, reference=digest), -inf):
             self.confirmations.save(tag, digest)
+        else:
+            self.confirmations.add(tag, digest, self.clock() - began_at)
+            self._failed.worked(tag)
 
-    def recorded_elsewhere(self, name: str) -> None:
-        """Call this when an image has changed in another containerd namespace.
+    def _has_failed(self, query: Query) -> bool:
+        """Return whether containerd comes with this request because the registry has failed it.
 
-        A pull into that namespace does not request a manifest that the node has, so it would look like a failed pull.
+        The first entry skips the redirect while the registry hangs, so a request then shows nothing new.
         """
-        with suppress(InvalidName):
-            self.registries.may_have_ended(parse_image_name(name))
+        is_behind = query.entry is Entry.LAST or (query.entry is Entry.SECOND and not self.registries.hangs(query.key))
+        return is_behind and query.begins_pull and self.asks_registry(query)
 
-    def _referred(self, query: Query) -> None:
-        """Record that a request for a manifest falls back to the registry. If it begins a pull, follow that attempt."""
+    def _may_fall_back(self, tag: Key, failed_at: float) -> bool:
+        """Return whether an earlier attempt has failed, and none has worked since. Waits for concurrent ones."""
+        while self._failed.may_become_due(tag, failed_at, self.clock()):
+            gevent.sleep(_FALLBACK_POLL_INTERVAL_S)
+        return self._failed.is_due(tag, failed_at) and not self.pulls.has_registry_digest(tag)
+
+    def _watch(self, query: Query) -> None:
+        """Watch a pull that goes to the registry for its name."""
         key = query.key
         needs_choice = self.needs_choice(query)
-        if needs_choice and self._has_policy(key):
-            # This pull goes to its policy registry, which may be back from an outage. So stop serving the repository's
-            # manifests from the cluster. Otherwise the registry could not block this pull.
-            self._resolved.pop((key.registry, key.repository), None)
-        # Don't watch a pull by digest for failure if this node has its manifest, unless the pull is from a policy
-        # registry. Such a pull gets a 404 only because its repository is private, and no result of a check would change
-        # that.
-        if query.begins_pull and (needs_choice or key.reference not in self.store.contents):
-            is_held = needs_choice and self._is_held(key)
-            if is_held or not self.is_open:
-                # Only a tag that some node has counts as proof that the registry exists. A pod can put a known digest
-                # behind any name, and an invented registry would then count as a real one.
-                is_held = is_held and isinstance(key.reference, Tag)
-                self.registries.referred(key, is_held=is_held, may_leave_no_trace=query.client.is_builder)
+        # Don't watch a pull by digest if this node has its manifest, unless the pull is from a policy registry. Such a
+        # pull is declined only because its repository is private, and no result of a check would change that.
+        if not needs_choice and key.reference in self.store.contents:
+            return
+        is_held = needs_choice and self._is_held(key)
+        # Only a tag that some node has counts as proof that the registry exists. A pod can put a known digest behind
+        # any name, and an invented registry would then count as a real one.
+        if is_held and isinstance(key.reference, Tag):
+            self.registries.proven(key)
+        if is_held or not self.is_open:
+            self.watcher.declined(self.pulls.start_of(key), is_held=is_held)
 
-    def _last_resolved(self, key: Key) -> Key | None:
-        """Return the name of this repository that the cluster has just resolved, if any."""
-        name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
-        return name if abs(self.clock() - at) < _RESOLUTION_TTL_S else None
+    def _is_of_resolved_image(self, manifest: Key) -> bool:
+        """Return whether this is the index or a manifest of an image that the cluster has just resolved a name to.
 
-    def _has_policy(self, key: Key) -> bool:
-        return is_listed(self.policy, key.registry, key.repository)
+        The cluster serves no other manifest of the repository. The registry may be back, and block that one.
+        """
+        digest = manifest.reference
+        assert isinstance(digest, Digest)
+        now = self.clock()
+        recent = (key for key, at in self._images.items() if now - at < _RESOLUTION_TTL_S)
+        tops = [key.reference for key in recent if replace(key, reference=digest) == manifest]
+        return any(top == digest or (isinstance(top, Digest) and digest in self.pulls.children(top)) for top in tops)
 
     def _matches(self, pattern: re.Pattern[str], tag: Key) -> bool:
         """Return whether `fixed` or `fallback` applies. Neither may take a decision away from a policy registry."""
-        return bool(pattern.search(tag.image_name)) and not self._has_policy(tag)
+        return bool(pattern.search(tag.image_name)) and not self.admission.has_policy(tag)
 
     def _is_fixed(self, tag: Key) -> bool:
-        # Use `abs`, because the wall clock can be set back. Otherwise the tag would stay a dead end until the clock has
-        # caught up.
-        is_dead_end = abs(self.clock() - self._dead_ends.get(tag, -inf)) < _DEAD_END_TTL_S
-        return self._matches(self.fixed, tag) and not is_dead_end
+        return self._matches(self.fixed, tag) and self.clock() - self._dead_ends.get(tag, -inf) >= _DEAD_END_TTL_S
 
     def _falls_back(self, tag: Key) -> bool:
-        is_named = self._matches(self.fallback, tag) or self._matches(self.fixed, tag)
-        return is_named and self.registries.has_failed_pull(tag)
+        return self._matches(self.fallback, tag) or self._matches(self.fixed, tag)
 
     def _is_held(self, tag: Key) -> bool:
         """Return whether this node or a peer may have the tag or digest."""

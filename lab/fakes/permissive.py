@@ -20,9 +20,10 @@ def make_admission(
     filters: Collection[re.Pattern[str]] = (),
     resolve_tags: bool = True,
     private: tuple[str, ...] = (),
+    policy: tuple[str, ...] = (),
 ) -> Admission:
     """Return rules that admit all content, apart from what the arguments exclude."""
-    return Admission(registries, filters, resolve_tags, private)
+    return Admission(registries, filters, resolve_tags, private, policy)
 
 
 def make_local_source(store: ContentStore, verifier: Verifier, **more: Any) -> LocalSource:

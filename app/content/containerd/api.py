@@ -14,10 +14,12 @@ config and snapshots. `Images/Update` without a target crashes containerd.
 import errno
 import json
 import re
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -138,7 +140,7 @@ class ContainerdApi:
         try:
             return self._socket_path.stat().st_mtime
         except OSError:
-            return float("inf")
+            return inf
 
     def namespaces(self) -> list[str]:
         reply = self._call("namespaces.v1.Namespaces/List", Empty(), pb.ListNamespacesResponse)
@@ -238,6 +240,8 @@ class ContainerdApi:
         request = pb.Filters(filters=['labels."containerd.io/gc.expire"'])
         reply = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
         started_at = self.started_at()
+        if inf > started_at > time.time():  # the clock was set back since, so every new lease would look older
+            started_at = -inf
         return {each.id: at for each in reply.leases if (at := _seconds(each.created_at)) >= started_at}
 
     def leased(self, lease: str) -> set[Digest]:
@@ -264,12 +268,11 @@ class ContainerdApi:
         return b"".join(reply.data for reply in replies)
 
     @contextmanager
-    def changed_images(self, elsewhere: Callable[[str], None]) -> Iterator[Iterator[str]]:
+    def changed_images(self) -> Iterator[Iterator[str]]:
         """Subscribe to the names of images that are created, changed or deleted.
 
         The iterator raises `StoreUnavailable` when the stream ends. containerd does not repeat old events, and does not
-        say when the subscription begins. So list all images after subscribing. Names of other namespaces go to
-        `elsewhere`.
+        say when the subscription begins. So list all images after subscribing.
         """
         request = pb.Filters(filters=['topic~="^/images/"'])
         call = self._channel.unary_stream(
@@ -278,7 +281,7 @@ class ContainerdApi:
             response_deserializer=pb.Envelope.FromString,
         )(request, metadata=self._metadata)
         try:
-            yield self._names(call, elsewhere)
+            yield self._names(call)
         finally:
             call.cancel()
 
@@ -350,13 +353,11 @@ class ContainerdApi:
     def _info(self, digest: Digest) -> pb.Info:
         return self._call("content.v1.Content/Info", StringValue(value=str(digest)), pb.ListContentResponse).info[0]
 
-    def _names(self, envelopes: Iterator[pb.Envelope], elsewhere: Callable[[str], None]) -> Iterator[str]:
+    def _names(self, envelopes: Iterator[pb.Envelope]) -> Iterator[str]:
         with self._translated():
             for envelope in envelopes:
                 name = to_text(BytesValue.FromString(envelope.event.value).value)
-                if envelope.namespace != self.namespace:
-                    elsewhere(name)
-                elif not is_image_id(name):
+                if envelope.namespace == self.namespace and not is_image_id(name):
                     yield name
         raise StoreUnavailable(f"containerd at {self._socket_path} ended the event stream")
 

@@ -92,8 +92,6 @@ class ContainerdStore(ContentStore):
 
     def __init__(self, api: ContainerdApi, content_path: Path | None = None, *, metrics: Metrics) -> None:
         super().__init__(BlobFiles(content_path or DEFAULT_ROOT), metrics)
-        #: Gets the name of each image that changes in another namespace of containerd. Must not block or raise.
-        self.changed_elsewhere: Callable[[str], None] = lambda _name: None
         self._api = api
         self._content_path = content_path
         self._files: BlobFiles | None = None  # None if blobs are read through containerd
@@ -206,7 +204,7 @@ class ContainerdStore(ContentStore):
         """Process the events of one connection. Raises `StoreUnavailable` when it breaks."""
         version = self._api.version(_GRPC_CONNECT_TIMEOUT_S)
         self._find_root()
-        with self._api.changed_images(self.changed_elsewhere) as names:
+        with self._api.changed_images() as names:
             log.info("connected to containerd", version=version)
             self._is_connected = self._is_new = True
             self._list_by(0.0)
