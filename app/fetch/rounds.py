@@ -257,7 +257,7 @@ class HolderRounds:
     def _drop(self, source: Candidate) -> None:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:
             # Record the timeout in the peers' health table. Otherwise each further layer would wait just as long for
-            # this holder. See the case `large-packets-lost` of the fault matrix.
+            # this holder. See the case `large-packets-lost-no-deadline` of the fault matrix.
             self._health.timed_out(source.name)
         self.queue = [each for each in self.queue if each is not source]
         self.dropped[source.name] = None

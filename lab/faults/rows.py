@@ -22,8 +22,11 @@ _HARDLY_LONGER_S = 2.5
 _ONE_STALL_S = 6.0
 #: Less than five minutes, since mirrors whose clocks differ by more refuse each other's requests.
 _CLOCK_BEHIND_S = 240
-#: Time limit for a pull if all holders stall. Without a deadline, the mirror waits for them once, for 20 s.
+#: Time limit for a small pull if all holders stall. The deadline promises twice the time without a mirror, plus 10 s.
+_PROMISED_S = 12.0
+#: The same limit without a deadline. The mirror then waits for the holders once, for 20 s.
 _ALL_STALL_S = 32.0
+_NO_DEADLINE = ("--max-slowdown", "off")
 #: With this link, the registry needs 4 s for the large layer.
 _SLOW_MEGABIT_PER_S = 50
 _VERY_SLOW_MEGABIT_PER_S = 8
@@ -38,9 +41,12 @@ class Row:
     """One fault.
 
     `holders`: number of nodes that have the image. `from_upstream`: bytes of the layer may come from the registry.
-    `retry`: the first pull may fail, and the second must succeed. `important`: `make integration` runs the row too, not only
-    `make faults`. `layers` are the sizes of the image's layers. `limit_s` is the time limit for the pull on an idle
-    machine.
+    `retry`: the first pull may fail, and the second must succeed. `important`: `make integration` runs the row too.
+    `layers` are the sizes of the image's layers. `limit_s` is the time limit for the pull on an idle machine.
+
+    The mirrors have the default options, unless `options` adds some for the pulling node. The lab's registry is faster
+    than any slow peer, so the deadline sends a pull there after about 6 s. If the peers are to deliver although they
+    need longer, `registry_megabit_per_s` makes the registry slow too. The mirrors then forget its earlier speed.
     """
 
     name: str
@@ -51,6 +57,8 @@ class Row:
     important: bool = False
     layers: tuple[int, ...] = (1000, LAYER_BYTES)
     limit_s: float = PULL_TIMEOUT_S
+    options: tuple[str, ...] = ()
+    registry_megabit_per_s: int | None = None
 
 
 def _spoilt(kind: str, value: float = 0, **where: str) -> Callable[[Scene], Outcome]:
@@ -151,7 +159,7 @@ def _on_disk(change: Callable[[Node, str], None], *, restart: bool = False) -> C
             holder.rykte.process.stop()
             scene.lab.start_mirrors(holder.name)
             scene.wait_until_known(holder)
-        return scene.pull_again(scene.pull())
+        return scene.pull()
 
     return act
 
@@ -168,7 +176,7 @@ def _clock_behind(scene: Scene) -> Outcome:
     scene.lab.start_mirrors()
     scene.wait_until_known(holder)
     scene.break_disk(holder, MIDDLE, "wrong")
-    outcome = scene.pull_again(scene.pull())
+    outcome = scene.pull()
     eventually(lambda: holder.rykte.api("status")["store"]["damaged"] == 1, 10, f"{holder.name} finds the damage")
     holder.rykte.process.stop()  # the next row needs the right clock
     return outcome
@@ -198,7 +206,7 @@ def _deleted_while_served(scene: Scene) -> Outcome:
 def _lying_peer(scene: Scene) -> Outcome:
     scene.prefer(scene.holders[0])
     scene.spoil_at(scene.holders[0], "flip", MIDDLE)
-    return scene.pull_again(scene.pull())
+    return scene.pull()
 
 
 def _own_mirror(happens: Callable[[Scene], None]) -> Callable[[Scene], Outcome]:
@@ -256,24 +264,19 @@ def _own_directory(scene: Scene) -> Outcome:
     return scene.pull()
 
 
-def _sharing(happens: Callable[[Node, Call], None]) -> Callable[[Scene], Outcome]:
-    """Call `happens` with a node that downloads the image, while the pulling node copies the growing layer from it."""
+def _sharing(name: str, happens: Callable[[Node, Call], None], *, from_upstream: bool = True) -> Row:
+    """Return a row that calls `happens` with a node that downloads the image, while the pulling node copies from it."""
 
     def act(scene: Scene) -> Outcome:
-        first, uplink = scene.lab.nodes[HOLDERS[0]], scene.lab.upstream.namespace
-        uplink.slow_down(_SLOW_MEGABIT_PER_S)
-        try:
-            download = first.start_pull(scene.reference, PULL_TIMEOUT_S)
-            eventually(lambda: first.has_file(scene.image.config.digest), 20, f"{first.name} has begun")
-            pull = scene.start_pull()
-            shares = partial(_shares, first)
-            eventually(shares, 20, f"{first.name} sends what it has")
-            happens(first, download)
-            return pull.outcome()
-        finally:
-            uplink.full_speed()
+        first = scene.lab.nodes[HOLDERS[0]]
+        download = first.start_pull(scene.reference, PULL_TIMEOUT_S)
+        eventually(lambda: first.has_file(scene.image.config.digest), 20, f"{first.name} has begun")
+        pull = scene.start_pull()
+        eventually(partial(_shares, first), 20, f"{first.name} sends what it has")
+        happens(first, download)
+        return pull.outcome()
 
-    return act
+    return Row(name, act, holders=0, from_upstream=from_upstream, registry_megabit_per_s=_SLOW_MEGABIT_PER_S)
 
 
 def _refused(status: int, path: str, kind: str = "status") -> Callable[[Scene], Outcome]:
@@ -318,7 +321,14 @@ ROWS = (
     Row("stall", _spoilt("stall", MIDDLE), important=True),
     Row("trickle", _spoilt("trickle", MIDDLE)),
     Row("slow-link", _slow_link, limit_s=_ONE_STALL_S),
-    Row("slow-link-only-holder", _slow_only_holder, holders=1, important=True, layers=(400_000,) * 5),
+    Row(
+        "slow-link-only-holder",
+        _slow_only_holder,
+        holders=1,
+        important=True,
+        layers=(400_000,) * 5,
+        registry_megabit_per_s=_CRAWLING_MEGABIT_PER_S,
+    ),
     Row("short-body", _spoilt("end", MIDDLE)),
     Row("short-body-only-holder", _spoilt("end", MIDDLE), holders=1, from_upstream=True, important=True),
     Row("no-body-closed", _spoilt("end")),
@@ -326,9 +336,26 @@ ROWS = (
     Row("no-body-stalled", _spoilt("stall"), limit_s=_ONE_STALL_S),
     Row("no-body-closed-only-holder", _spoilt("end"), holders=1, from_upstream=True, important=True),
     Row("no-body-reset-only-holder", _spoilt("reset"), holders=1, from_upstream=True),
-    Row("no-body-stalled-only-holder", _spoilt("stall"), holders=1, from_upstream=True, limit_s=_ALL_STALL_S),
+    Row("no-body-stalled-only-holder", _spoilt("stall"), holders=1, from_upstream=True, limit_s=_PROMISED_S),
+    Row(
+        "no-body-stalled-no-deadline",
+        _spoilt("stall"),
+        holders=1,
+        from_upstream=True,
+        limit_s=_ALL_STALL_S,
+        options=_NO_DEADLINE,
+    ),
     Row("1000-bytes-only-holder", _spoilt("end", 1000), holders=1, from_upstream=True),
-    Row("large-packets-lost", _large_packets_lost, from_upstream=True, layers=_MANY_LAYERS, limit_s=_ALL_STALL_S),
+    Row("large-packets-lost", _large_packets_lost, from_upstream=True, layers=_MANY_LAYERS, limit_s=_PROMISED_S),
+    # The deadline would hide a mirror that waits for the same holders again for each layer.
+    Row(
+        "large-packets-lost-no-deadline",
+        _large_packets_lost,
+        from_upstream=True,
+        layers=_MANY_LAYERS,
+        limit_s=_ALL_STALL_S,
+        options=_NO_DEADLINE,
+    ),
     Row("files-deleted", _files_deleted),
     Row("files-deleted-only-holder", _files_deleted, holders=1, from_upstream=True, important=True),
     Row("long-body", _spoilt("longer")),
@@ -370,19 +397,14 @@ ROWS = (
     Row("upstream-down", _upstream_down),
     Row("upstream-down-one-stalls", _upstream_down_one_stalls, limit_s=_ONE_STALL_S),
     Row("registry-with-own-directory", _own_directory),
-    Row("sharing", _sharing(lambda _node, _pull: None), holders=0),
-    Row("sharing-cancelled", _sharing(lambda _node, pull: pull.cancel()), holders=0, from_upstream=True),
-    Row(
-        "sharing-containerd-killed",
-        _sharing(lambda node, _pull: node.containerd.process.kill()),
-        holders=0,
-        from_upstream=True,
-    ),
-    Row("sharing-mirror-killed", _sharing(lambda node, _pull: _kill(node)), holders=0, from_upstream=True),
-    Row("sharing-mirror-restarted", _sharing(lambda node, _pull: _restart(node)), holders=0, from_upstream=True),
+    _sharing("sharing", lambda _node, _pull: None, from_upstream=False),
+    _sharing("sharing-cancelled", lambda _node, pull: pull.cancel()),
+    _sharing("sharing-containerd-killed", lambda node, _pull: node.containerd.process.kill()),
+    _sharing("sharing-mirror-killed", lambda node, _pull: _kill(node)),
+    _sharing("sharing-mirror-restarted", lambda node, _pull: _restart(node)),
     Row("sharing-unauthorized", _refused(401, "/blobs/"), holders=0, from_upstream=True, limit_s=4.0),
     # many registries serve blobs from a host of their own; here the first node can't reach that host
     Row("sharing-unreachable", _refused(60, "/blobs/", "wait"), holders=0, from_upstream=True, limit_s=8.0),
     Row("sharing-rate-limited", _refused(429, "/manifests/"), holders=0, from_upstream=True, limit_s=4.0),
-    Row("sharing-cut", _sharing(lambda node, _pull: _cut(node)), holders=0, from_upstream=True),
+    _sharing("sharing-cut", lambda node, _pull: _cut(node)),
 )

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -20,21 +21,20 @@ PULL_TIMEOUT_S = 40.0
 _ONE_FOR_ALL = "one"
 #: Delay of a late response to a probe: later than another holder's response, but within the time limit.
 _LATE_S = 0.3
-#: containerd pauses 50 times as long as its garbage collections take. Don't wait longer than this for the next one.
-_COLLECTED_S = 5.0
 
 
 class Scene:
     """The setting for a row of the fault matrix. The pulling node's mirror is new, and does not know earlier rows."""
 
-    def __init__(self, lab: Lab, row: str, holders: int, layers: Sequence[int]) -> None:
-        """`layers` are the sizes of the image's layers. Faults affect the second one."""
+    def __init__(self, lab: Lab, row: str, holders: int, layers: Sequence[int], *, retry: bool) -> None:
+        """`layers` are the sizes of the image's layers. Faults affect the second one. For `retry`, see `pull`."""
         self.lab = lab
         self.image = Image.of(row, *layers)
         self.reference = f"faults/{row}:v1"
         self.holders = [lab.nodes[name] for name in HOLDERS[:holders]]
         self.puller = lab.nodes[PULLER]
         self._interceptions = {node.name: lab.interception(node) for node in self.holders}
+        self._retry = retry
         self._tokens = lab.directory / f"tokens-{row}"
 
     @property
@@ -42,11 +42,19 @@ class Scene:
         """The digest of the layer that faults affect."""
         return self.image.layers[1].digest
 
-    def prepare(self) -> None:
-        """Start everything. Wait until the holders have the image, and the pulling node's new mirror knows them."""
+    def prepare(self, options: tuple[str, ...], registry_megabit_per_s: int | None) -> None:
+        """Start everything. Wait until the holders have the image, and the pulling node's new mirror knows them.
+
+        That mirror gets the `options`. If the registry's link gets a limit, all mirrors are new, and measure that.
+        """
         self.lab.heal()
         self._tokens.mkdir()
         self.puller.rykte.process.stop()
+        self.puller.rykte.options = options
+        if registry_megabit_per_s is not None:
+            for name in HOLDERS:  # they would still expect the speed of earlier rows
+                self.lab.nodes[name].rykte.process.stop()
+            self.lab.upstream.namespace.slow_down(registry_megabit_per_s)
         self.lab.start_mirrors(*HOLDERS)
         self.lab.upstream.push(self.image, self.reference.partition(":")[0], "v1")
         for holder in self.holders:
@@ -57,7 +65,8 @@ class Scene:
         self.wait_until_known(*self.holders)
 
     def clear(self) -> None:
-        """Stop the faults in responses. The next `prepare` repairs everything else."""
+        """Stop the faults in responses, and the registry's limit. The next `prepare` repairs everything else."""
+        self.lab.upstream.namespace.full_speed()
         for interception in self._interceptions.values():
             interception.stop()
 
@@ -110,8 +119,12 @@ class Scene:
     # -- pulls ------------------------------------------------------------------
 
     def pull(self) -> Outcome:
-        """Pull the image and wait for the result."""
-        return self.start_pull().outcome()
+        """Pull the image and wait for the result. With `retry`, repeat a failed pull once, and time both together."""
+        started = time.monotonic()
+        outcome = self.puller.try_pull(self.reference, PULL_TIMEOUT_S)
+        if outcome.ok or not self._retry:
+            return outcome
+        return replace(self.puller.try_pull(self.reference, PULL_TIMEOUT_S), seconds=time.monotonic() - started)
 
     def start_pull(self) -> Call:
         return self.puller.start_pull(self.reference, PULL_TIMEOUT_S)
@@ -130,23 +143,3 @@ class Scene:
     def _owner(self, token: Path) -> Node:
         plan = Path(token.read_text())
         return next(each.node for each in self._interceptions.values() if each.plan == plan)
-
-    def pull_again(self, outcome: Outcome) -> Outcome:
-        """Repeat a failed pull as soon as containerd has deleted the failed download. The time includes both pulls.
-
-        A pull before the deletion would fail without a request, because containerd would use the complete download with
-        the wrong bytes. The deletion takes up to a second, or longer if the machine is busy.
-        """
-        if outcome.ok:
-            return outcome
-        started = time.monotonic()
-        content = self.puller.containerd.content
-
-        def is_deleted() -> bool:
-            if time.monotonic() > started + _COLLECTED_S:
-                self.puller.collect_garbage()
-            return not any(content.glob("ingest/*"))
-
-        eventually(is_deleted, 20, f"{self.puller.name} has deleted the failed download")
-        again = self.pull()
-        return Outcome(again.status, again.message, outcome.seconds + time.monotonic() - started)

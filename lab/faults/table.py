@@ -7,7 +7,7 @@ from lab.faults.rows import Row
 from lab.faults.scene import Scene
 from lab.nodes.lab import Lab
 
-_HEADINGS = f"{'fault':28} {'containerd':16} {'outcome':9} {'seconds':>8} {'upstream kB':>12}  verdict"
+_HEADINGS = f"{'fault':30} {'containerd':16} {'outcome':9} {'seconds':>8} {'upstream kB':>12}  verdict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +44,15 @@ class Result:
     def line(self) -> str:
         """Return the line of the table."""
         kilobytes = self.upstream_bytes / 1000
-        told = f"{self.row.name:28} {self.containerd:16} {self.outcome:9} {self.seconds:8.2f} {kilobytes:12.1f}"
+        told = f"{self.row.name:30} {self.containerd:16} {self.outcome:9} {self.seconds:8.2f} {kilobytes:12.1f}"
         return f"{told}  {self.problem or self.delay or 'ok'}"
 
 
 def run(lab: Lab, row: Row, *, has_upstream: bool = True) -> Result:
     """Run one row of the fault matrix with three nodes. Raises an error if its `Scene` can't be prepared."""
-    scene = Scene(lab, row.name, row.holders, row.layers)
+    scene = Scene(lab, row.name, row.holders, row.layers, retry=row.retry)
     try:
-        scene.prepare()
+        scene.prepare(row.options, row.registry_megabit_per_s if has_upstream else None)
         before = len(lab.upstream.requests())
         if not has_upstream:
             lab.upstream.process.stop()
