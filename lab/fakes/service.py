@@ -8,6 +8,7 @@ blob) and `blocks_in` (a step that blocks the hub for `block_s`). It prints the 
 
 import json
 import sys
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -25,6 +26,7 @@ from app.server.master import serve
 from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
+from app.upstream.hints import Retries
 from lab.fakes.admin import fake_cluster
 from lab.fakes.permissive import make_local_source, make_uploads
 from lab.fakes.store import FakeStore
@@ -65,6 +67,7 @@ class FakeService:
             lambda _key, _is_manifest: None,
             make_uploads(metrics),
             make_tag_rule(store),
+            Retries(time.monotonic),
             requested=lambda _query: None,
         )
         app = create_app(content, metrics=metrics, node_name="fake", check_node=dict)
