@@ -2,7 +2,12 @@
 
 What it does was measured with the real releases:
 
-- It asks the mirror first, and the registry after any error or a status other than 2xx.
+- It asks the hosts of its hosts.toml in order, and the next one after any error or a status other than 2xx. If none
+  resolves a digest as a manifest, it asks for it as a blob.
+- It follows a redirect to a URL of HTTP, with the pod's secret. Any other target is an error. The model has no TLS.
+- Each attempt has its own connections and its own login for each host. It sends the secret only after a 401, and
+  repeats the whole request then, as after a 429. containerd 2 also repeats it after one server error of the last host.
+- Only containerd 2 applies `dial_timeout`, also behind a redirect, and limits the wait for a response.
 - If a body ends early, it asks again for the rest. Four early ends without a byte between them fail the pull. So do a
   reset connection and wrong bytes.
 - It creates the file of a download before it sends the request, and writes it in pieces of 1 MiB.
@@ -47,12 +52,12 @@ from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 from app.content.containerd import containerd_pb2 as pb
 from app.oci.key import CHECK_REGISTRY
 from lab.simulation.pulls import registry
+from lab.simulation.pulls.hosts import MIRROR, HostEntry
 from lab.simulation.pulls.kernel import LOOP, Process
 from lab.simulation.pulls.network import Machine
 from lab.simulation.pulls.registry import Blob, read_head
 from lab.simulation.pulls.scenario import ORDERS, PLATFORMS, Attempt, Host, PullResult
 
-MIRROR = "127.0.0.1", 7950
 NAMESPACE = "k8s.io"
 _PIECE_BYTES = 1 << 20
 _CHUNK_BYTES = 8 << 20
@@ -62,6 +67,8 @@ _UNPACKED_RATIO = 2.5
 _UNPACK_STEP_BYTES = 16 << 20
 _MAX_SHUFFLED_LAYERS = 8
 _MAX_EARLY_ENDS = 3
+#: containerd sends a request to one host at most this often.
+_MAX_REQUESTS = 5
 #: containerd 2 asks the next host if the head of a response takes this long.
 _HEAD_S = 30.0
 #: The time limit of containerd's dialer.
@@ -150,9 +157,23 @@ class Writer:
 @dataclass
 class Response:
     connection: socket
-    status: int
-    length: int
-    digest: str
+    #: Who has responded. After a redirect, that is not the host that was asked.
+    address: tuple[str, int]
+    head: str
+    #: Takes the connection back after the body.
+    idle: list[socket]
+
+    @property
+    def status(self) -> int:
+        return int(self.head.split(maxsplit=2)[1])
+
+    def field(self, name: str) -> str:
+        found = re.search(f"\n{name}: ([^\r]*)", self.head, re.IGNORECASE)
+        return found[1] if found else ""
+
+    def release(self) -> None:
+        """Keep the connection for the attempt's next request."""
+        self.idle.append(self.connection)
 
 
 @dataclass
@@ -171,6 +192,17 @@ class Job:
     lease: Lease
     #: For each digest: set when the blob is in the content store.
     stored: defaultdict[str, Event] = field(default_factory=lambda: defaultdict(Event))
+    #: The open connections, by the host that was asked and the address that they lead to.
+    idle: defaultdict[tuple[HostEntry, tuple[str, int]], list[socket]] = field(
+        default_factory=lambda: defaultdict(list)
+    )
+    #: The hosts at which the registry has asked for the secret.
+    logins: set[HostEntry] = field(default_factory=set)
+
+    def close(self) -> None:
+        for connections in self.idle.values():
+            for each in connections:
+                each.close()
 
     @property
     def repository(self) -> str:
@@ -180,13 +212,14 @@ class Job:
 class Containerd:
     """The containerd of one machine. Its methods run in `process`."""
 
-    def __init__(self, host: Host, machine: Machine, root: Path, token: str, rng: Random) -> None:
+    def __init__(self, host: Host, machine: Machine, root: Path, entries: Sequence[HostEntry], rng: Random) -> None:
         self.host, self.root, self.process = host, root, Process(f"containerd {machine.address}", machine)
-        self._token, self._rng = token, rng
+        self._entries = entries
+        self._rng = rng
+        self._is_2 = not host.containerd.startswith("1.")
         self._is_new = not host.containerd.startswith(("1.", "2.0."))
         self._shared_slots = Slots(_SLOTS) if self._is_new else nullcontext()
         self._locks: defaultdict[str, Slots] = defaultdict(Slots)
-        self._idle: defaultdict[tuple[str, int], list[socket]] = defaultdict(list)
         self.contents: dict[str, pb.Info] = {}
         self.images: dict[str, pb.Image] = {}
         #: The lease of each running pull and check.
@@ -215,11 +248,14 @@ class Containerd:
 
         `images` are all that exist. Raises `PullFailed`. Kill the greenlet to cancel the pull.
         """
-        with self._lease() as lease:
-            job = Job(result, attempt, lease)
+        with self._lease() as lease, closing(Job(result, attempt, lease)) as job:
             digest = self._resolve(job)
             attempt.image = next(name for name, top in images.items() if top.digest == digest)
             attempt.resolved_s = now_s()
+            if self.host.verifies_s:
+                gevent.sleep(self.host.verifies_s)
+            if attempt.is_rejected:
+                raise PullFailed("the verifier rejects the image")
             self._pull(job, top := images[attempt.image])
             self._name(attempt.name, top)
         # The CRI plugin adds this name after the pull.
@@ -238,11 +274,13 @@ class Containerd:
     def _resolve(self, job: Job) -> str:
         """Return the digest that the first host gives for the name."""
         reference = job.attempt.name[len(job.attempt.repository) + 1 :]
-        for address in MIRROR, registry.ADDRESS:
-            if response := self._request(address, "HEAD", f"{job.repository}/manifests/{reference}"):
-                self._idle[address].append(response.connection)
-                job.result.is_resolved_by_mirror = address == MIRROR
-                return response.digest
+        is_digest = "@" in job.attempt.name
+        entries = [each for each in self._entries if each.resolves or is_digest]
+        for kind, entry in product(["manifests", "blobs"] if is_digest else ["manifests"], entries):
+            if response := self._request(job, entry, "HEAD", f"{kind}/{reference}"):
+                response.release()
+                job.result.is_resolved_by_mirror = response.address == MIRROR
+                return response.field("Docker-Content-Digest")
         raise PullFailed("no host resolves the image")
 
     def _pull(self, job: Job, top: Blob) -> None:
@@ -319,6 +357,9 @@ class Containerd:
             return f'failed to resolve reference: Head "{url}": dial tcp: {error}'
         if status != 200:
             return f"failed to resolve reference: {'not found' if status == 404 else f'status: {status} Fault'}"
+        if self.host.verifies_s:
+            gevent.sleep(self.host.verifies_s)
+            return 'failed to pull and unpack image "check": image verifier: dial tcp: no such host'
         lease.resources.append(ref := f"manifest-{digest}")
         self.ingests[ref] = None
         try:
@@ -356,7 +397,7 @@ class Containerd:
     def _bypass(self, job: Job, layers: list[Blob]) -> None:
         """Download the layers as a remote snapshotter does."""
         for layer in layers:
-            if (response := self._request(registry.ADDRESS, "GET", f"{job.repository}/{layer.path}")) is None:
+            if (response := self._request(job, self._entries[-1], "GET", layer.path)) is None:
                 raise PullFailed(f"the registry does not send {layer.digest}")
             with response.connection:
                 for pieces in _read(response.connection, layer.size):
@@ -410,26 +451,26 @@ class Containerd:
 
     def _download(self, job: Job, writer: Writer) -> None:
         """Request the rest of a blob from the first host that has it. Return when the blob or a body ends."""
-        for address in MIRROR, registry.ADDRESS:
-            if (has_chunks := self._transfer(job, writer, address)) is not None:
+        for entry in self._entries:
+            if (has_chunks := self._transfer(job, writer, entry)) is not None:
                 break
         else:
             raise PullFailed(f"no host sends {writer.blob.digest}")
         while has_chunks:
-            if (has_chunks := self._transfer(job, writer, address)) is None:
-                raise PullFailed(f"{address[0]} does not send the chunk at {writer.received} of {writer.blob.digest}")
+            if (has_chunks := self._transfer(job, writer, entry)) is None:
+                raise PullFailed(f"{entry.api} does not send the chunk at {writer.received} of {writer.blob.digest}")
 
-    def _transfer(self, job: Job, writer: Writer, address: tuple[str, int]) -> bool | None:
+    def _transfer(self, job: Job, writer: Writer, entry: HostEntry) -> bool | None:
         """Send one request, and write the body. Return whether a further chunk follows; None if the host refuses."""
         blob, start = writer.blob, writer.received
         fields = f"Range: bytes={start}-\r\n" if start or self.host.chunks else ""
         with self._shared_slots, ExitStack() as ending:
-            if (response := self._request(address, "GET", f"{job.repository}/{blob.path}", fields)) is None:
+            if (response := self._request(job, entry, "GET", blob.path, fields)) is None:
                 return None
             ending.callback(response.connection.close)
             skipped = start if response.status == 200 else 0  # the host has ignored the range
-            if start - skipped + response.length != blob.size:
-                raise PullFailed(f"{address[0]} announces {response.length} bytes of {blob.digest} at byte {start}")
+            if start - skipped + (length := int(response.field("Content-Length"))) != blob.size:
+                raise PullFailed(f"{entry.api} announces {length} bytes of {blob.digest} at byte {start}")
             stop = min(blob.size, start + _CHUNK_BYTES) if self.host.chunks and response.status == 206 else blob.size
             for _ in _read(response.connection, skipped):
                 pass
@@ -438,10 +479,10 @@ class Containerd:
                 self._wait_for_disk(sum(map(len, pieces)))
                 writer.early_ends = 0
                 job.attempt.has_layer_bytes |= blob.ref.startswith("layer-")
-                job.result.registry_bytes += sum(map(len, pieces)) if address == registry.ADDRESS else 0
+                job.result.registry_bytes += sum(map(len, pieces)) if response.address == registry.ADDRESS else 0
             if writer.received == blob.size:
                 ending.pop_all()
-                self._idle[address].append(response.connection)
+                response.release()
         writer.early_ends += writer.received < stop
         if writer.early_ends > _MAX_EARLY_ENDS:
             raise PullFailed(f"{writer.early_ends} bodies of {blob.digest} have ended at byte {writer.received}")
@@ -453,32 +494,55 @@ class Containerd:
         if (wait_s := self._flushed_at - LOOP.time - self.host.cached / self.host.disk) > 0:
             gevent.sleep(wait_s)
 
-    def _request(self, address: tuple[str, int], method: str, path: str, fields: str = "") -> Response | None:
-        """Send a request, and read the head of the response. Return None unless the host has the content."""
-        query = f"?ns={registry.NAME}" if address == MIRROR else ""
-        token = f"Authorization: {self._token}\r\n" if address == MIRROR else registry.LOGIN
-        names = f"Host: {address[0]}:{address[1]}\r\nUser-Agent: containerd/v{self.host.containerd}\r\n"
-        is_reused = bool(self._idle[address])
+    def _request(self, job: Job, entry: HostEntry, method: str, path: str, fields: str = "") -> Response | None:
+        """Ask one host, and read the head of the response. Return None unless the host has the content."""
+        query = "" if registry.NAME in entry.api else f"?ns={registry.NAME}"
+        url = f"{entry.api}/{job.repository}/{path}{query}"
+        previous = None
+        for _ in range(_MAX_REQUESTS):
+            response = self._send(job, entry, method, url, entry.fields + fields)
+            if response and response.status == 307 and response.field("Location").startswith(("http://", "https://")):
+                response = self._send(job, entry, method, response.field("Location"), fields)
+            if response is None or (status := response.status) < 300:
+                return response
+            if status == 401 and response.field("WWW-Authenticate"):
+                job.logins.add(entry)
+            elif status in (500, 503, 504) and self._is_2 and entry is self._entries[-1] and status != previous:
+                previous = status
+            elif status != 429:
+                break
+        return None
+
+    def _send(self, job: Job, entry: HostEntry, method: str, url: str, fields: str) -> Response | None:
+        """Send one request. Return None after an error. After a 2xx, the caller owns the connection."""
+        name, _, target = url.partition("://")[2].partition("/")
+        host, _, port = name.partition(":")
+        address = host, int(port)
+        lines = f"{method} /{target} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: containerd/v{self.host.containerd}\r\n"
+        if address == registry.ADDRESS and entry in job.logins:
+            lines += registry.LOGIN if job.attempt.has_right_secret else registry.WRONG_LOGIN
+        idle = job.idle[entry, address]
+        is_reused = bool(idle)
         with ExitStack() as ending:
-            connection = ending.enter_context(self._idle[address].pop() if is_reused else socket())
+            connection = ending.enter_context(idle.pop() if is_reused else socket())
             try:
                 if not is_reused:
-                    connection.settimeout(_CONNECT_S)
+                    connection.settimeout((self._is_2 and entry.dial_timeout_s) or _CONNECT_S)
                     connection.connect(address)
-                connection.settimeout(_HEAD_S if self._is_new and address == MIRROR else None)
+                connection.settimeout(_HEAD_S if self._is_2 else None)
                 connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)
-                connection.sendall(f"{method} /v2/{path}{query} HTTP/1.1\r\n{names}{token}{fields}\r\n".encode())
-                head = read_head(connection)
+                connection.sendall(f"{lines}{fields}\r\n".encode())
+                response = Response(connection, address, read_head(connection), idle)
             except OSError as error:
                 if is_reused and not isinstance(error, TimeoutError):
-                    return self._request(address, method, path, fields)
+                    return self._send(job, entry, method, url, fields)
                 return None
-            if (status := int(head.split()[1])) >= 300:
-                return None
-            ending.pop_all()
-        length = int(re.search(r"Content-Length: (\d+)", head, re.IGNORECASE)[1])
-        digest = "".join(re.findall(r"Docker-Content-Digest: (\S+)", head, re.IGNORECASE))
-        return Response(connection, status, length, digest)
+            if response.status < 300:
+                ending.pop_all()
+            elif method == "HEAD" or response.field("Content-Length") == "0":
+                ending.pop_all()
+                response.release()
+        return response
 
 
 def _head(url: str) -> tuple[int, str]:

@@ -19,6 +19,7 @@ ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
 #: The header field with which containerd logs in.
 LOGIN = "Authorization: Basic cHVsbGVyOnJpZ2h0\r\n"
+WRONG_LOGIN = "Authorization: Basic cHVsbGVyOndyb25n\r\n"
 _OCI = "application/vnd.oci.image."
 INDEX, MANIFEST = f"{_OCI}index.v1+json", f"{_OCI}manifest.v1+json"
 _CONFIG = f"{_OCI}config.v1+json"
@@ -148,6 +149,7 @@ class Registry:
 
     def _respond(self, client: socket, request: str) -> None:
         method, path, _ = request.split(" ", 2)
+        assert "rykte_" not in request, "the registry has received the mirror's token"
         if self._first_byte_s:
             gevent.sleep(self._first_byte_s)
         stall = None
@@ -162,7 +164,7 @@ class Registry:
                 client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
                 return
         if self._needs_login and LOGIN not in request:
-            client.sendall(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n")
+            client.sendall(b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n")
             return
         if (blob := self._paths.get(path)) is None:
             client.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % (b"200 OK" if path == "/v2/" else b"404 No"))

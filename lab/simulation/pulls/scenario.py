@@ -26,11 +26,21 @@ STALLS_BODY = 1
 FALLBACK_TAGS = {"fallback_tags": "."}
 #: A healthy registry has resolved a tag after this time.
 _RESOLVE_S = 0.1
+#: The kubelet repeats a failed pull after this time.
+BACK_OFF_S = 10.0
 
 
 def promised_s(without_s: float) -> float:
     """Return how long a pull may take, given its time without mirrors."""
     return 2 * without_s + 10
+
+
+class Layout(Enum):
+    """The order of the hosts in a hosts.toml; see `app/hosts/layouts.py`."""
+
+    REDIRECT = "redirect"
+    ENCLOSE = "enclose"
+    SINGLE = "single"
 
 
 @dataclass(frozen=True)
@@ -66,6 +76,9 @@ class Host:
     has_firewall: bool = False
     #: containerd links no manifest to its layers (`discard_unpacked_layers`). The model does not delete them.
     discards_layers: bool = False
+    layout: Layout = Layout.REDIRECT
+    #: How long its image verifier takes for each pull that has a digest. It rejects all checks. 0 for no verifier.
+    verifies_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -107,6 +120,15 @@ class Pull:
     by_tag: bool = False
     #: Which of the image's tags a pull by tag uses.
     tag_number: int = 0
+    #: In each attempt, the kubelet tries this many wrong secrets before the right one, without a pause.
+    wrong_secrets: int = 0
+    #: An image verifier rejects this many attempts. They have their digest then, and download nothing.
+    rejections: int = 0
+
+    @property
+    def accepted_s(self) -> float:
+        """When the first attempt begins that the verifier accepts, if nothing else takes time."""
+        return self.at_s + self.rejections * BACK_OFF_S
 
 
 class Mishap(Enum):
@@ -207,7 +229,7 @@ class Scenario:
     def healed_s(self) -> float:
         """By this time, all pulls have begun and all faults have healed."""
         lasts_s = max(sum(it.for_s for it in self.faults if it.host in (None, host)) for host in range(len(self.hosts)))
-        return max(each.at_s for each in (*self.pulls, *self.faults)) + lasts_s
+        return max([it.accepted_s for it in self.pulls] + [it.at_s for it in self.faults]) + lasts_s
 
     @property
     def fastest_s(self) -> float:
@@ -232,7 +254,7 @@ class Scenario:
         return min(self.uplink, self.later_uplink or inf, self.stream, host.link * (1 - host.wavers), host.disk)
 
     def _layers(self, pull: Pull) -> Iterator[tuple[str, str, int]]:
-        for image in self.tagged(pull, pull.at_s, pull.at_s + _RESOLVE_S):
+        for image in self.tagged(pull, pull.accepted_s, pull.accepted_s + _RESOLVE_S):
             platform = self.hosts[pull.host].platform if image.has_index else PLATFORMS[0]
             yield from ((platform, name, size) for name, size in image.named_layers())
 
@@ -241,14 +263,19 @@ class Ending(Enum):
     DONE = "done"
     FAILED = "failed"
     CANCELLED = "cancelled"
+    #: It has failed, and the kubelet tries the pod's next secret at once.
+    NEXT_SECRET = "next secret"
 
 
 @dataclass
 class Attempt:
-    """What has really happened in one attempt of a pull. `name` is the image's full name."""
+    """What has really happened in one attempt of a pull, with one secret. `name` is the image's full name."""
 
     name: str
     began_s: float
+    has_right_secret: bool = True
+    #: Whether the verifier will reject the image.
+    is_rejected: bool = False
     resolved_s: float = inf
     ended_s: float = inf
     ending: Ending = Ending.CANCELLED
@@ -302,7 +329,7 @@ class PullResult:
     pull: Pull
     seconds: float = inf
     registry_bytes: int = 0
-    #: Why attempts have failed.
+    #: Why attempts have failed with the last secret.
     failures: list[str] = field(default_factory=list)
     #: Whether the mirror has resolved the name in the last attempt, and not the registry.
     is_resolved_by_mirror: bool = False

@@ -35,11 +35,13 @@ from app.server.connection import PARSING
 from app.server.listener import Listener
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.containerd import Channel, Containerd, PullFailed, Slots
+from lab.simulation.pulls.hosts import write_hosts
 from lab.simulation.pulls.kernel import KERNEL, LOOP, Process, seed_randomness
 from lab.simulation.pulls.membership import ModelEngine
 from lab.simulation.pulls.network import NETWORK, Machine
 from lab.simulation.pulls.registry import Registry
 from lab.simulation.pulls.scenario import (
+    BACK_OFF_S,
     BREAKS_BODIES,
     Attempt,
     Ending,
@@ -62,8 +64,6 @@ for _name, _value in PARSING.items():
     _HTTP.set(_name, _value)
 #: The time in which the mirrors start and meet, before the first pull.
 _START_S = 2.0
-#: The kubelet repeats a failed pull after this time.
-_BACK_OFF_S = 10.0
 #: containerd deletes the files of a cancelled pull after about this time.
 _GARBAGE_S = 1.0
 #: What a full queue adds in each direction.
@@ -167,12 +167,15 @@ class Computer:
         self._number, self.listing = number, Listing()
         self.machine = Machine(_address(number), host.link, host.receives, host.options.get("zone", ""))
         self.machine.latency_s, self.machine.has_firewall = host.latency_s, host.has_firewall
-        self.containerd = Containerd(host, self.machine, folder / "content", _TOKEN, Random(world.rng.random()))
+        certs_dir = world.folder / host.layout.value / "certs.d"
+        entries = write_hosts(certs_dir, host.layout, _TOKEN)
+        entries = entries if world.scenario.has_mirrors else entries[-1:]
+        self.containerd = Containerd(host, self.machine, folder / "content", entries, Random(world.rng.random()))
         options = {
             "node_name": self.name,
             "advertise_addr": self.machine.address,
             "key_file": str(world.folder / "key"),
-            "certs_dir": str(world.folder / "certs.d"),
+            "certs_dir": str(certs_dir),
             "containerd_socket": str(self.containerd.socket_path),
             "containerd_config": str(folder / "config.toml"),
             "containerd_content_path": str(folder / "content"),
@@ -213,18 +216,32 @@ class Computer:
 
     def _attempt(self, result: PullResult) -> bool:
         try:
-            self._pull_once(result)
+            self._try_secrets(result)
         except PullFailed as error:
             self._world.note(self.name, f"the pull of {result.pull.image} has failed: {error}")
             result.failures.append(str(error))
             self.containerd.process.call_later(_GARBAGE_S, self.containerd.collect_garbage)
-            gevent.sleep(_BACK_OFF_S)
+            gevent.sleep(BACK_OFF_S)
             return False
         return True
 
-    def _pull_once(self, result: PullResult) -> None:
+    def _try_secrets(self, result: PullResult) -> None:
+        """Pull with each secret in turn until one works. Raises the last one's `PullFailed`."""
+        for _ in range(result.pull.wrong_secrets):
+            try:
+                return self._pull_once(result, has_right_secret=False)
+            except PullFailed as error:
+                self._world.note(self.name, f"tries the next secret for {result.pull.image}: {error}")
+                result.attempts[-1].ending = Ending.NEXT_SECRET
+                self.containerd.process.call_later(_GARBAGE_S, self.containerd.collect_garbage)
+        return self._pull_once(result, has_right_secret=True)
+
+    def _pull_once(self, result: PullResult, *, has_right_secret: bool) -> None:
         world = self._world
-        result.attempts.append(attempt := Attempt(world.name_of(result.pull), world.now_s()))
+        is_rejected = len(result.failures) < result.pull.rejections
+        result.attempts.append(
+            attempt := Attempt(world.name_of(result.pull), world.now_s(), has_right_secret, is_rejected)
+        )
         try:
             self.containerd.pull(result, attempt, world.registry.images, world.now_s)
             attempt.ending = Ending.DONE
@@ -368,9 +385,6 @@ class World(logging.Handler):
         seed_randomness(scenario.seed)
         (folder / "key").write_bytes(_KEY)
         (folder / "key").chmod(0o600)
-        (folder / "certs.d" / registry.NAME).mkdir(parents=True)
-        mirror = f'[host."http://127.0.0.1:7950"]\nheader.Authorization = "{_TOKEN}"\n'
-        (folder / "certs.d" / registry.NAME / "hosts.toml").write_text(f'server = "http://{registry.NAME}"\n{mirror}')
         self.registry = Registry(scenario)
         self._computers = [Computer(self, number, host) for number, host in enumerate(scenario.hosts)]
         containerds = {each.machine: each.containerd for each in self._computers}
