@@ -420,6 +420,7 @@ def test_another_agent_needs_a_restart(tmp_path: Path, agents: FakeAgents) -> No
     agents.agent("another", host)
     wait(lambda: running.node.not_alive() is not None)
     assert running.node.not_alive() == "the gossip engine has ended, see the log"
+    assert running.node.admin_app.test_client().get("/livez").status_code == 503  # type: ignore[attr-defined]
     running.stop()
 
 

@@ -1,20 +1,31 @@
 """The parts of a node are started, and are connected to each other. Each test fails if one such call is missing."""
 
 import json
+import sys
+import time
+from types import FrameType
 
 import pytest
 from structlog.testing import capture_logs
 
 from app import __version__
-from app.access.access import FORWARDED_BY
+from app.access.access import FORWARDED_BY, Access, http_key
+from app.admin.collector import PREFIX as REPORTS_PREFIX
+from app.admin.pull_history import PREFIX as HISTORY_PREFIX
+from app.bootstrap.loop import PATIENCE_S
 from app.fetch.rechecks import RECHECK_PREFIX
 from app.node.node import Node
-from app.registry.views import DOCTOR_PATH
-from lab.loopback.engines import fresh_host, wait
+from app.peers.errors import PeerError
+from app.rates.exchange import RATES_PREFIX
+from app.registry.views import DIRECTORY_PREFIX, DOCTOR_PATH
+from app.telemetry.metrics import total
+from lab.fakes.agent import RPC_PORT
+from lab.loopback.engines import TIMEOUT_S, fresh_host, wait
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, RegistryFault, Scenario
 from tests.app.node.scene import IMAGE, LAYER, MANIFEST, TOKEN, Options, Scene, api, ask
 from tests.gossip.wire.encryption import KEYS
+from tests.http_client import Client
 
 _SMALL = [Image("app", [1000])]
 _CLOSED = {"open": "false", "key_file": "{folder}/key"}
@@ -105,7 +116,8 @@ def test_peer_asks_for_a_recheck(scene: Scene) -> None:
     digest = IMAGE.layers[0].digest
     with capture_logs() as lines:
         empty.peers.post(holder.membership.local(), f"{RECHECK_PREFIX}/recheck", str(digest).encode(), 0)
-    assert [line["digest"] for line in lines if "verifying it again" in line["event"]] == [str(digest)]
+    (line,) = (each for each in lines if "verifying it again" in each["event"])
+    assert (line["digest"], line["peer"]) == (str(digest), scene.other)
 
 
 def test_metrics_show_the_parts(scene: Scene) -> None:
@@ -128,7 +140,6 @@ def test_pull_of_a_fixed_tag(scene: Scene) -> None:
     outcome = scene.simulate(Scenario([Host(), Host(options={"fixed_tags": "."})], _SMALL, pulls, looks_s=[12]))
     (pull,) = (each for each in outcome.seen[12, "n1"]["finished"] if each["node"] == "n1")
     assert (pull["state"], pull["resolver"], pull["digest_age_s"]) == ("done", "fixed", pytest.approx(5, abs=1))
-    assert pull["unpacking_s"] is not None
 
 
 def test_pull_survives_a_crash(scene: Scene) -> None:
@@ -153,3 +164,86 @@ def test_status_during_an_outage(scene: Scene) -> None:
     assert found["status"]["registries"] == {registry.NAME: "down"}
     assert "503" in found["status"]["registry_errors"][registry.NAME]
     assert found["doctor"]["outages"] == [registry.NAME]
+
+
+def test_registry_of_a_stored_image_counts_as_real(scene: Scene) -> None:
+    """A restarted mirror reports an outage, and not a mistyped name, if its node has an image from that registry."""
+    images = [*_SMALL, Image("new", [1000])]
+    faults = [Fault(Mishap.CRASH, 1, 1, host=0), Fault(Mishap.BLOCK, 3, 70, host=0)]
+    pulls = [Pull(0, "app"), Pull(0, "new", 6, by_tag=True)]
+    outcome = scene.simulate(Scenario([Host()], images, pulls, faults, looks_s=[65], patience_s=60))
+    assert outcome.inspected[65, "n0"]["status"]["registries"] == {registry.NAME: "down"}
+
+
+def test_each_part_is_started_and_stopped(scene: Scene) -> None:
+    """Each part that has `start` or `stop` gets that call, also a part that is idle in all other tests."""
+    options = {"store": "containerd", "layout_path": None, "containerd_socket": "{folder}/none.sock"}
+    node = scene.build(options)
+    called = set()
+
+    def record(frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call" and frame.f_code.co_name in ("start", "stop"):
+            called.add((id(frame.f_locals.get("self")), frame.f_code.co_name))
+
+    sys.setprofile(record)
+    try:
+        node.start()
+        node.stop()
+    finally:
+        sys.setprofile(None)
+    calls = [(part, name) for part in vars(node).values() for name in ("start", "stop") if hasattr(part, name)]
+    assert (node.store, "start") in calls
+    assert [(type(part), name) for part, name in calls if (id(part), name) not in called] == []
+
+
+def test_doctor_says_why_a_node_is_alone(scene: Scene) -> None:
+    """If DNS names only a member that does not exist, the doctor names that address."""
+    options = {"bootstrap": "dns", "bootstrap_dns_name": "10.9.9.9", "bootstrap_peers": None}
+    outcome = scene.simulate(Scenario([Host(options=options)], _SMALL, [Pull(0, "app")], looks_s=[PATIENCE_S + 5]))
+    findings = outcome.inspected[PATIENCE_S + 5, "n0"]["doctor"]["findings"]
+    assert "10.9.9.9" in {each["check"]: each["what"] for each in findings}["cluster-not-found"]
+
+
+def test_pull_ends_when_its_image_has_a_name(scene: Scene) -> None:
+    """The record of a pull has the time between its last byte and the moment when containerd names the image."""
+    outcome = scene.simulate(Scenario([Host(unpacks_s=3)], _SMALL, [Pull(0, "app")], looks_s=[10]))
+    (pull,) = outcome.seen[10, "n0"]["finished"]
+    assert round(pull["unpacking_s"]) == 3
+
+
+@pytest.mark.parametrize("prefix", [DIRECTORY_PREFIX, RECHECK_PREFIX, RATES_PREFIX, REPORTS_PREFIX, HISTORY_PREFIX])
+def test_each_service_for_peers_responds(scene: Scene, prefix: str) -> None:
+    """A service refuses an invalid message with 400, which a path without a service does not."""
+    node = scene.start({})
+
+    def post(path: str) -> int:
+        with Client(node.registry_addr) as client:
+            return client.get(path, f"{FORWARDED_BY}: peer", "Content-Length: 0", method="POST").status
+
+    assert post(f"{prefix}/nothing") == 400 != post("/_rykte/v1/nothing/nothing")
+
+
+def test_member_without_the_key_gets_no_message(scene: Scene) -> None:
+    """A Serf agent may admit members without our key, so a node tells a member nothing before it has proved the key."""
+    for host in (scene.host, scene.other):
+        scene.agents.agent(host, host)
+    serf = {"engine": "serf", "serf_rpc_addr": f"{{host}}:{RPC_PORT}"}
+    stranger = scene.start(serf)
+    node = scene.start(serf | _CLOSED, scene.other)
+    with pytest.raises(PeerError):
+        node.peers.head(stranger.membership.local(), LAYER, {}, TIMEOUT_S)
+    assert total(stranger.metrics.mirror_requests) == 0
+
+
+def test_request_to_a_translated_address(scene: Scene) -> None:
+    """Behind NAT, a node accepts a request that is signed for its advertised address, but for no other."""
+    node = scene.start(_CLOSED | {"advertise_addr": "{other}"})
+    access = Access([http_key(KEYS[0].text().encode())], time.time)
+    statuses = []
+    for host in (f"{scene.other}:5000", "192.0.2.1:5000"):
+        with Client(node.registry_addr) as client:
+            client.send(
+                f"GET {LAYER} HTTP/1.1", f"Host: {host}", f"Authorization: {access.sign('GET', host, LAYER, {})}"
+            )
+            statuses.append(client.answer().status)
+    assert statuses == [200, 401]
