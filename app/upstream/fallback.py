@@ -27,6 +27,8 @@ class _Attempts:
     #: The redirected requests that have not come back: the time of each, by its connection. containerd repeats a
     #: request on the same connection after a 401 or 429, and opens a new one for each pull.
     redirects: LimitedDict[str, float] = field(default_factory=lambda: LimitedDict(_MAX_REQUESTS))
+    #: The same for the requests that an entry with the token has declined before the registry. None is repeated.
+    declines: list[float] = field(default_factory=list)
 
 
 class FailedTags:
@@ -40,12 +42,18 @@ class FailedTags:
         if tag in self._tags:
             self._tags[tag].redirects[connection] = now
 
+    def declined(self, tag: Key, now: float) -> None:
+        """Record that an entry before the registry has sent a request on to the next host. It counts as a redirect."""
+        if tag in self._tags:
+            self._tags[tag].declines = [*self._tags[tag].declines, now][-_MAX_REQUESTS:]
+
     def failed(self, tag: Key, now: float) -> None:
         """Record that a request has come back from the registry without a digest."""
         attempts = self._tags[tag] = self._tags.get(tag) or _Attempts()
         attempts.failures = [*attempts.failures, now][-_MAX_REQUESTS:]
         if attempts.redirects:
             attempts.redirects.popitem()
+        del attempts.declines[-1:]
 
     def worked(self, tag: Key) -> None:
         """Record that the registry has given a digest."""
@@ -70,9 +78,15 @@ class FailedTags:
         return is_recent and self._failed_between(tag, self._last_redirect(tag, now - ANSWER_TIMEOUT_S), at)
 
     def _last_redirect(self, tag: Key, until: float) -> float:
-        redirects = self._tags[tag].redirects.values() if tag in self._tags else ()
+        attempts = self._tags.get(tag)
+        redirects = (*attempts.redirects.values(), *attempts.declines) if attempts else ()
         return max((each for each in redirects if each <= until), default=-inf)
 
     def _failed_between(self, tag: Key, since: float, at: float) -> bool:
+        """Return whether an attempt has failed after the redirect at `since`, and before the attempt at `at`."""
         failures = self._tags[tag].failures if tag in self._tags else ()
-        return any(max(since, at - FAILURE_TTL_S) < each <= at - ANSWER_TIMEOUT_S for each in failures)
+        # A failure just after the redirect may belong to the same attempt. If a verifier rejects the registry's image,
+        # the kubelet goes on to the pod's next secret.
+        return any(
+            max(since + ANSWER_TIMEOUT_S, at - FAILURE_TTL_S) < each <= at - ANSWER_TIMEOUT_S for each in failures
+        )

@@ -82,7 +82,7 @@ class RegistryHealth:
         That ends an outage, unless another pull has failed since. A large download may end long after the outage began.
         """
         self.is_proven = True
-        if at > self.failed_at:
+        if at >= self.failed_at:  # equal if this very pull was found without a digest, and was only slow
             self.pulled_at = max(self.pulled_at, at)
             self._responded(name, at)
 
@@ -107,11 +107,12 @@ class RegistryHealth:
             self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_TIMEOUT_S)
 
     def is_suspect(self, name: Key, now: float) -> bool:
-        """Return whether a real pull has recently failed, and the checks are failing too.
+        """Return whether a real pull has recently failed, no later one has worked, and the checks are failing too.
 
         Checks alone are not enough. They have no credential, so they can fail for ever while real pulls would work.
         """
-        return now - self.failed_at < FAILURE_TTL_S and self.is_failing(name, now)
+        has_failed = self.failed_at > self.pulled_at and now - self.failed_at < FAILURE_TTL_S
+        return has_failed and self.is_failing(name, now)
 
     def is_failing(self, name: Key, now: float) -> bool:
         """Return whether the latest check has failed: that of this name, or of the whole registry."""
