@@ -432,7 +432,7 @@ class HostsFiles:
         orphan, directory.original = directory.original, None
         directory.is_made = self._files.names(directory.path.parent) == [HOSTS_FILE]
         if orphan and orphan.content != hosts_toml(registry, mirrors, self._existing(directory, registry)[1]):
-            directory.original = replace(orphan, content=without_mirrors(orphan.content, mirrors.urls))
+            directory.original = replace(orphan, content=without_mirrors(orphan.content, registry, mirrors.urls))
             directory.is_made = False
 
     def _existing(self, directory: _Directory, registry: Registry) -> tuple[FileSnapshot | None, OriginalSettings]:
@@ -475,6 +475,11 @@ class HostsFiles:
         others = [root / name for root in roots for name in self._files.names(root)]
         links = [each for each in others if each.is_symlink() or os.path.islink(each / HOSTS_FILE)]  # noqa: PTH114
         targets = {os.path.realpath(each / HOSTS_FILE) for each in links if each != directory.path.parent}
+        # A link that our file has replaced counts too, since it comes back when that registry is no longer mirrored.
+        for backup in (self._certs_dir / BACKUP_DIRECTORY).glob("*"):
+            copy, home = backup / HOSTS_FILE, self._certs_dir / backup.name
+            if copy.is_symlink() and home != directory.path.parent:
+                targets.add(os.path.realpath(home / copy.readlink()))
         return not targets.isdisjoint((str(own), os.path.realpath(own)))
 
     def _source(self, registry: Registry) -> Path | None:

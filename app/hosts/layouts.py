@@ -10,7 +10,7 @@ containerd reports the error of an early host rather than that of a later one. S
 the registry's own error. `app/oci/entry.py` explains the entries, and decision 11 the design.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, TypeAlias
 
 from app.oci.entry import Entry
@@ -36,7 +36,7 @@ def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) 
     (mirror, own), *others = hosts.items()
     # An `http://` host with a TLS option gets containerd's fallback from TLS to plain HTTP. Behind a first entry, that
     # would apply to the redirect too, and whoever answers the registry's port without TLS would get the pull secret.
-    is_plain_http = Entry.of_url(Entry.FIRST.url(mirror))[0].redirects and _is_neutral(own, but="header")
+    is_plain_http = Entry.of_url(Entry.FIRST.url(mirror))[0].redirects and _options(own).keys() <= {"header"}
     if not (is_plain_http and resolves(own)):
         return hosts
     upstream = [(url, table) for url, table in (*others, (server.get("server", ""), server)) if resolves(table)]
@@ -46,6 +46,14 @@ def with_entries(hosts: Hosts, server: Mapping[str, Any], registry: str | None) 
     if (server_as_host := _server_as_host(hosts, server, registry)) is None:
         return hosts
     return {**hosts, **server_as_host, Entry.LAST.url(mirror): own}
+
+
+def without_entries(hosts: Hosts, server: Mapping[str, Any], registry: str, mirrors: Collection[str]) -> Hosts:
+    """Return the hosts without these mirrors, and without the copy of the server that `with_entries` has added."""
+    has_last = any(Entry.LAST.url(mirror) in hosts for mirror in mirrors)
+    kept = [(url, table) for url, table in hosts.items() if Entry.of_url(url)[1] not in mirrors]
+    is_copy = has_last and kept[-1:] == [_as_host(server, registry)]
+    return dict(kept[:-1] if is_copy else kept)
 
 
 def resolves(table: Mapping[str, Any]) -> bool:
@@ -59,21 +67,30 @@ def _server_as_host(hosts: Hosts, server: Mapping[str, Any], registry: str | Non
 
     containerd always asks `server` last, so the last entry would otherwise come before it.
     """
-    url = server.get("server") or (registry and f"https://{api_host(registry)}")
-    if url in hosts or not resolves(server):
+    url, table = _as_host(server, registry)
+    # A host with the server's URL stands in for it only if it can do the same. Otherwise containerd would reach the
+    # last entry although the server works.
+    is_asked = url in hosts and resolves(hosts[url]) and _options(server).items() <= _options(hosts[url]).items()
+    if is_asked or not resolves(server):
         return {}
     if first := _redirect_to(server.get("server", ""), server, registry):
         return _first_entry(first, next(iter(hosts)))
     # Never name one registry in a file that others use too. They would get that registry's image of the same name.
-    options = {name: value for name, value in server.items() if name not in ("server", "capabilities")}
-    return {url: {"capabilities": list(_RESOLVES), **options}} if url else None
+    return {url: table} if url and url not in hosts else None
+
+
+def _as_host(server: Mapping[str, Any], registry: str | None) -> tuple[str, dict[str, Any]]:
+    """Return the URL and the options of a host that does the same as the server. The URL is empty if it is unknown."""
+    options = {name: value for name, value in server.items() if name not in ("server", "capabilities", "host")}
+    url = server.get("server") or (f"https://{api_host(registry)}" if registry else "")
+    return url, {"capabilities": list(_RESOLVES), **options}
 
 
 def _redirect_to(url: str, table: Mapping[str, Any], registry: str | None) -> Entry | None:
     """Return the entry whose redirect does the same as asking this host, or None. No URL means the registry itself."""
     scheme, _, host = url.rpartition("://")
     is_registry = not url or (registry and host.removesuffix("/").removesuffix("/v2") == api_host(registry))
-    if not (is_registry and _is_neutral(table)):
+    if not is_registry or _options(table):
         return None
     return Entry.FIRST_HTTP if scheme == "http" else Entry.FIRST
 
@@ -83,5 +100,6 @@ def _first_entry(entry: Entry, mirror: str) -> Hosts:
     return {entry.url(mirror): {"capabilities": list(_RESOLVES), "dial_timeout": FIRST_DIAL_TIMEOUT}}
 
 
-def _is_neutral(table: Mapping[str, Any], but: str = "") -> bool:
-    return {name.lower() for name, value in table.items() if value} <= {*_NEUTRAL, but}
+def _options(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that change how containerd talks to a host."""
+    return {name.lower(): value for name, value in table.items() if value and name.lower() not in _NEUTRAL}

@@ -32,7 +32,7 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from app.hosts.layouts import Hosts, with_entries
+from app.hosts.layouts import Hosts, with_entries, without_entries
 from app.oci.entry import Entry
 from app.oci.key import PROBE_REGISTRY, InvalidName, canonical, host_of, is_local, parse_registry
 
@@ -276,17 +276,21 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     urls = list(hosts)
     last_dotted = max(number for number, url in enumerate(urls) if was_dotted or url not in behind)
     parts = [tomli_w.dumps(document), "\n[host]\n"]
-    parts += [_dotted(f'"{url}"', hosts[url]) for url in urls[: last_dotted + 1]]
+    # A host without options would have no dotted key, and get lost. So it gets containerd's default.
+    parts += [
+        _dotted(f'"{url}"', hosts[url] or {"capabilities": ["pull", "resolve", "push"]})
+        for url in urls[: last_dotted + 1]
+    ]
     if tables := {url: hosts[url] for url in urls[last_dotted + 1 :]}:
         parts += ["\n", tomli_w.dumps({"host": tables})]
     return "".join(parts)
 
 
-def without_mirrors(content: bytes, urls: Collection[str]) -> bytes:
+def without_mirrors(content: bytes, registry: Registry, urls: Collection[str]) -> bytes:
     """Return a file of ours without these mirrors. An invalid file is returned as it is."""
     try:
         document = tomllib.loads(content.decode())
-        hosts = {url: table for url, table in document["host"].items() if Entry.of_url(url)[1] not in urls}
+        hosts = without_entries(document["host"], document, registry.host, urls)
     except (ValueError, RecursionError, KeyError, AttributeError):
         return content
     rest = {} if document.get("server") in urls else document
@@ -379,6 +383,8 @@ def _without_old_entries(hosts: Hosts, mirrors: Mirrors) -> Hosts:
     """Leave out all entries of the mirrors that get a token of Rykte, and the further entries of our own."""
     with_token = {Entry.of_url(url)[1] for url, table in hosts.items() if _TOKEN.search(str(table.get("header")))}
     own = {entry.url(mirrors.urls[0]) for entry in Entry if entry is not Entry.PLAIN}
+    # Our second entry has the options of the plain one, which must stay.
+    hosts = {mirrors.urls[0] if url == Entry.SECOND.url(mirrors.urls[0]) else url: it for url, it in hosts.items()}
     return {url: table for url, table in hosts.items() if url not in own and Entry.of_url(url)[1] not in with_token}
 
 

@@ -19,14 +19,14 @@ import tomllib
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 from urllib.parse import quote, urlsplit
 
 import tomli_w
 
 from app.hosts.layouts import resolves
-from app.hosts.plan import mistakes, moved
+from app.hosts.plan import Registry, mistakes, moved
 from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, Key, api_host
 
@@ -77,8 +77,9 @@ def parse_route(directory: str, content: bytes, is_own_token: Callable[[str], bo
             tables.append((document.get("server", ""), document))
             if not any(mistakes({"host": dict(tables)})):
                 hosts = [_host(url, it, directory) for url, it in tables if _is_upstream(url, it, is_own_token)]
-                distinct = tuple(each for number, each in enumerate(hosts, 1) if each not in hosts[number:])
-                return Route(distinct, has_no_header=not any(table.get("header") for _, table in tables))
+                return Route(
+                    _distinct(hosts, directory), has_no_header=not any(table.get("header") for _, table in tables)
+                )
     return Route()
 
 
@@ -100,6 +101,14 @@ def decode_routes(text: str) -> dict[str, Route] | None:
         return {name: Route(tuple(UpstreamHost(*each) for each in hosts), rest) for name, (hosts, rest) in found}
     except (ValueError, TypeError, AttributeError, zlib.error):
         return None
+
+
+def _distinct(hosts: list[UpstreamHost], directory: str) -> tuple[UpstreamHost, ...]:
+    """Return each host once, at its last place. A file may name the registry itself as a host too."""
+    registry = Registry.of_directory(directory)
+    itself = f"https://{api_host(registry.host)}/v2" if registry else ""
+    named = [replace(each, api=each.api or itself) for each in hosts]
+    return tuple(each for number, each in enumerate(hosts) if named[number] not in named[number + 1 :])
 
 
 def _lower(table: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import pytest
 from app.hosts.atomic import Files, FileSnapshot
 from app.hosts.files import HostsFiles
 from app.hosts.plan import MirrorError, Mirrors, Registry
+from app.oci.entry import Entry
 
 _URL = "http://127.0.0.1:5000"
 _MIRRORS = Mirrors((_URL,))
@@ -46,7 +47,8 @@ def _write(path: Path, content: bytes, mode: int = 0o644) -> None:
 
 
 def _hosts(path: Path) -> list[str]:
-    return list(tomllib.loads((path / "hosts.toml").read_text())["host"])
+    """Return the hosts in order. All entries of a mirror count as one; `test_layouts.py` has their order."""
+    return list(dict.fromkeys(Entry.of_url(url)[1] for url in tomllib.loads((path / "hosts.toml").read_text())["host"]))
 
 
 @pytest.fixture
@@ -126,7 +128,7 @@ def test_existing_hosts_stay_behind_the_mirror(certs: Path) -> None:
     """Configured hosts stay behind the mirror, and the file keeps its mode and owner."""
     HostsFiles(certs).add([_HUB], _MIRRORS)
     written = certs / "docker.io" / "hosts.toml"
-    assert _hosts(written.parent) == [_URL, "https://cache.test"]
+    assert _hosts(written.parent) == [_URL, "https://cache.test", "https://private.test"]
     assert tomllib.loads(written.read_text())["server"] == "https://private.test"
     about = written.stat()
     assert about.st_mode & 0o777 == 0o640
@@ -254,7 +256,7 @@ def test_later_directory_can_not_be_read(certs: Path) -> None:
     refused = {each.directory for each in outcomes if "unmounted, which is in" in (each.kept or "")}
     assert refused == {"_default", "reg.test:5000"}
     assert not [name for name in refused if (certs / name).exists()]
-    assert _hosts(certs / "quay.io") == [_URL]
+    assert _hosts(certs / "quay.io") == [_URL, "https://quay.io"]
 
 
 def test_new_directory_copies_an_edited_default(certs: Path) -> None:
@@ -360,7 +362,7 @@ def test_add_adds(certs: Path) -> None:
     HostsFiles(certs).add([_DEFAULT], _MIRRORS)
     HostsFiles(certs).add([Registry.parse("new.test")], _MIRRORS)
     assert _hosts(certs / "reg.test:5000") == list(_OTHERS.urls)
-    assert _hosts(certs / "docker.io") == [_URL, "https://cache.test"]
+    assert _hosts(certs / "docker.io") == [_URL, "https://cache.test", "https://private.test"]
     assert _hosts(certs / "_default") == _hosts(certs / "new.test") == [_URL]
 
 
@@ -375,7 +377,7 @@ _OWN_DIRECTORIES: dict[str, tuple[str, bytes | None, list[str]]] = {
     ),
     "with a port": ("c.test:5000", b'[host."http://c.test:5000"]\n', ["http://c.test:5000"]),
     "port in underscores": ("d.test_5000_", b'[host."http://d.test:5000"]\n', ["http://d.test:5000"]),
-    "capitals": ("E.Test", b'server = "https://e.test"\n', []),
+    "capitals": ("E.Test", b'server = "https://e.test"\n', ["https://e.test"]),
     "empty": ("f.test", None, []),
 }
 
@@ -460,7 +462,9 @@ def test_two_names_of_one_directory(certs: Path) -> None:
     (certs / "a.test").symlink_to("docker.io")
     before = _tree(certs)
     HostsFiles(certs).add([_DEFAULT], _MIRRORS)
-    assert _hosts(certs / "a.test") == _hosts(certs / "docker.io") == [_URL, "https://cache.test"]
+    assert (
+        _hosts(certs / "a.test") == _hosts(certs / "docker.io") == [_URL, "https://cache.test", "https://private.test"]
+    )
     HostsFiles(certs).remove()
     assert _tree(certs) == before
 
@@ -609,3 +613,20 @@ def test_killed_at_any_step(tmp_path: Path, before: list[_Command], killed: _Com
                 assert written - {"_default"} == {"docker.io", "ghcr.io", "new.test"}
         assert _tree(certs) == original
     assert steps > 0
+
+
+@pytest.mark.parametrize("link", [None, "b.test", "b.test/hosts.toml", "_default"])
+@pytest.mark.parametrize("added", [["a.test"], ["a.test", "b.test"], ["b.test", "a.test"]])
+def test_a_shared_file_names_no_registry(tmp_path: Path, link: str | None, added: list[str]) -> None:
+    """Otherwise a pull from one registry would get the other one's image of the same name."""
+    _write(tmp_path / "a.test/hosts.toml", b'ca = "/ca.crt"\n[host]\n')
+    if link:
+        (tmp_path / link).parent.mkdir(exist_ok=True)
+        (tmp_path / link).symlink_to("../a.test/hosts.toml" if "/" in link else "a.test")
+    before = _tree(tmp_path)
+    HostsFiles(tmp_path).add([Registry.parse(each) for each in added], _MIRRORS)
+    assert ("https://a.test" in _hosts(tmp_path / "a.test")) is (link is None)
+    assert "https://b.test" not in _hosts(tmp_path / "a.test")
+    assert not (tmp_path / "b.test").exists() or "https://a.test" not in _hosts(tmp_path / "b.test")
+    HostsFiles(tmp_path).remove()
+    assert _tree(tmp_path) == before

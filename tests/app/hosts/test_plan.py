@@ -24,6 +24,7 @@ from app.hosts.plan import (
 )
 
 _URL = "http://127.0.0.1:5000"
+_FIRST, _SECOND, _LAST = (f"{_URL}/{name}/v2" for name in ("first", "second", "last"))
 _MIRRORS = Mirrors((_URL,))
 _HUB = Registry.parse("https://docker.io")
 
@@ -33,10 +34,17 @@ def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: 
 
 
 def test_the_file_for_docker_hub() -> None:
-    """The whole file for Docker Hub: the mirror first. Then containerd finds the API's host by itself."""
+    """The whole file for Docker Hub: both entries of the mirror. Then containerd finds the API's host by itself."""
     assert hosts_toml(_HUB, _MIRRORS, OriginalSettings()).decode().splitlines() == [
         "# Written by `rykte mirror add`. `rykte mirror remove` gives back what was here before.",
-        '[host."http://127.0.0.1:5000"]',
+        '[host."http://127.0.0.1:5000/first/v2"]',
+        "capabilities = [",
+        '    "pull",',
+        '    "resolve",',
+        "]",
+        'dial_timeout = "1500ms"',
+        "",
+        '[host."http://127.0.0.1:5000/second/v2"]',
         "capabilities = [",
         '    "pull",',
         '    "resolve",',
@@ -182,7 +190,7 @@ def test_ipv4_address_in_brackets() -> None:
 def test_mirrors_keep_their_order() -> None:
     """The mirrors keep their order."""
     urls = ("http://b.test:1", "http://a.test:1", "http://c.test:1")
-    assert tuple(_parsed(mirrors=Mirrors(urls))["host"]) == urls
+    assert tuple(_parsed(mirrors=Mirrors(urls))["host"]) == (f"{urls[0]}/first/v2", f"{urls[0]}/second/v2", *urls[1:])
 
 
 def test_no_resolve_tags() -> None:
@@ -206,13 +214,13 @@ def test_further_mirrors_serve_digests_only(options: str, upstream: bool, capabi
     url, given = parse_mirror(f"https://harbor.test/v2/hub{options}")
     mirrors = Mirrors((_URL, url), upstream=upstream, options={url: given})
     hosts = _parsed(Registry.parse("private.test"), mirrors)["host"]
-    assert hosts[_URL]["capabilities"] == ["pull", "resolve"]
+    assert hosts[_SECOND if upstream and capabilities == ["pull"] else _URL]["capabilities"] == ["pull", "resolve"]
     assert hosts[url]["capabilities"] == capabilities
 
 
 def test_headers() -> None:
     """A header is part of the mirror's entry."""
-    entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_URL]
+    entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_SECOND]
     assert entry["header"] == {"Authorization": "Basic eA=="}
 
 
@@ -225,6 +233,8 @@ def test_only_the_first_mirror_gets_the_token() -> None:
         {"X-A": "b", "Authorization": "Bearer t"},
         {"authorization": "Basic eA==", "X-A": "b"},
         None,
+        None,  # the first entry
+        {"X-A": "b", "Authorization": "Bearer t"},
     ]
     assert "header" not in document
 
@@ -249,7 +259,7 @@ skip_verify = true
     X = ["1"]
 """
     new = _parsed(path="p", content=old)
-    assert list(new["host"]) == [_URL, "https://z.test", "http://a.test"]
+    assert list(new["host"]) == [_URL, "https://z.test", "http://a.test", "https://private.test", _LAST]
     assert new["host"]["https://z.test"] == {"ca": "z.crt"}
     assert new["host"]["http://a.test"] == {"capabilities": ["pull"], "header": {"X": ["1"]}}
     assert (new["server"], new["skip_verify"]) == ("https://private.test", True)
@@ -371,7 +381,7 @@ def test_all_settings_are_kept(root: dict[str, Any], hosts: dict[str, dict[str, 
         return  # a lone surrogate can't be in a file
     new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", old))
     parsed = tomllib.loads(new.decode())
-    assert next(iter(parsed["host"])) == _URL
+    assert next(iter(parsed["host"])) in (_URL, _FIRST)
     assert {key: parsed[key] for key in root} == root
     assert {url: parsed["host"][url] for url in hosts if url != _URL} == {u: t for u, t in hosts.items() if u != _URL}
     assert hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", new)) == new
@@ -400,7 +410,7 @@ def test_ipv6_address(containerd: int) -> None:
     content = b'ca = "x.crt"\n[header]\nX = "1"\n[host."https://cache.test"]\nca = "c.crt"\n'
     text = hosts_toml(_HUB, mirrors, OriginalSettings("x", content)).decode()
     parsed = tomllib.loads(text)
-    assert list(parsed["host"]) == [*urls, "https://cache.test"]
+    assert list(parsed["host"]) == [*urls, "https://cache.test", "https://registry-1.docker.io", f"{urls[0]}/last/v2"]
     assert all(parsed["host"][url] == mirrors.table(url) for url in urls)
     assert (parsed["ca"], parsed["header"], parsed["host"]["https://cache.test"]) == (
         "x.crt",
@@ -438,4 +448,31 @@ def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
     tokens = {"http://10.0.0.1:7950": containerd_token(b"old"), "https://cache.test": f"Bearer {'0' * 64}"}
     content = "".join(f'[host."{url}".header]\n{header.format(token)}\n' for url, token in tokens.items())
     mirrors = Mirrors((_URL,), token=containerd_token(b"new"))
-    assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [_URL, "https://cache.test"]
+    assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [
+        _URL,
+        "https://cache.test",
+        _FIRST,
+        _LAST,
+    ]
+
+
+def test_both_entries_of_another_mirror_are_replaced() -> None:
+    """The boot recipe names a peer twice. Its first entry has no token, and would redirect before our own."""
+    boot = hosts_toml(_HUB, Mirrors(("http://10.0.0.1:7950",), token=containerd_token(b"old")), OriginalSettings())
+    assert list(_parsed(content=boot)["host"]) == [_FIRST, _SECOND]
+
+
+@pytest.mark.parametrize("content", [None, b'[host."https://cache.test"]\n'])
+def test_ipv6_entries_for_containerd_1(content: bytes | None) -> None:
+    """All entries are dotted keys, and have the same order as those for containerd 2."""
+    mirrors = [Mirrors(("http://[fd00::1]:5000",), containerd=each, token="Bearer t") for each in (1, 2)]
+    old, new = (hosts_toml(_HUB, each, OriginalSettings("x", content)).decode() for each in mirrors)
+    assert not any(line.startswith("[") and "fd00" in line for line in old.splitlines())
+    assert list(tomllib.loads(old)["host"]) == list(tomllib.loads(new)["host"])
+    assert "/first/v2" in old
+
+
+@pytest.mark.parametrize("registry", ["localhost:5000", "rykte.invalid"])
+def test_registries_with_a_single_entry(registry: str) -> None:
+    """The mirror redirects neither to localhost nor for the doctor's test image."""
+    assert list(_parsed(Registry.parse(registry))["host"]) == [_URL]

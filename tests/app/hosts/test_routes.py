@@ -8,6 +8,7 @@ import pytest
 from app.hosts.files import HostsFiles, read_routes
 from app.hosts.plan import Mirrors, Registry
 from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, decode_routes, parse_route
+from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, parse_image_name
 from app.upstream.check import RegistryCheck
 
@@ -24,7 +25,8 @@ def apis(registry: str, certs: Path) -> list[str]:
     urls = []
 
     def pull(name: str, _timeout_s: float) -> str:
-        urls.append(check.redirect({"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}) or "")
+        environ = {"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}
+        urls.append(check.redirect(environ, Entry.PLAIN) or "")
         return "status: 502 Bad Gateway"
 
     check = RegistryCheck(pull, lambda: certs, TOKEN.__eq__)
@@ -36,6 +38,7 @@ def apis(registry: str, certs: Path) -> list[str]:
     ("text", "hosts"),
     [
         (f'server = "r.test"\n[host."{OURS}"]\n[host."http://c/v2/"]', f"{OURS}/v2 http://c/v2 https://r.test/v2"),
+        (f'[host."{OURS}/first/v2"]\n[host."{OURS}/second/v2"]', "https://a.test/v2"),
         ('[host."http://c/v2/hub"]\noverride_path = true', "http://c/v2/hub https://a.test/v2"),
         ('server = "http://r"\n[host."http://r"]\n[host."http://c"]', "http://c/v2 http://r/v2"),
         ('[host."http://c"]\ncapabilities = ["pull"]', "https://a.test/v2"),
