@@ -237,10 +237,10 @@ def test_mirror_add_with_a_second_mirror(tmp_path: Path) -> None:
     mirrors = ["--mirror", "http://127.0.0.1:1", "--mirror", "https://harbor.test/v2/hub {skip_verify = true}"]
     assert _run("mirror", "add", "--certs-dir", str(tmp_path), "--registry", "a.test", *mirrors).exit_code == 0
     hosts = tomllib.loads((tmp_path / "a.test" / "hosts.toml").read_text())["host"]
-    assert list(hosts) == ["http://127.0.0.1:1", "https://harbor.test/v2/hub"]
+    assert list(hosts) == ["http://127.0.0.1:1/first/v2", "http://127.0.0.1:1/second/v2", "https://harbor.test/v2/hub"]
     assert hosts["https://harbor.test/v2/hub"]["override_path"] is True
     assert hosts["https://harbor.test/v2/hub"]["skip_verify"] is True
-    assert "skip_verify" not in hosts["http://127.0.0.1:1"]
+    assert [url for url, table in hosts.items() if "skip_verify" in table] == ["https://harbor.test/v2/hub"]
 
 
 def test_mirror_add_covers_the_doctors_image(tmp_path: Path) -> None:
@@ -339,7 +339,7 @@ def test_mirror_add_with_a_key_file(tmp_path: Path) -> None:
     assert _run(*add).exit_code == 0
     hosts = tomllib.loads((certs / "a.test" / "hosts.toml").read_text())["host"]
     token = containerd_token(http_key(lines[0].encode()))
-    assert hosts["http://127.0.0.1:1"]["header"] == {"Authorization": token}
+    assert hosts["http://127.0.0.1:1/second/v2"]["header"] == {"Authorization": token}
     assert "header" not in hosts["https://cache.test"]
     keys.write_text("c2VjcmV0")
     error = _refused(_run(*add), 2)
@@ -365,8 +365,9 @@ def test_mirror_add_with_a_header_file(tmp_path: Path) -> None:
     assert _run(*add, "--header-file", str(secret)).exit_code == 0
     written = tmp_path / "d" / "a.test" / "hosts.toml"
     assert written.stat().st_mode & 0o777 == 0o640
-    (host,) = tomllib.loads(written.read_text())["host"].values()
-    assert host["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
+    first, second = tomllib.loads(written.read_text())["host"].values()
+    assert "header" not in first
+    assert second["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
     secret.write_text("X-A: b\nBasic c2VjcmV0\n")
     error = _refused(_run(*add, "--header-file", str(secret)), 2)
     assert "has no header field in line 2" in error

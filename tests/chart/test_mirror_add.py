@@ -55,27 +55,31 @@ def test_all_options_are_accepted(render, tmp_path, name):
     assert list((tmp_path / "certs.d").glob("*/hosts.toml"))
 
 
+def entries(address):
+    return [f"http://{address}/{name}/v2" for name in ("first", "second")]
+
+
 def test_default_hosts(render, tmp_path):
     """By default the mirror comes first for all registries, and containerd still asks the registry at the end."""
     run(render, {}, tmp_path / "certs.d")
     found = hosts_toml(tmp_path / "certs.d")
-    assert list(found["host"]) == ["http://127.0.0.1:7950"]
-    assert found["host"]["http://127.0.0.1:7950"]["header"] == {"Authorization": _TOKEN}
+    assert list(found["host"]) == entries("127.0.0.1:7950")
+    assert [table.get("header") for table in found["host"].values()] == [None, {"Authorization": _TOKEN}]
     assert "server" not in found
 
 
 def test_private_registries(render, tmp_path):
     """A private registry gets a directory in which the mirror resolves no tags. It still does for all others."""
     run(render, {"privateRegistries": ["reg.test:5000"]}, tmp_path / "certs.d")
-    for registry, capabilities in (("reg.test:5000", ["pull"]), ("_default", ["pull", "resolve"])):
-        (mirror,) = hosts_toml(tmp_path / "certs.d", registry)["host"].values()
-        assert mirror["capabilities"] == capabilities
+    for registry, capabilities in (("reg.test:5000", [["pull"]]), ("_default", [["pull", "resolve"]] * 2)):
+        tables = hosts_toml(tmp_path / "certs.d", registry)["host"].values()
+        assert [table["capabilities"] for table in tables] == capabilities
 
 
 def test_open_mirrors_need_no_credential(render, tmp_path):
     """If the mirrors are open, hosts.toml contains no credential."""
     run(render, {"access.open": True}, tmp_path / "certs.d")
-    assert "header" not in hosts_toml(tmp_path / "certs.d")["host"]["http://127.0.0.1:7950"]
+    assert ["header" in table for table in hosts_toml(tmp_path / "certs.d")["host"].values()] == [False, False]
 
 
 def test_no_upstream_with_credentials(render, tmp_path):
@@ -118,13 +122,13 @@ def test_ipv6_address(render, tmp_path, major):
     """An IPv6 address of the node is written in the notation that the node's containerd version reads."""
     values = {"access.hostIP": "", "containerd.hosts.containerdVersion": major}
     run(render, values, tmp_path / "certs.d", host_ip="fd00::7")
-    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == ["http://[fd00::7]:7950"]
+    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == entries("[fd00::7]:7950")
     text = (tmp_path / "certs.d/_default/hosts.toml").read_text()
-    assert ('[host."http://[fd00::7]:7950"]' in text) == (major == 2)
+    assert ('[host."http://[fd00::7]:7950' in text) == (major == 2)
 
 
 @pytest.mark.parametrize(("host_ip", "host"), [("10.0.0.7", "10.0.0.7"), ("fd00::7", "[fd00::7]")])
 def test_node_port_uses_the_nodes_own_address(render, tmp_path, host_ip, host):
     """With a NodePort, hosts.toml has the node's own address. Otherwise the content could cross the network twice."""
     run(render, NODE_PORT, tmp_path / "certs.d", host_ip)
-    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == [f"http://{host}:30050"]
+    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == entries(f"{host}:30050")

@@ -1,6 +1,7 @@
 """A healthy node for the doctor, made of fakes and files. A test can damage each part of it."""
 
 import random
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -165,7 +166,11 @@ class Scene:
         self.in_pod = False
         self.check_works = True
 
-    def write_hosts(self, name: str, text: str) -> None:
+    def write_hosts(self, name: str, text: str, *, as_it_is: bool = False) -> None:
+        """Write a hosts.toml. If the mirror resolves tags there, add its last entry, as `mirror add` does."""
+        mirror = re.search(r'\[host\."(http://[^"/]+:(5000|7999|30020))"', text)
+        if mirror and "capabilities" not in text and not as_it_is:
+            text += f'\n[host."{mirror[1]}/last/v2"]\n'
         (self.certs / name).mkdir(parents=True, exist_ok=True)
         (self.certs / name / "hosts.toml").write_text(text)
 

@@ -122,6 +122,32 @@ def _closed_with_a_cache(scene: Scene) -> None:
     scene.write_hosts("_default", f'server = "https://cache.test"\n{hosts}')
 
 
+def _single_entry(scene: Scene) -> None:
+    scene.write_hosts("_default", f'[host."{MIRROR}"]\n', as_it_is=True)
+
+
+def _redirecting(scene: Scene) -> None:
+    scene.network.credential = "Bearer new"
+    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR))
+    second = f'[host."{MIRROR}/second/v2".header]\nAuthorization = "Bearer new"\n'
+    scene.write_hosts("_default", f'[host."{MIRROR}/first/v2"]\n{second}')
+
+
+def _behind_harbor(text: str, **options: tuple[str, ...]) -> Plant:
+    """Lead the images of `docker.io` to another registry."""
+
+    def plant(scene: Scene) -> None:
+        scene.write_hosts("docker.io", text)
+        scene.more |= options
+
+    return plant
+
+
+_AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
+_AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
+_BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
+
+
 def _no_hosts(scene: Scene) -> None:
     _not_asked(scene)
     (scene.certs / "_default" / "hosts.toml").unlink()
@@ -432,6 +458,9 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "private at a port": (_closed_at_a_port, "registry-cut-off", "reg.test:5000 (", (_EXPOSED,)),
     "all private": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),
     "private tags": (_private("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
+    "policy registry as the server": (_behind_harbor(_AS_SERVER, policy=("harbor.test/",)), *_BEHIND),
+    "private registry as a host": (_behind_harbor(_AS_HOST, private=("harbor.test/hub/",)), *_BEHIND),
+    "single entry": (_single_entry, "hosts-single-entry", "_default/hosts.toml", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),
     "no host table": (_own_directory("a.test", 'server = "b.test"\n'), "hosts-left", "add the line [host]", ()),
@@ -620,6 +649,9 @@ def _not_to_be_mirrored(scene: Scene) -> None:
     [
         _own_directory("unused.test", None),
         _own_with_mirror,
+        _redirecting,
+        _behind_harbor(_AS_SERVER, policy=("harbor.test/", "docker.io/")),
+        _behind_harbor(_AS_SERVER, policy=("",)),
         _check_file(HEAD + check_settings(MIRROR)),
         _needs_no_check,
         _private("reg.test/team/"),

@@ -321,6 +321,20 @@ def test_cancelled_pulls_are_no_refusals(bench: Bench) -> None:
     assert [bench.ask(node) for node in "cd"] == [UseRegistry(), KeepWaiting()]
 
 
+def test_two_refusals(bench: Bench) -> None:
+    """The nodes that have waited meanwhile all go to the registry. The next attempts share a download again."""
+    assert [bench.ask(node) for node in "abcd"] == [UseRegistry(), *[KeepWaiting()] * 3]
+    for node in "abcd":
+        assert bench.ask(node) == UseRegistry()
+        bench.report(node, 0, upstream=True)
+        if node in "ab":
+            bench.end(node)
+    bench.end("c")
+    bench.end("d")
+    bench.clock.now += 10
+    assert [bench.ask(node) for node in "abcd"] == [UseRegistry(), *[KeepWaiting()] * 3]
+
+
 def test_waiting_nodes(bench: Bench) -> None:
     """A node whose download has no byte yet learns which nodes wait for it."""
     for node in "abc":

@@ -131,6 +131,18 @@ def test_repositories_of_a_manifest(kind: Kind) -> None:
         assert source.find(query(Kind.BLOB, str(blob.digest))) is not None, "layers need no check"
 
 
+@pytest.mark.parametrize("kind", list(Kind))
+def test_another_port_of_a_policy_registry(kind: Kind) -> None:
+    """Any closed port is down. A tenant who names one must not get the manifest without the registry's decision."""
+    store, image = FakeStore(), build_index({"linux/amd64": build_image()})
+    store.put_image("harbor.test:5000/team/app:1", image)
+    source = source_of(store, admission=make_admission(policy=("harbor.test/",)))
+    for manifest in (image.top, *image.manifests):
+        store.put_blob(manifest.content, [("harbor.test", "team/app")])
+        keys = [Key(f"harbor.test{port}", "team/app", manifest.digest) for port in (":5000", ":1", "")]
+        assert [source.find(Query(kind, key)) is not None for key in keys] == [True, False, False]
+
+
 def test_a_manifest_is_found_during_its_pull() -> None:
     """During a pull, a manifest is found as soon as its label with the repository exists."""
     store, image = FakeStore(), build_image()

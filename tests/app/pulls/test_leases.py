@@ -1,14 +1,17 @@
 """What the leases say about the start of a pull, on an idle node and on a busy one."""
 
 from dataclasses import replace
+from math import inf
 
 import gevent
 import pytest
 
-from app.content.values import StoreUnavailable
+from app.content.values import Image, StoreUnavailable
 from app.oci.key import Key, Tag
+from app.pulls.leases import Leases
 from app.pulls.settings import LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
-from app.pulls.start import StartState
+from app.pulls.start import PullStart
+from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
 from tests.app.pulls.scene import IMAGE, TAG, PullScene
 
@@ -25,13 +28,18 @@ def end(scene: PullScene, lease: str) -> None:
     scene.wait(1)
 
 
+def has_failed(start: PullStart) -> bool:
+    """Return whether the watcher would list the pull as one that has ended before its first download."""
+    return start.has_left_nothing and not start.has_digest
+
+
 def test_a_refused_pull(scene: PullScene) -> None:
     """It waits while its lease is alive, however long that is, and has failed when the lease ends."""
     start = scene.start(TAG, "own")
     scene.wait(100)
-    assert start.state is StartState.WAITING
+    assert (start.may_be_resolving, has_failed(start)) == (True, False)
     end(scene, "own")
-    assert (start.state, scene.pulls.needs_poll) == (StartState.FAILED, False)
+    assert (start.may_be_resolving, has_failed(start), scene.pulls.needs_poll) == (False, True, False)
 
 
 def test_a_pull_that_waits_for_a_slot(scene: PullScene) -> None:
@@ -39,52 +47,40 @@ def test_a_pull_that_waits_for_a_slot(scene: PullScene) -> None:
     start = scene.start(TAG, "own")
     scene.store.pulls["own"][1].add(IMAGE.digest)
     scene.wait(100)
-    assert start.state is StartState.UNCLEAR
+    assert not start.may_be_resolving
     end(scene, "own")
-    assert start.state is StartState.UNCLEAR
+    assert not has_failed(start)
 
 
-@pytest.mark.parametrize(("first", "state"), [(TAG, StartState.UNCLEAR), (FOREIGN, StartState.FAILED)])
-def test_a_cancelled_pull_that_has_waited_for_a_manifest(scene: PullScene, first: Key, state: StartState) -> None:
-    """Its lease lists nothing. It may have had a digest if a pull of its repository was downloading a manifest."""
-    scene.start(first, "first")
-    scene.store.pulls["first"][1].add(IMAGE.digest)
+def test_a_pull_that_waits_for_a_manifest(scene: PullScene) -> None:
+    """Its lease lists nothing while another pull downloads the manifest, but it may have its digest."""
     scene.store.locked.add(IMAGE.digest)
-    start = scene.start(TAG, "second")
+    start = scene.start(TAG, "own")
     scene.wait(1)
-    end(scene, "second")
-    assert start.state is state
+    assert not start.may_be_resolving
 
 
-def test_a_quick_pull_whose_event_is_late(scene: PullScene) -> None:
-    """No poll sees its lease, and the mirror gets no request. containerd's record shows that it has worked."""
+@pytest.mark.parametrize(("stored_s_ago", "is_failed"), [(0, False), (1, True)])
+def test_a_quick_pull_whose_event_is_late(scene: PullScene, stored_s_ago: float, is_failed: bool) -> None:
+    """No poll sees its lease, but containerd's record shows that it has worked. An earlier record does not."""
     start = scene.start(TAG, "own")
-    scene.store.put_image(TAG.image_name, IMAGE, updated_at=scene.clock())
+    scene.store.put_image(TAG.image_name, IMAGE, updated_at=scene.clock() - stored_s_ago)
     end(scene, "own")
-    assert start.state is StartState.UNCLEAR
+    assert has_failed(start) is is_failed
 
 
-def test_an_earlier_record_is_no_success(scene: PullScene) -> None:
-    """A node that has the tag already can still fail to pull it."""
-    scene.store.put_image(TAG.image_name, IMAGE, updated_at=scene.clock() - 1)
-    start = scene.start(TAG, "own")
-    end(scene, "own")
-    assert start.state is StartState.FAILED
-
-
-@pytest.mark.parametrize("other", ["has just begun", "has no request", "is left behind"])
+@pytest.mark.parametrize("other", ["has a digest", "is left behind"])
 def test_other_leases_hide_no_failure(scene: PullScene, other: str) -> None:
-    """A lease is not this pull's own if another start has claimed it, if it lists something, or if it is too old."""
-    if other == "has just begun":
+    """A lease is not this pull's own if it lists something already, or if it is too old."""
+    if other == "has a digest":
         scene.start(FOREIGN, "other")
-    elif other == "has no request":
-        scene.store.pulls["other"] = scene.clock(), {IMAGE.digest}
+        scene.store.pulls["other"][1].add(IMAGE.digest)
         scene.wait(1)
     else:
         scene.store.pulls["other"] = scene.clock() - RESOLVE_TIMEOUT_S, set()
     start = scene.start(TAG, "own")
     end(scene, "own")
-    assert start.state is StartState.FAILED
+    assert has_failed(start)
 
 
 def test_two_pulls_at_the_same_moment(scene: PullScene) -> None:
@@ -93,18 +89,72 @@ def test_two_pulls_at_the_same_moment(scene: PullScene) -> None:
     other, start = scene.start(FOREIGN, "other"), scene.start(TAG)
     scene.store.pulls["other"][1].add(IMAGE.digest)
     end(scene, "own")
-    assert (other.state, start.state) == (StartState.UNCLEAR, StartState.UNCLEAR)
+    assert (has_failed(other), has_failed(start)) == (False, False)
     scene.name(IMAGE, FOREIGN)
     scene.wait(1)
-    assert (other.state, start.state) == (StartState.UNCLEAR, StartState.FAILED)
+    assert (has_failed(other), has_failed(start)) == (False, True)
 
 
 def test_a_client_without_a_lease(scene: PullScene) -> None:
-    """It never counts as failed. If it claims the lease of another pull, that pull still follows its lease."""
-    assert scene.start(FOREIGN).state is StartState.UNLEASED
+    """It never counts as failed, and does not take the lease of another pull away."""
+    assert not has_failed(scene.start(FOREIGN))
     scene.store.pulls["own"] = scene.clock(), set()
     scene.start(replace(FOREIGN, repository="second"))
-    assert scene.start(TAG).state is StartState.WAITING
+    assert scene.start(TAG).may_be_resolving
+
+
+def test_a_repeated_request(scene: PullScene) -> None:
+    """containerd repeats it after a 401 and at the next entry. Only a new lease makes it a new start."""
+    start = scene.start(TAG, "own")
+    scene.wait(1)
+    assert scene.start(TAG) is start
+    assert scene.start(TAG, "second") is not start
+
+
+class _CountingStore(FakeStore):
+    listings = 0
+
+    def leases(self) -> dict[str, float]:
+        self.listings += 1
+        return super().leases()
+
+
+def flood(scene: PullScene) -> None:
+    gevent.joinall([gevent.spawn(scene.start, replace(FOREIGN, reference=Tag(str(each)))) for each in range(1100)])
+
+
+def test_a_flood_shares_its_listings() -> None:
+    """Requests without a token can't keep containerd busy, and evict no real start if they have no lease."""
+    scene = PullScene(store := _CountingStore())
+    start = scene.start(TAG, "own")
+    flood(scene)
+    assert store.listings < 50
+    assert scene.pulls.start_of(TAG) is start
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_flood_does_not_change_a_confirmation(scene: PullScene, is_first: bool) -> None:
+    """A delayed pull keeps its time, whether the flood comes before its start or after it."""
+    began_at = scene.clock()
+    scene.store.pulls["own"] = began_at, set()
+    if is_first:
+        flood(scene)
+    scene.start(TAG)
+    flood(scene)
+    scene.store.pulls["own"][1].add(IMAGE.digest)
+    scene.wait(100)
+    scene.start(TAG, "later")
+    assert scene.pulls.leases.began_at(TAG, Image(TAG.image_name, IMAGE.target, scene.clock())) == began_at
+
+
+def test_a_clock_that_is_set_back() -> None:
+    """An image from before that lies in the future. It must not count as the result of a pull that begins now."""
+    clock, wall_clock = FakeClock(), FakeClock()
+    leases = Leases(FakeStore(), clock, wall_clock, lambda _key, _image: None)
+    image = Image(TAG.image_name, IMAGE.target, wall_clock())
+    assert leases.stored_at(image) == clock()
+    wall_clock.now -= 60
+    assert leases.stored_at(image) == -inf
 
 
 class _StuckStore(FakeStore):
@@ -128,4 +178,9 @@ def test_a_containerd_that_does_not_respond() -> None:
     with pytest.raises(StoreUnavailable):
         scene.pulls.poll_leases()
     scene.look()
-    assert (first.state, second.state, pull.state) == (StartState.WAITING, StartState.UNCLEAR, "running")
+    assert (first.may_be_resolving, has_failed(first), has_failed(second), pull.state) == (
+        True,
+        False,
+        False,
+        "running",
+    )

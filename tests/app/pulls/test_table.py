@@ -230,15 +230,18 @@ def _listed(scene: PullScene) -> list[tuple[str, str]]:
     return [(pull.name.removeprefix(f"{REGISTRY}/"), pull.state) for pull in scene.pulls.finished]
 
 
-def test_two_tags_of_a_repository(scene: PullScene) -> None:
+@pytest.mark.parametrize("is_same_moment", [False, True])
+def test_two_tags_of_a_repository(scene: PullScene, is_same_moment: bool) -> None:
     """A pull that may be of either tag is named by its digest, until its lease or its image tells which it is."""
     other = build_image([b"other"])
-    scene.start(TAG, "first"), scene.start(SIBLING, "second")
+    scene.start(TAG, "first")
     scene.store.pulls["first"][1].add(IMAGE.digest)
+    if not is_same_moment:
+        scene.wait(1)
+    scene.start(SIBLING, "second")
     pull = scene.begin()
-    assert pull.name == f"{REGISTRY}/app@{IMAGE.digest}"
     scene.wait(1)
-    assert pull.name == TAG.image_name
+    assert pull.name == (f"{REGISTRY}/app@{IMAGE.digest}" if is_same_moment else TAG.image_name)
     scene.begin(other)
     scene.name(other, SIBLING), scene.name()
     scene.wait(1)
@@ -513,21 +516,23 @@ def test_a_pull_by_digest_has_no_time_for_a_tag(scene: PullScene) -> None:
     assert [(pull.name, pull.resolve_s) for pull in scene.pulls.running] == [(key.image_name, 0)]
 
 
-@pytest.mark.parametrize("manifest", ["unwanted", "present", "late"])
+@pytest.mark.parametrize("manifest", ["unwanted", "unwanted, but named", "present", "late"])
 def test_a_pull_that_ends_at_its_index(scene: PullScene, manifest: str) -> None:
-    """If containerd takes no manifest of an index and stores no image, the platform is the likely cause."""
+    """If containerd takes no manifest of an index, the platform is the likely cause. Version 2.1 names it anyway."""
     image = build_index({"linux/arm64": IMAGE})
     scene.request(image.top, kind=Kind.MANIFEST)
     scene.commit(image.top)
     if manifest == "late":
         scene.wait(60)
         scene.begin()
+    if manifest == "present":
+        scene.store.put_blob(IMAGE.manifest.content)
     if manifest != "unwanted":
         scene.name(image)
     scene.store.pulls.clear()
     scene.wait(3)
     (pull,) = scene.pulls.finished
-    assert (pull.state is PullState.FAILED) == ("platform" in (pull.problem or "")) == (manifest == "unwanted")
+    assert (pull.state is PullState.FAILED) == ("platform" in (pull.problem or "")) == ("unwanted" in manifest)
 
 
 def test_a_false_size_is_not_counted(scene: PullScene) -> None:

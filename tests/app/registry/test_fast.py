@@ -15,6 +15,8 @@ from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
+from app.upstream.hints import Retries
+from lab.fakes.clock import FakeClock
 from lab.fakes.permissive import make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
@@ -65,6 +67,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         "uploads": make_uploads(metrics),
         "requested": lambda _query: None,
         "tag_rule": make_tag_rule(store),
+        "retries": Retries(FakeClock()),
         **more,
     }
     return ContentHandler([make_local_source(store, Verifier(store, metrics))], recorder, **settings), metrics

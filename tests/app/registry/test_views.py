@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import gevent
 import pytest
 from flask.testing import FlaskClient
 from structlog.testing import capture_logs
@@ -23,7 +24,9 @@ from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
+from app.upstream.hints import Retries
 from app.upstream.rule import TagRule
+from lab.fakes.clock import FakeClock
 from lab.fakes.permissive import make_admission, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
@@ -139,6 +142,7 @@ class Registry:
             exclusion,
             self.uploads or make_uploads(self.metrics),
             rule,
+            Retries(FakeClock()),
             requested=lambda _query: None,
         )
         app = create_app(handler, metrics=self.metrics, node_name="node-1", check_node=check_node)
@@ -393,8 +397,8 @@ def test_docker_as_a_client(registry: Registry, agent: str, is_containerd: bool)
 
 @pytest.mark.parametrize(("agent", "is_builder"), [("buildkit/v0.25", True), ("containerd/v2.4.0", False)])
 def test_a_builder_in_the_query(registry: Registry, agent: str, is_builder: bool) -> None:
-    """The HEAD requests of BuildKit are marked, since the tag rule can't see how they end."""
-    registry.client().head(blob_path(b"new"), headers={"User-Agent": agent})
+    """The downloads of BuildKit are marked, since its lease does not show how they end."""
+    registry.client().get(blob_path(b"new"), headers={"User-Agent": agent})
     assert registry.peers.asked[-1].client.is_builder is is_builder
 
 
@@ -482,27 +486,15 @@ def test_tag_in_an_outage(registry: Registry, age_s: float | None, from_peer: bo
 def test_who_begins_a_pull(
     registry: Registry, method: str, query: str, headers: dict[str, str], has_failed: bool
 ) -> None:
-    """Only containerd would come back with the digest. So only its request for a tag can count as a failed pull."""
+    """Only containerd has a next host. So only its request for a tag is watched, and can count as a failed pull."""
     upstream = FakeUpstream()
     registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
     response = registry.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
-    upstream.stop()
     upstream.clock.now += 10
+    registry.tag_rule.watcher.look()
+    gevent.idle()
     assert response.status_code == 404
-    assert upstream.registries.has_failed_pull(parse_image_name("docker.io/library/nginx:absent")) is has_failed
-
-
-@pytest.mark.parametrize(("headers", "is_pull"), [({}, True), (FORWARDED, False)])
-def test_manifest_after_a_tag(registry: Registry, headers: dict[str, str], is_pull: bool) -> None:
-    """Only a manifest request of this node's containerd shows that the registry has given a digest."""
-    upstream = FakeUpstream()
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
-    client, path = registry.client(), "/v2/library/nginx/manifests/"
-    assert client.head(f"{path}1.27?ns=docker.io").status_code == 404
-    client.get(f"{path}{registry.image.digest}", headers=headers)
-    upstream.stop()
-    upstream.clock.now += 10
-    assert upstream.registries.has_failed_pull(parse_image_name(NAME)) is not is_pull
+    assert bool(upstream.checked) is has_failed
 
 
 @pytest.mark.parametrize("platform", ["linux/arm64", "a" * 1000, "linux/arm64, linux/amd64", ""])

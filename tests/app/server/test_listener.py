@@ -153,6 +153,17 @@ def test_attacker_with_the_address_of_containerd() -> None:
             stranger.ended()
 
 
+def test_requests_that_need_no_credential() -> None:
+    """Each one is served, but replaces an older connection of its client. The first entry gets such requests."""
+    with listening(hello, 1000) as listener, ExitStack() as opened:
+        held = []
+        for _ in range(100):
+            held.append(opened.enter_context(Client(listener.address)))
+            assert held[-1].get("/", "Authorization: valid").status == 200
+        assert all(each.ended() for each in held[:36])
+        assert [each.get("/").status for each in held[36:]] == [200] * 64
+
+
 def test_client_with_many_busy_connections() -> None:
     """If one client has most of the connections, one of them is closed for another client."""
     gate = Gate()

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from app.content.values import StoreUnavailable
+from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
-from app.upstream.check import RegistryCheck
+from app.upstream.check import RESOLVED, RegistryCheck
 from app.upstream.result import CheckResult
 
 TAG = parse_image_name("a.test/team/app:v1")
@@ -31,9 +32,9 @@ class Containerd:
         self.environ: dict[str, str] = {}
         self._respond, self._headers = respond, headers
 
-    def request(self, method: str, kind: str) -> str | None:
+    def request(self, method: str, kind: str, entry: Entry = Entry.PLAIN) -> str | None:
         environ = self.environ | {"REQUEST_METHOD": method}
-        return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)})
+        return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)}, entry)
 
     def _pull(self, name: str, _timeout_s: float) -> str:
         key = parse_image_name(name)
@@ -87,7 +88,31 @@ def test_a_credential_is_never_redirected(tmp_path: Path, field: str) -> None:
 )
 def test_whose_failure(tmp_path: Path, error: str, control: str, result: CheckResult) -> None:
     """A failure of containerd itself, or of its way to the mirror, is not one of the registry."""
-    assert Containerd(tmp_path, lambda url: control if url == "end:" else error).check(TAG, 1.0).result is result
+    assert (
+        Containerd(tmp_path, lambda url: control if url in ("end:", RESOLVED) else error).check(TAG, 1.0).result
+        is result
+    )
+
+
+def test_a_verifier_that_hangs(tmp_path: Path) -> None:
+    """If a control check that gets a digest times out too, the timeout is not the registry's."""
+    containerd = Containerd(tmp_path, lambda url: "unsupported protocol scheme" if url == "end:" else LATE)
+    assert containerd.check(TAG, 1.0).result is CheckResult.UNKNOWN
+    assert containerd.targets[1:] == ["end:", RESOLVED]
+
+
+@pytest.mark.parametrize("entry", [Entry.SECOND, Entry.LAST])
+def test_an_entry_behind_the_registry(tmp_path: Path, entry: Entry) -> None:
+    """A check that uses `_default` comes there with the token. It gets no second redirect, and keeps its result."""
+    later = []
+
+    def respond(_url: str) -> str:
+        containerd.environ["HTTP_AUTHORIZATION"] = "token"
+        later.extend(containerd.request(method, "manifests", entry) for method in ("HEAD", "GET"))
+        return REFUSED
+
+    containerd = Containerd(tmp_path, respond)
+    assert (containerd.check(TAG, 1.0).result, later) == (CheckResult.UNREACHABLE, ["end:", "end:"])
 
 
 def test_a_request_for_the_manifest(tmp_path: Path) -> None:

@@ -74,3 +74,11 @@ def test_an_image_with_many_tags() -> None:
     store.inventory.put(IMAGE.digest, replace(store.contents[IMAGE.digest], confirmations=saved))
     Confirmations(store, lambda: NOW).seen(IMAGE.digest)
     assert 0 < len(reads) <= 2 * len(saved)
+
+
+@pytest.mark.parametrize(("back_s", "age_s"), [(1.0, 0.0), (600.0, None)])
+def test_a_clock_that_is_set_back(back_s: float, age_s: float | None) -> None:
+    """A confirmation far in the future has no age. With the age 0, its image would win every outage."""
+    store = store_with("app")
+    Confirmations(store, lambda: NOW).add(TAG, IMAGE.digest, 0.0)
+    assert Confirmations(store, lambda: NOW - back_s).age_s(TAG, Image(NAME, IMAGE.target, NOW)) == age_s

@@ -1,34 +1,23 @@
-"""When failures are an outage, and when a pull counts as one without a digest."""
+"""When failures are an outage."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.pulls.start import Lease, PullStart
-from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, REFERRAL_TTL_S, RegistryHealth
+from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_TIMEOUT_S, FAILURE_TTL_S, MIN_OUTAGE_S, RegistryHealth
 from app.upstream.result import CheckResult
 
-TAG, SIBLING, OTHER = map(parse_image_name, ("a.test/app:v1", "a.test/app:v2", "a.test/other:v1"))
+TAG, OTHER = map(parse_image_name, ("a.test/app:v1", "a.test/other:v1"))
 DIGEST = Digest.of(b"manifest")
 MANIFEST = Key("a.test", "app", DIGEST)
 FAILS, SILENT = CheckResult.FAILS, CheckResult.SILENT
 
 
-def waiting(name: Key) -> PullStart:
-    """Return the start of a pull whose lease is alive, and lists nothing."""
-    return PullStart(name, 0.0, leases=[Lease("own", 0.0)])
-
-
-def lacks_digest(health: RegistryHealth, name: Key, now: float) -> bool:
-    return health.referrals[name].lacks_digest(now)
-
-
 def failing(*times: float, key: Key = TAG) -> RegistryHealth:
     """Return a registry whose pull at 0 got no digest, and whose checks failed at these times."""
     health = RegistryHealth()
-    health.referred(waiting(key), 0.0)
-    health.referrals[key].result = FAILS if times else None
+    health.failed_at = 0.0
     for at in times:
         health.checked(key, FAILS, at, at)
     return health
@@ -96,8 +85,7 @@ def test_a_broken_repository() -> None:
 def test_a_pull_ends_the_outage() -> None:
     """A digest for a real pull ends the outage, and a check that began before it can't bring it back."""
     health = failing(*range(5, 16, 2), key=OTHER)
-    health.referred(waiting(TAG), 16)
-    health.came_back(MANIFEST, DIGEST, 17)
+    health.pulled(TAG, 17)
     health.checked(OTHER, SILENT, 16, 31)
     assert not health.is_down(TAG, 31)
 
@@ -110,54 +98,29 @@ def test_a_failed_pull_is_needed() -> None:
     assert health.is_down(MANIFEST, 20)
     assert not health.is_suspect(TAG, 20)
     health = failing(*range(5, 400, 2))
-    assert health.is_suspect(TAG, REFERRAL_TTL_S - 1)
-    assert not health.is_suspect(TAG, REFERRAL_TTL_S + 1)
+    assert health.is_suspect(TAG, FAILURE_TTL_S - 1)
+    assert not health.is_suspect(TAG, FAILURE_TTL_S + 1)
 
 
-def test_a_pull_that_comes_back() -> None:
-    """A request for a manifest answers the tags of its repository, however late."""
-    health = RegistryHealth()
-    for tag in TAG, SIBLING, OTHER:
-        health.referred(waiting(tag), 0.0)
-    assert not lacks_digest(health, TAG, ANSWER_TIMEOUT_S - 0.1)
-    health.came_back(MANIFEST, DIGEST, 20.0)
-    assert [lacks_digest(health, tag, 20.0) for tag in (TAG, SIBLING, OTHER)] == [False, False, True]
-
-
-@pytest.mark.parametrize("other", ["by digest", "resolved by the cluster", "a later tag"])
-def test_another_pull_of_the_repository(other: str) -> None:
-    """The requests of another pull don't make a failed attempt look successful."""
-    health = failing()
-    if other == "a later tag":
-        health.referred(waiting(SIBLING), 6.0)
-    else:
-        health.bypassed(MANIFEST if other == "by digest" else SIBLING, 1.0)
-    health.came_back(MANIFEST, DIGEST, 7.0)
-    assert lacks_digest(health, TAG, 10.0)
-
-
-def test_a_pull_that_has_ended_gets_no_answer() -> None:
-    """Once its lease is gone, a request for a manifest is that of another tag, however soon it comes."""
-    health = RegistryHealth()
-    health.referred(PullStart(TAG, 0.0, leases=[Lease("own", 0.0, ended_at=0.1)]), 0.0)
-    health.referred(waiting(SIBLING), 1.0)
-    health.came_back(MANIFEST, DIGEST, 1.1)
-    assert [bool(health.failed_pull(tag, 10.0)) for tag in (TAG, SIBLING)] == [True, False]
-
-
-def test_a_pull_that_waits_for_a_slot_shows_no_outage() -> None:
-    """Checks can fail while pulls with a credential work. Such a pull is silent, but its lease lists a manifest."""
+def test_a_long_download_does_not_end_the_outage() -> None:
+    """Its digest is older than the failed pull."""
     health = failing(*range(5, 16, 2))
-    health.referrals[TAG].starts[0].leases[0].may_have_digest = True
-    assert not health.is_suspect(TAG, 16)
+    health.pulled(OTHER, -1)
+    assert health.is_down(TAG, 16)
 
 
 def test_a_slow_pull_has_not_failed() -> None:
-    """If the digest arrives late, the pull no longer counts as failed, and the check that it has caused is void."""
+    """If the digest arrives late, the pull no longer counts as failed."""
     health = failing()
-    assert health.unanswered_at(6) == 0
-    health.came_back(MANIFEST, DIGEST, 18)
     health.checked(TAG, SILENT, 5, 20)
-    assert not health.is_down(TAG, 20)
-    health.checked(TAG, SILENT, 20, 35)
-    assert not health.is_suspect(TAG, 35)
+    assert health.hangs(TAG, 20)
+    health.pulled(TAG, 0.0)
+    assert not health.is_down(TAG, 21)
+    health.checked(TAG, SILENT, 21, 36)
+    assert not health.is_suspect(TAG, 36)
+
+
+def test_only_a_slow_outage_hangs() -> None:
+    """A registry that fails at once keeps no pull waiting, so pulls are still redirected to it."""
+    health = failing(*range(5, 16, 2))
+    assert (health.is_down(TAG, 16), health.hangs(TAG, 16)) == (True, False)

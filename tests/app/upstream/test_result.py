@@ -64,3 +64,17 @@ def test_a_host_that_wants_a_certificate() -> None:
     """Such a host may drop a client without one, but a refused connection is still a failure."""
     assert read_error(f"{_HEAD}: EOF", wants_certificate=True) is CheckResult.DENIES
     assert read_error(f"{_HEAD}: dial tcp 10.0.0.1:443: refused", wants_certificate=True) is CheckResult.UNREACHABLE
+
+
+@pytest.mark.parametrize(
+    ("step", "result"),
+    [
+        ("image verifier bindir blocked pull of x: dial tcp: lookup check.rykte.invalid: no such host", "WORKS"),
+        ("failed to verify image: failed to resolve x: 503 Service Unavailable", "WORKS"),
+        (f"{_HEAD}: dial tcp 10.0.0.1:443: connect: connection refused", "UNREACHABLE"),
+        (f'{_HEAD}: 503 Service Unavailable: failed to pull and unpack image "x": y', "FAILS"),
+    ],
+)
+def test_the_error_of_a_later_step(step: str, result: str) -> None:
+    """Only an error in resolving is the registry's. Its own text can't make one look like a later step."""
+    assert read_error(f'rpc error: failed to pull and unpack image "x": {step}') is CheckResult[result]

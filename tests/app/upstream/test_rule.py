@@ -10,16 +10,14 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Image
+from app.oci.entry import Entry
 from app.oci.key import PROBE_REGISTRY, Key, parse_image_name
-from app.pulls.leases import Leases
-from app.pulls.start import PullStart
 from app.source import Client, Kind, Query
-from app.upstream.health import CHECK_INTERVAL_S
 from app.upstream.result import CheckResult
 from app.upstream.rule import TagRoute
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import NO_TAG, FakeUpstream, make_tag_rule
-from lab.images import TestImage, build_image
+from lab.images import TestImage, build_image, build_index
 
 NAME = "docker.io/library/nginx:main"
 TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")
@@ -37,45 +35,66 @@ class Bench:
         self.store.put_image(NAME, OLD)
         self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
         self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, **more)
-        self.leases = Leases(self.store, self.clock, self.clock, lambda _key, _image: None)
+        self.pulls = self.rule.pulls
         self._numbers = count()
-        self.rule.pull_age_s = self.leases.age_s
 
-    def attempt(self, tag: Key = TAG, lease: str | None = None) -> TagRoute:
-        """Request the tag, as containerd does. Without the id of a lease that stays, the attempt ends in `wait`."""
-        self.store.pulls[lease or f"brief {next(self._numbers)}"] = self.clock.now, set()
-        self.upstream.starts[tag] = PullStart(tag, self.clock.now)
-        self.leases.find_leases(self.upstream.starts[tag])
-        self.rule.requested(Query(Kind.MANIFEST, tag, begins_pull=True))
-        choice = self.rule.choose(tag)
+    def redirect(self, tag: Key = TAG, lease: str | None = None) -> None:
+        """Request the tag at the first entry. Without the id of a lease that stays, the attempt ends in `wait`."""
+        number = next(self._numbers)
+        self.store.pulls[lease or f"brief {number}"] = self.clock.now, set()
+        query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.FIRST)
+        if self.rule.asks_registry(query) and not self.upstream.registries.hangs(tag):
+            self.pulls.requested(query)
+            self.rule.redirected(tag, str(number))
+
+    def arrive(self, tag: Key = TAG, entry: Entry = Entry.SECOND) -> TagRoute:
+        """Request the tag at an entry with the token."""
+        query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
+        self.pulls.requested(query)
+        self.rule.requested(query)
+        choice = self.rule.choose(query)
         if choice is TagRoute.REGISTRY:
-            self.rule.not_found(Query(Kind.MANIFEST, tag, begins_pull=True))
+            self.rule.not_found(query)
         else:
             self.rule.resolved(tag, choice, OLD.digest, 50.0)
         return choice
 
+    def attempt(self, tag: Key = TAG, lease: str | None = None) -> TagRoute:
+        """Make an attempt that gets no digest from the registry."""
+        self.redirect(tag, lease)
+        return self.arrive(tag)
+
     def wait(self, seconds: float = 10.0) -> None:
         self.store.pulls = {name: each for name, each in self.store.pulls.items() if "brief" not in name}
+        self.pulls.poll_leases()
         self.clock.now += seconds
-        self.leases.poll()
+        self.pulls.poll_leases()
+        self.rule.watcher.look()
         gevent.idle()
 
     def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
-        """Make an attempt whose lease stays, and wait for 10 s."""
+        """Begin a pull whose lease stays, and wait for 10 s."""
         self.clock.now += 1
-        self.attempt(tag, lease := str(self.clock.now))
+        self.redirect(tag, lease := str(self.clock.now))
         self.store.pulls[lease][1].update(each.digest for each in leased)
         for each in leased:
             self.download(each)
         self.wait()
 
     def download(self, image: TestImage) -> Query:
-        self.rule.requested(query := Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0))
+        """Request the manifest. The latest lease lists it, unless another one does."""
+        if not any(image.digest in digests for _, digests in self.store.pulls.values()):
+            next(reversed(self.store.pulls.values()))[1].add(image.digest)
+        query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0, client=Client(is_containerd=True))
+        self.pulls.requested(query)
+        self.rule.requested(query)
+        self.pulls.poll_leases()
         return query
 
     def record(self, image: TestImage) -> float | None:
         """Let containerd store the tag, and return the age of its confirmation."""
-        self.rule.recorded(TAG, record := Image(NAME, image.target, self.clock.now))
+        self.pulls.named(TAG, record := Image(NAME, image.target, self.clock.now))
+        self.rule.recorded(TAG, record)
         return self.rule.confirmations.age_s(TAG, record)
 
 
@@ -87,29 +106,30 @@ def make() -> Iterator[Make]:
     benches: list[Bench] = []
     yield lambda *args, **more: benches.append(Bench(*args, **more)) or benches[-1]
     for each in benches:
+        each.rule.watcher.stop()
         each.upstream.stop()
 
 
 @pytest.mark.parametrize(
-    ("fixed", "choice"), [(".", TagRoute.FIRST), ("nginx:m", TagRoute.FIRST), ("v[0-9]", TagRoute.REGISTRY)]
+    ("fixed", "choice"), [(".", TagRoute.FIXED), ("nginx:m", TagRoute.FIXED), ("v[0-9]", TagRoute.REGISTRY)]
 )
 def test_fixed_tags(make: Make, fixed: str, choice: TagRoute) -> None:
     """The cluster resolves fixed tags, and the registry all others, even if this node has them."""
     bench = make(fixed)
-    assert bench.rule.predict(TAG, is_held=True)[0] is bench.attempt() is choice
+    assert bench.rule.predict(TAG, is_held=True)[0] is bench.arrive(entry=Entry.PLAIN) is choice
     assert bench.upstream.checked == []
 
 
 def test_an_expired_certificate(make: Make) -> None:
     """It is an outage like a 5xx, and has a name. An unknown CA is none."""
-    for result, route in (CheckResult.EXPIRED, TagRoute.LATEST), (CheckResult.UNTRUSTED, TagRoute.REGISTRY):
+    for result, route in (CheckResult.EXPIRED, TagRoute.OUTAGE), (CheckResult.UNTRUSTED, TagRoute.REGISTRY):
         bench = make()
         bench.upstream.go_down(UNHELD)
         bench.upstream.result, bench.upstream.error = result, "x509"
         assert bench.attempt() is route
-        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route is TagRoute.LATEST else {})
-        hint = bench.rule.hint(Query(Kind.MANIFEST, BY_DIGEST, begins_pull=True), containerd=2) or ""
-        assert ("x509" in hint) is (route is TagRoute.LATEST)  # this name has had no check of its own
+        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route is TagRoute.OUTAGE else {})
+        report = bench.upstream.registries.last_report(BY_DIGEST)  # this name has had no check of its own
+        assert (report and report.error) == ("x509" if route is TagRoute.OUTAGE else None)
 
 
 def test_an_outage(make: Make) -> None:
@@ -117,12 +137,12 @@ def test_an_outage(make: Make) -> None:
     bench = make()
     bench.upstream.go_down(UNHELD)
     with capture_logs() as lines:
-        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [TagRoute.LATEST, TagRoute.REGISTRY]
+        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [TagRoute.OUTAGE, TagRoute.REGISTRY]
     assert [line["confirmed_s_ago"] for line in lines] == [50]
 
 
 @pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
-@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, TagRoute.REGISTRY), ("nginx", TagRoute.LATEST)])
+@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, TagRoute.REGISTRY), ("nginx", TagRoute.FALLBACK)])
 def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: TagRoute) -> None:
     """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
     bench, choices = make(fallback=fallback), []
@@ -135,23 +155,75 @@ def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: T
     assert choices == [TagRoute.REGISTRY, second, TagRoute.REGISTRY]
 
 
-@pytest.mark.parametrize("sign", ["download", "record"])
+@pytest.mark.parametrize("sign", ["download", "record", "none"])
 def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
-    """As long as pulls get a digest, a fallback tag stays with the registry."""
+    """A pod's second secret works, so the tag stays with the registry. A build or a rejected image leaves no sign."""
     bench = make(fallback=".")
+    bench.upstream.result = CheckResult.DENIES
     for _ in range(3):
         assert bench.attempt() is TagRoute.REGISTRY
-        bench.download(NEW) if sign == "download" else bench.record(OLD)
+        bench.clock.now += 0.1
+        bench.redirect()
+        if sign != "none":
+            bench.download(NEW) if sign == "download" else bench.record(OLD)
         bench.wait()
 
 
-def test_a_build_never_looks_failed(make: Make) -> None:
-    """BuildKit requests no manifest that it has, and stores no tag. Its next build must still follow the registry."""
+def test_no_fallback_beside_a_download(make: Make) -> None:
+    """While a pull with the right secret downloads the new image, a pod with a wrong one does not get the old one."""
     bench = make(fallback=".")
-    bench.upstream.result = CheckResult.UNKNOWN
+    bench.upstream.result = CheckResult.DENIES
+    bench.begin_slow_pull(TAG, NEW)
     for _ in range(3):
-        assert bench.rule.choose(TAG) is TagRoute.REGISTRY
-        bench.rule.not_found(Query(Kind.MANIFEST, TAG, client=Client(is_builder=True), begins_pull=True))
+        assert bench.attempt() is TagRoute.REGISTRY
+        bench.wait()
+
+
+@pytest.mark.parametrize(("other_fails", "choice"), [(True, TagRoute.FALLBACK), (False, TagRoute.REGISTRY)])
+def test_a_fallback_waits_for_a_replica(make: Make, other_fails: bool, choice: TagRoute) -> None:
+    """The replica's request is still at the registry, and may get a digest."""
+    bench = make(fallback=".")
+    bench.upstream.result = CheckResult.LIMITS
+    bench.attempt(), bench.attempt()
+    bench.wait()
+    bench.redirect(), bench.redirect()
+    waiting = gevent.spawn(bench.arrive)
+    assert not gevent.wait([waiting], timeout=0.05)
+    if other_fails:
+        assert bench.arrive() is choice
+    else:
+        bench.clock.now += 5
+    assert waiting.get() is choice
+
+
+@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, TagRoute.REGISTRY), (Entry.LAST, TagRoute.FALLBACK)])
+def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: Entry, second: TagRoute) -> None:
+    """A request before the registry never makes a tag fall back, however its pull ends."""
+    bench, choices = make(fallback="."), []
+    bench.upstream.result = CheckResult.LIMITS
+    for _ in range(2):
+        bench.store.pulls["brief"] = bench.clock.now, set()
+        choices.append(bench.arrive(entry=entry))
+        bench.wait()
+        bench.store.pulls.clear()
+    assert choices == [TagRoute.REGISTRY, second]
+
+
+def test_the_first_attempt_in_an_outage(make: Make) -> None:
+    """The request waits until the checks have proved the outage. One for a tag that no node has does not wait."""
+    bench = make()
+    bench.upstream.result = CheckResult.SILENT
+    assert (bench.attempt(UNHELD), bench.upstream.checked) == (TagRoute.REGISTRY, [])
+    assert bench.attempt() is TagRoute.OUTAGE
+
+
+@pytest.mark.parametrize("fallback", [NO_TAG, "."])
+def test_a_single_error(make: Make, fallback: str) -> None:
+    """If the tag's own check gets a digest, the attempt goes on to the registry, whatever earlier ones have met."""
+    bench = make(fallback=fallback)
+    for result in CheckResult.LIMITS, CheckResult.WORKS, CheckResult.WORKS:
+        bench.upstream.result = result
+        assert bench.attempt() is TagRoute.REGISTRY
         bench.wait()
 
 
@@ -159,13 +231,13 @@ def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
     """If no node has what a fixed tag has led to, the registry is asked first for a while."""
     bench = make(".")
     bench.upstream.result = CheckResult.LACKS
-    assert bench.attempt() is TagRoute.FIRST
+    assert bench.attempt() is TagRoute.FIXED
     bench.rule.not_found(bench.download(OLD))
     assert bench.attempt() is TagRoute.REGISTRY
     bench.wait()
-    assert [bench.attempt(), bench.attempt(UNHELD)] == [TagRoute.LATEST, TagRoute.FIRST]
+    assert [bench.attempt(), bench.attempt(UNHELD)] == [TagRoute.FALLBACK, TagRoute.FIXED]
     bench.wait(600)
-    assert bench.attempt() is TagRoute.FIRST
+    assert bench.attempt() is TagRoute.FIXED
 
 
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
@@ -174,15 +246,13 @@ def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
     bench = make(is_open=is_open)
     bench.attempt(TAG), bench.attempt(UNHELD)
     bench.wait()
-    gevent.sleep(CHECK_INTERVAL_S)  # the second attempt has let the watcher begin its pause
-    gevent.idle()
     assert bench.upstream.checked == checked
 
 
 def test_a_pull_confirms_from_its_start(make: Make) -> None:
     """The registry resolved the tag when the pull began. An import during the download confirms nothing."""
     bench = make()
-    bench.attempt()
+    bench.redirect(lease="own")
     bench.download(NEW)
     bench.wait(100)
     assert [bench.record(OLD), bench.record(NEW)] == [None, 100]
@@ -191,8 +261,8 @@ def test_a_pull_confirms_from_its_start(make: Make) -> None:
 def test_a_pull_of_the_same_image(make: Make) -> None:
     """containerd requests nothing if it has the image, but the pull confirms the tag. A later import does not."""
     bench = make()
-    bench.attempt()
-    bench.wait(1)
+    bench.redirect()
+    bench.clock.now += 1
     assert bench.record(OLD) == 1
     bench.wait(100)
     assert bench.record(OLD) == 101
@@ -202,7 +272,7 @@ def test_a_pull_of_the_same_image(make: Make) -> None:
 def test_an_import_after_a_failed_pull(make: Make, image: TestImage) -> None:
     """An operator who imports an image after its pull has failed does not confirm the tag."""
     bench = make()
-    bench.upstream.result = CheckResult.FAILS
+    bench.upstream.result = CheckResult.LACKS
     bench.attempt()
     bench.wait()
     assert bench.record(image) is None
@@ -212,7 +282,7 @@ def test_the_cluster_passes_the_age_on(make: Make) -> None:
     """A pull that the cluster resolves keeps the holder's confirmation."""
     bench = make()
     bench.upstream.go_down(TAG)
-    assert bench.attempt() is TagRoute.LATEST
+    assert bench.attempt() is TagRoute.OUTAGE
     bench.wait(5)
     assert bench.record(OLD) == 55
 
@@ -230,9 +300,9 @@ def test_a_change_long_after_a_failed_pull(make: Make, result: CheckResult) -> N
 def test_other_tags_of_the_repository(make: Make) -> None:
     """A pull of the same image confirms its tag, although another tag's manifest is requested at that moment."""
     bench = make()
-    bench.attempt(), bench.attempt(UNHELD)
+    bench.redirect(), bench.redirect(UNHELD)
     bench.download(NEW)
-    bench.wait(1)
+    bench.clock.now += 1
     assert bench.record(OLD) == 1
 
 
@@ -248,7 +318,7 @@ def test_a_pull_that_waits_for_another_tag(make: Make) -> None:
 def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
     """It does not keep the pull of the tag from being a confirmation."""
     bench = make()
-    bench.attempt()
+    bench.redirect(lease="own")
     bench.rule.requested(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
     bench.download(NEW)
     bench.wait()
@@ -262,28 +332,8 @@ def test_a_fallback_tag_of_many_pods(make: Make) -> None:
     assert [bench.attempt() for _ in range(3)] == [TagRoute.REGISTRY] * 3
     bench.wait()
     for _ in range(3):
-        assert bench.attempt() is TagRoute.LATEST
+        assert bench.attempt() is TagRoute.FALLBACK
         assert bench.record(OLD) == 50
-    assert bench.attempt() is TagRoute.REGISTRY
-
-
-def test_a_pull_into_another_namespace(make: Make) -> None:
-    """Such a pull needs no manifest that the node has. It has not failed, so there is no check and no fallback."""
-    bench = make(fallback=".")
-    bench.attempt()
-    for name in NAME, "no name":
-        bench.rule.recorded_elsewhere(name)
-    bench.wait()
-    assert (bench.attempt(), bench.upstream.checked) == (TagRoute.REGISTRY, [])
-
-
-def test_no_fallback_after_a_single_error(make: Make) -> None:
-    """If the tag's own check gets a digest, the next attempt goes to the registry, whatever the last one has met."""
-    bench = make(fallback=".")
-    bench.upstream.result = CheckResult.FAILS
-    bench.attempt()
-    bench.wait()
-    bench.upstream.result = CheckResult.WORKS
     assert bench.attempt() is TagRoute.REGISTRY
 
 
@@ -291,45 +341,16 @@ def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     """A host in capitals has tags of its own, and the same help in an outage."""
     bench, other = make(), replace(TAG, registry=TAG.registry.upper())
     bench.upstream.go_down(other)
-    assert bench.rule.choose(other) is TagRoute.REGISTRY
+    assert bench.attempt(other) is TagRoute.REGISTRY
     bench.store.put_image(other.image_name, NEW)
-    assert bench.rule.choose(other) is TagRoute.LATEST
+    assert bench.attempt(other) is TagRoute.OUTAGE
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
 
 
-@pytest.mark.parametrize("key", [TAG, replace(TAG, reference=NEW.digest)])
-def test_the_hint_for_a_name(make: Make, key: Key) -> None:
-    """containerd 2 gets a hint in each attempt. It has the last check's error until the name gets a digest."""
-    bench, query, hints = make(), Query(Kind.MANIFEST, key, begins_pull=True), []
-    bench.upstream.result, bench.upstream.error = CheckResult.LIMITS, "429 Too Many Requests"
-    for pause_s in 10, 20, 1, 0:
-        bench.rule.requested(query)
-        hints.append(bench.rule.hint(query, containerd=2) or "")
-        bench.rule.not_found(query)
-        bench.wait(pause_s)
-    assert ["429 Too Many Requests" in each for each in hints] == [False, True, True, True]
-    assert "unknown" in hints[0]
-    assert bench.rule.hint(query, containerd=1) is None
-    bench.download(NEW)
-    assert bench.rule.hint(query, containerd=2) == hints[0]
-
-
-@pytest.mark.parametrize(
-    ("query", "has_hint"),
-    [
-        (Query(Kind.MANIFEST, BY_DIGEST, start=0), True),
-        (Query(Kind.BLOB, BY_DIGEST, start=0), True),
-        (Query(Kind.BLOB, BY_DIGEST, start=1000), True),
-        (Query(Kind.BLOB, BY_DIGEST, skips=1000), True),
-        (Query(Kind.BLOB, BY_DIGEST, begins_pull=True), True),
-        (Query(Kind.BLOB, BY_DIGEST), False),
-        (Query(Kind.MANIFEST, TAG, start=0), False),
-        (Query(Kind.MANIFEST, replace(BY_DIGEST, registry=PROBE_REGISTRY), begins_pull=True), False),
-    ],
-)
-def test_which_requests_get_a_hint(make: Make, query: Query, has_hint: bool) -> None:
-    """Each request of a pull does, also one that resumes. Others keep their 404, since their clients may expect it."""
-    assert bool(make().rule.hint(query, containerd=2)) is has_hint
+@pytest.mark.parametrize("registry", ["localhost:5000", "127.0.0.1:5000", PROBE_REGISTRY])
+def test_registries_without_a_redirect(make: Make, registry: str) -> None:
+    """containerd has its own rules for TLS on localhost, and the doctor's test image is in no registry."""
+    assert not make().rule.asks_registry(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))
 
 
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
@@ -350,23 +371,37 @@ def test_a_policy_registry_that_is_up(make: Make, name: Key, result: CheckResult
 
 @pytest.mark.parametrize("name", [TAG, BY_DIGEST])
 def test_a_policy_registry_that_is_down(make: Make, name: Key) -> None:
-    """A pull that the cluster resolves gets its manifests there. The next one that the registry resolves does not."""
-    bench, manifest = make(policy=POLICY), Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), start=0)
+    """A pull that the cluster resolves gets its manifests there for a minute. Other images stay with the registry."""
+    bench = make(policy=POLICY)
+    own, other = (Query(Kind.MANIFEST, replace(TAG, reference=each.digest), start=0) for each in (OLD, NEW))
     bench.upstream.go_down(UNHELD)
-    assert bench.rule.withholds(manifest)
-    assert bench.attempt(name) is TagRoute.LATEST
-    assert not bench.rule.withholds(manifest)
+    assert bench.rule.withholds(own)
+    assert bench.attempt(name) is TagRoute.OUTAGE
+    assert [bench.rule.withholds(each) for each in (own, other)] == [False, True]
     assert bench.upstream.registries.summary() == {"docker.io": "down"}
     bench.upstream.result = CheckResult.DENIES
+    bench.rule.redirected(name, "stranger")
+    assert not bench.rule.withholds(own)
     assert bench.attempt(name) is TagRoute.REGISTRY
-    assert bench.rule.withholds(manifest)
+    bench.wait(60)
+    assert bench.rule.withholds(own)
+
+
+def test_an_index_of_a_policy_registry(make: Make) -> None:
+    """Its manifests are served with it, but only under its own repository."""
+    bench, index = make(policy=POLICY), build_index({"linux/amd64": NEW})
+    bench.store.put_image(NAME, index)
+    bench.rule.resolved(TAG, TagRoute.OUTAGE, index.digest, 50.0)
+    child = replace(TAG, reference=NEW.digest)
+    keys = (child, BY_DIGEST, replace(child, repository="library/other"))
+    assert [bench.rule.withholds(Query(Kind.MANIFEST, key, start=0)) for key in keys] == [False, True, True]
 
 
 def test_a_pull_by_digest_that_needs_no_manifest(make: Make) -> None:
     """If the node has the image, only containerd's record shows that the policy registry has resolved the digest."""
     bench = make(policy=POLICY)
-    bench.attempt(BY_DIGEST)
-    bench.rule.recorded(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
+    bench.redirect(BY_DIGEST, "own")
+    bench.pulls.named(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
     bench.wait()
     assert bench.upstream.checked == []
 
@@ -377,16 +412,16 @@ def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
     bench = make()
     bench.store.locked = {OLD.digest}
     bench.begin_slow_pull(TAG, *[OLD] if waits_for == "layers" else [])
-    for number in range(300):  # more than a registry's tables hold
-        bench.attempt(parse_image_name(f"{NAME}{number}"))
+    names = [parse_image_name(f"{NAME}{number}") for number in range(1100)]  # more than the tables hold
+    gevent.joinall([gevent.spawn(bench.pulls.requested, Query(Kind.MANIFEST, it, begins_pull=True)) for it in names])
     bench.wait(90)
-    bench.attempt()
+    bench.redirect()
     bench.download(OLD)
+    bench.clock.now += 1
+    assert bench.record(OLD) == 101
     bench.store.pulls.clear()
     bench.wait(1)
-    assert bench.record(OLD) == 101
-    bench.wait(1)
-    bench.attempt()
+    bench.redirect()
     assert bench.record(OLD) == 0
 
 
@@ -404,7 +439,9 @@ def test_a_slow_pull_in_an_outage(make: Make) -> None:
     """It keeps the holder's confirmation."""
     bench = make()
     bench.upstream.go_down(TAG)
-    bench.begin_slow_pull(TAG, OLD)
+    assert bench.attempt(lease="own") is TagRoute.OUTAGE
+    bench.download(OLD)
+    bench.wait()
     assert bench.record(OLD) == 60
 
 
@@ -414,7 +451,7 @@ def test_no_slow_pull_makes_a_new_image_look_old(make: Make, tag: Key, leased: l
     bench = make()
     bench.begin_slow_pull(tag, *leased)
     bench.wait(90)
-    bench.attempt()
+    bench.redirect(lease="own")
     bench.download(NEW)
     bench.store.locked = {NEW.digest}
     bench.wait(3)

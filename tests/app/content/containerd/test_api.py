@@ -1,7 +1,9 @@
 """Tests for the client of containerd's API: settings of gRPC, conversion of messages, errors, and reading blobs."""
 
 import inspect
+import os
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -37,13 +39,12 @@ def test_prepare_grpc_twice() -> None:
 
 
 def test_changed_images(api: ContainerdApi) -> None:
-    """Each event about an image gives the image's name. The names that CRI creates for image ids are ignored."""
+    """Each event about an image gives the image's name. Image ids and other namespaces are ignored."""
     names = [b"r.test/x:1", str(DIGEST).encode(), b"r.test/y:1"]
     events = [Any(type_url="whatever", value=BytesValue(value=name).SerializeToString()) for name in names]
     envelopes = [pb.Envelope(namespace=api.namespace, event=event) for event in events]
-    elsewhere: list[str] = []
-    changed = api._names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]), elsewhere.append)
-    assert ([next(changed), next(changed)], elsewhere) == (["r.test/x:1", "r.test/y:1"], ["r.test/y:1"])
+    changed = api._names(iter([pb.Envelope(namespace="other", event=events[2]), *envelopes]))
+    assert [next(changed), next(changed)] == ["r.test/x:1", "r.test/y:1"]
     with pytest.raises(StoreUnavailable, match="ended"):
         next(changed)
 
@@ -137,6 +138,22 @@ def api(tmp_path: Path) -> Iterator[ContainerdApi]:
     api = ContainerdApi(tmp_path / "containerd.sock", "k8s.io")
     yield api
     api.close()
+
+
+@pytest.mark.parametrize(("started_s_ago", "alive"), [(100, {"new"}), (-3600, {"old", "new"})])
+def test_leases_and_the_clock(tmp_path: Path, started_s_ago: int, alive: set[str]) -> None:
+    """Leases from before containerd's start are left out, unless the clock was set back: that would hide all."""
+    now, reply = int(time.time()), pb.ListLeasesResponse()
+    for name, age_s in ("old", 200), ("new", 1):
+        reply.leases.add(id=name).created_at.seconds = now - age_s
+
+    class Listing(ContainerdApi):
+        def _call(self, *_args: object) -> pb.ListLeasesResponse:
+            return reply
+
+    (path := tmp_path / "containerd.sock").touch()
+    os.utime(path, (now, now - started_s_ago))
+    assert Listing(path, "k8s.io").leases().keys() == alive
 
 
 def test_missing_socket(api: ContainerdApi) -> None:

@@ -121,7 +121,7 @@ class FakeApi:
         return path.read_bytes()[offset : offset + count]
 
     @contextmanager
-    def changed_images(self, elsewhere: object = None) -> Iterator[Iterator[str]]:
+    def changed_images(self) -> Iterator[Iterator[str]]:
         self._check()
         self.subscriptions += 1
         yield self._take()

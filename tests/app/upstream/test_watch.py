@@ -1,0 +1,168 @@
+"""Which pulls cause a check, and which are listed as failed before their first download."""
+
+from collections.abc import Iterator
+
+import gevent
+import pytest
+
+from app.oci.key import Key, parse_image_name
+from app.pulls.record import TagResolution
+from app.pulls.start import PullStart
+from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
+from app.upstream.result import CheckResult
+from app.upstream.watch import PullWatcher
+from lab.fakes.upstream import FakeUpstream
+from tests.app.pulls.scene import IMAGE, REGISTRY, TAG, PullScene
+
+
+class WatchScene(PullScene):
+    def __init__(self) -> None:
+        super().__init__()
+        self.upstream = FakeUpstream(clock=self.clock)
+        self.watcher = PullWatcher(self.upstream.registries, self.pulls, self.clock)
+
+    def watch(self, how: str, name: Key = TAG, lease: str | None = "own", *, is_held: bool = True) -> None:
+        """Begin a pull that an entry has `redirected` or `declined`."""
+        getattr(self.watcher, how)(self.start(name, lease), is_held=is_held)
+
+    def run(self, seconds: float = ANSWER_TIMEOUT_S + 1) -> None:
+        self.wait(seconds)
+        self.watcher.look()
+        gevent.idle()
+        self.watcher.look()
+
+    def end(self) -> None:
+        self.store.pulls.clear()
+        self.run()
+
+    @property
+    def problems(self) -> list[str]:
+        return [pull.problem for pull in self.pulls.finished if pull.problem]
+
+
+@pytest.fixture
+def scene() -> Iterator[WatchScene]:
+    scene = WatchScene()
+    yield scene
+    scene.watcher.stop()
+    scene.upstream.stop()
+
+
+@pytest.mark.parametrize("how", ["redirected", "declined"])
+@pytest.mark.parametrize("waits_for", ["a slot", "a manifest"])
+def test_a_healthy_registry_is_not_checked(scene: WatchScene, how: str, waits_for: str) -> None:
+    """A pull whose lease shows that it only waits causes no check. Its image shows that the registry is up."""
+    scene.watch(how)
+    (scene.store.pulls["own"][1] if waits_for == "a slot" else scene.store.locked).add(IMAGE.digest)
+    scene.run(20)
+    scene.name()
+    scene.end()
+    assert (scene.upstream.checked, scene.problems) == ([], [])
+    assert scene.upstream.registries.summary() == {REGISTRY: "up"}
+
+
+@pytest.mark.parametrize(
+    ("result", "words"),
+    [
+        (CheckResult.DENIES, CheckResult.DENIES.value),
+        (CheckResult.LIMITS, "limits the rate"),
+        (CheckResult.LACKS, "lacks the image"),
+        (CheckResult.FAILS, "responds with a server error"),
+        (CheckResult.WORKS, "see the pod's events"),
+        (CheckResult.UNKNOWN, "see the pod's events"),
+    ],
+)
+def test_why_a_pull_got_no_digest(scene: WatchScene, result: CheckResult, words: str) -> None:
+    """One check finds out why, and the attempt is listed with what it has shown."""
+    scene.upstream.result = result
+    scene.watch("declined")
+    scene.end()
+    assert scene.upstream.checked == [TAG]
+    assert [words in problem for problem in scene.problems] == [True]
+
+
+def test_a_pull_that_fails_after_its_digest(scene: WatchScene) -> None:
+    """A redirected pull that never came back, as beside a verifier, is listed without blaming the registry."""
+    scene.upstream.result = CheckResult.DENIES
+    scene.watch("redirected")
+    scene.end()
+    assert scene.upstream.checked == []
+    assert ["see the pod's events" in problem for problem in scene.problems] == [True]
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_a_registry_that_hangs(scene: WatchScene, is_held: bool) -> None:
+    """containerd 1.x never comes back from it, so the wait causes a check, but only if a node has the name."""
+    scene.upstream.result = CheckResult.SILENT
+    scene.watch("redirected", is_held=is_held)
+    scene.run(ANSWER_TIMEOUT_S - 1)
+    assert scene.upstream.checked == []
+    scene.run(2)
+    assert scene.upstream.checked == ([TAG] if is_held else [])
+    assert scene.upstream.registries.hangs(TAG) is is_held
+
+
+def test_which_redirects_are_new_pulls(scene: WatchScene) -> None:
+    """Neither a request without a lease is one, nor one that containerd repeats."""
+    starts = [scene.start(TAG), scene.start(TAG, "own"), scene.start(TAG)]
+    assert [scene.watcher.redirected(each, is_held=True) for each in starts] == [False, True, False]
+
+
+@pytest.mark.parametrize("gets_digest", [False, True])
+def test_a_slow_response_behind_a_login(scene: WatchScene, gets_digest: bool) -> None:
+    """An attempt has not failed while its lease is alive, and is never listed if it gets its digest after all."""
+    scene.upstream.result = CheckResult.DENIES
+    scene.watch("declined")
+    scene.run()
+    assert (scene.upstream.checked, scene.problems) == ([TAG], [])
+    if gets_digest:
+        scene.name()
+    scene.end()
+    assert bool(scene.problems) is not gets_digest
+
+
+@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.WORKS, CheckResult.FAILS])
+def test_a_client_without_a_lease(scene: WatchScene, result: CheckResult) -> None:
+    """Its silence proves nothing, so it has failed only if a check shows that the registry gives nothing."""
+    scene.upstream.result = result
+    scene.watch("declined", lease=None)
+    scene.run()
+    assert bool(scene.problems) is (result is CheckResult.FAILS)
+
+
+def test_a_wrong_secret_before_the_right_one(scene: WatchScene) -> None:
+    """The pod has its image, so the refused request is neither checked nor listed."""
+    scene.watch("declined")
+    scene.store.pulls.clear()
+    scene.wait(0.2)
+    scene.watch("redirected", lease="second")
+    scene.name()
+    scene.end()
+    assert (scene.upstream.checked, scene.problems) == ([], [])
+
+
+def test_a_pull_that_the_cluster_resolves(scene: WatchScene) -> None:
+    """Its image does not end the outage."""
+    scene.watch("redirected")
+    scene.upstream.go_down(TAG)
+    scene.pulls.resolved_by_cluster(TAG, TagResolution("outage"))
+    scene.name()
+    scene.end()
+    assert (scene.upstream.registries.summary(), scene.problems) == ({REGISTRY: "unreachable"}, [])
+
+
+def test_invented_names_push_nothing_out(scene: WatchScene) -> None:
+    """The pull of a tag that a node has gets its check, however many other names a tenant pulls."""
+    scene.watch("redirected")
+    for number in range(600):
+        scene.watcher.declined(PullStart(parse_image_name(f"r{number}.test/app:v1"), scene.clock()), is_held=False)
+    scene.run()
+    assert TAG in scene.upstream.checked
+
+
+def test_a_lease_that_is_left_behind(scene: WatchScene) -> None:
+    """Its pull is not watched for ever."""
+    scene.watch("redirected", is_held=False)
+    busy_s = scene.watcher.look()
+    scene.clock.now += FAILURE_TTL_S + 1
+    assert scene.watcher.look() > FAILURE_TTL_S > busy_s
