@@ -205,6 +205,17 @@ def test_all_are_refused(simulator: Simulator) -> None:
     assert outcome.seconds[-1] < 13
 
 
+@pytest.mark.parametrize(("release", "path"), [(OLD, "/manifests/sha256"), (NEW, "/blobs/")])
+def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str, path: str) -> None:
+    """All hosts have failed in their downloads. When the registry is back, their next attempts share one copy."""
+    scenario = rollout([replace(_FAST, containerd=release)] * 4, [5, 5], at_s=[0] + [0.05] * 3)
+    pulls = [replace(each, by_tag=True) for each in scenario.pulls]
+    outcome = simulator.run(replace(scenario, pulls=pulls, registry_faults=[RegistryFault(503, 0, 9, path)]))
+    assert not outcome.errors
+    assert [len(each.failures) for each in outcome.pulls] == [1] * 4
+    assert outcome.copies < 1.01
+
+
 def test_a_config_hangs(simulator: Simulator) -> None:
     """Another host waits only some seconds for a root that gets no response for the config."""
     hangs = RegistryFault(None, 0, 18, "/blobs/", every=1000)

@@ -8,12 +8,14 @@ import pytest
 
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import (
+    FALLBACK_TAGS,
     MB,
     NEW,
     OLD,
     Fault,
     Host,
     Image,
+    Layout,
     Mishap,
     Outcome,
     Pull,
@@ -25,6 +27,9 @@ from lab.simulation.pulls.scenario import (
 #: When the second host begins to pull. By then, the first one has all images.
 AT_S = 20.0
 FOREVER_S = 1000.0
+
+all_layouts = pytest.mark.parametrize("layout", list(Layout))
+both_releases = pytest.mark.parametrize("release", [OLD, NEW])
 
 
 @pytest.fixture(scope="module")
@@ -39,13 +44,14 @@ def run(
     starts_s: Sequence[float] = (AT_S,),
     faults: Sequence[Fault] = (),
     containerd: str = NEW,
+    layout: Layout = Layout.REDIRECT,
     options: Mapping[str, str | list[str]] = {},
 ) -> tuple[list[PullResult], Outcome]:
     """Let the second host pull one image by its tag at each of `starts_s`. Return these pulls."""
     images = [Image(f"app{number}", [1000]) for number in range(len(starts_s))]
     pulls = [Pull(0, image.name, by_tag=True) for image in images]
     pulls += [Pull(1, image.name, at_s, by_tag=True) for image, at_s in zip(images, starts_s, strict=True)]
-    hosts = [Host(containerd, options=options)] * 2
+    hosts = [Host(containerd, options=options, layout=layout)] * 2
     outcome = simulator.run(Scenario(hosts, images, pulls, faults, patience_s=120, registry_faults=registry_faults))
     print(*outcome.log, sep="\n")  # pytest shows it if the test fails
     assert not outcome.errors
@@ -57,62 +63,96 @@ def attempts(pulls: Sequence[PullResult]) -> list[tuple[int, str]]:
     return [(len(each.failures) + 1, "cluster" if each.is_resolved_by_mirror else "registry") for each in pulls]
 
 
-def test_a_healthy_registry_is_never_checked(simulator: Simulator) -> None:
+def first_in_outage(layout: Layout) -> tuple[int, str]:
+    """Return `attempts` for the first pull in an outage. A single entry never hears that the registry has failed."""
+    return 2 if layout is Layout.SINGLE else 1, "cluster"
+
+
+@all_layouts
+def test_a_healthy_registry_is_never_checked(simulator: Simulator, layout: Layout) -> None:
     """Pulls of new and of held images, also of one that the node has, cause no check."""
     images = [Image("app", [20 * MB] * 3), Image("other", [1000], has_index=True)]
     pulls = [Pull(host, it.name, at_s, by_tag=True) for host in (0, 1) for it in images for at_s in (host, 3, 9, 30)]
-    outcome = simulator.run(Scenario([Host(OLD), Host(NEW)], images, [*pulls, Pull(0, "app", 60)], uplink=5 * MB))
+    hosts = [Host(OLD, layout=layout), Host(NEW, layout=layout)]
+    outcome = simulator.run(Scenario(hosts, images, [*pulls, Pull(0, "app", 60)], uplink=5 * MB))
     assert (outcome.errors, outcome.checks) == ([], 0)
 
 
-@pytest.mark.parametrize("path", ["", "manifests"])
-@pytest.mark.parametrize("count", [1, 20])
-def test_the_second_attempt_works(simulator: Simulator, path: str, count: int) -> None:
-    """In an outage, the second attempt gets each image, although the node has never used the registry."""
-    pulls, _ = run(simulator, RegistryFault(503, 10, FOREVER_S, path), starts_s=[AT_S] * count)
-    assert attempts(pulls) == [(2, "cluster")] * count
+@all_layouts
+@pytest.mark.parametrize(("path", "count", "release"), [("", 1, OLD), ("manifests", 20, NEW)])
+def test_the_first_pull_in_an_outage(simulator: Simulator, path: str, count: int, release: str, layout: Layout) -> None:
+    """The first attempt gets each image within 12 s, although the node has never used the registry."""
+    outage = RegistryFault(503, 10, FOREVER_S, path)
+    pulls, _ = run(simulator, outage, starts_s=[AT_S] * count, containerd=release, layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout)] * count
+    assert layout is Layout.SINGLE or max(each.seconds for each in pulls) < 12
 
 
-def test_a_long_outage(simulator: Simulator) -> None:
-    """Once an outage is known, first attempts work. After some minutes, a real pull must fail again."""
-    pulls, outcome = run(simulator, RegistryFault(502, 10, FOREVER_S), starts_s=[AT_S, 100, 300, 500])
-    assert attempts(pulls) == [(2, "cluster"), (1, "cluster"), (1, "cluster"), (2, "cluster")]
+@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+def test_a_long_outage(simulator: Simulator, layout: Layout) -> None:
+    """Once an outage is known, pulls are quick. At a single entry, a real pull must fail again after some minutes."""
+    pulls, outcome = run(simulator, RegistryFault(502, 10, FOREVER_S), starts_s=[AT_S, 100, 300, 500], layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout), (1, "cluster"), (1, "cluster"), first_in_outage(layout)]
+    assert [each.seconds < 1 for each in pulls] == [False, True, True, layout is not Layout.SINGLE]
     assert outcome.checks < 70
 
 
-def test_a_registry_that_hangs(simulator: Simulator) -> None:
-    """While a pull hangs, the checks prove the outage. The next pull does not wait as long as they did."""
-    pulls, _ = run(simulator, RegistryFault(None, 10, 70), starts_s=[AT_S, AT_S + 7, 60])
-    assert attempts(pulls[1:]) == [(1, "cluster")] * 2
-    assert pulls[2].seconds < 6
+@all_layouts
+@both_releases
+def test_a_registry_that_hangs(simulator: Simulator, release: str, layout: Layout) -> None:
+    """While a pull hangs, the checks prove the outage. Later pulls work, although 1.x would wait for ever."""
+    hangs = RegistryFault(None, 10, 90)
+    pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + 21, 60, 101], containerd=release, layout=layout)
+    assert attempts(pulls[1:]) == [(1, "cluster"), (1, "cluster"), (1, "registry")]
+    assert max(each.seconds for each in pulls[1:]) < 6
 
 
-def test_a_registry_that_drops_packets(simulator: Simulator) -> None:
-    """If no connection is made, the attempt after containerd's timeout works."""
-    pulls, _ = run(simulator, faults=[Fault(Mishap.BLOCK, 10, 100, host=1)])
-    assert attempts(pulls) == [(2, "cluster")]
+@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+def test_pulls_before_a_hang_is_proven(simulator: Simulator, layout: Layout) -> None:
+    """containerd 2 gives up a registry after 30 s, and a pull that began before the proof then gets its image."""
+    pulls, _ = run(simulator, RegistryFault(None, 10, 150), starts_s=[AT_S, AT_S + 7], layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout)] * 2
+
+
+@all_layouts
+@both_releases
+def test_a_registry_that_drops_packets(simulator: Simulator, release: str, layout: Layout) -> None:
+    """If no connection is made, the pull works after containerd's timeout."""
+    pulls, _ = run(simulator, faults=[Fault(Mishap.BLOCK, 10, 100, host=1)], containerd=release, layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout)]
 
 
 def test_all_mirrors_restart_in_the_outage(simulator: Simulator) -> None:
     """A mirror needs no memory of the time before the outage, and no other mirror's word."""
     restarts = [Fault(Mishap.CRASH, 12, 1, host) for host in (0, 1)]
     pulls, _ = run(simulator, RegistryFault(503, 10, FOREVER_S), faults=restarts)
-    assert attempts(pulls) == [(2, "cluster")]
+    assert attempts(pulls) == [(1, "cluster")]
 
 
+@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
 @pytest.mark.parametrize("back_s", [1.0, 30.0])
-def test_the_outage_returns(simulator: Simulator, back_s: float) -> None:
+def test_the_outage_returns(simulator: Simulator, back_s: float, layout: Layout) -> None:
     """The registry resolves a tag as soon as it is back, and the next outage is noticed like the first."""
     outages = RegistryFault(503, 10, 50), RegistryFault(503, 60 + back_s, FOREVER_S)
-    pulls, _ = run(simulator, *outages, starts_s=[AT_S, 60.5, 61 + back_s])
-    assert attempts(pulls) == [(2, "cluster"), (1, "registry"), (2, "cluster")]
+    pulls, _ = run(simulator, *outages, starts_s=[AT_S, 60.5, 61 + back_s], layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout), (1, "registry"), first_in_outage(layout)]
+
+
+@both_releases
+@pytest.mark.parametrize("options", [{}, FALLBACK_TAGS], ids=["default", "fallback-tags"])
+def test_a_single_503(simulator: Simulator, release: str, options: Mapping[str, str]) -> None:
+    """After one server error, the registry resolves the tag in the same attempt, and without a delay."""
+    once = RegistryFault(503, 10, FOREVER_S, every=1000)
+    pulls, _ = run(simulator, once, containerd=release, options=options)
+    assert attempts(pulls) == [(1, "registry")]
+    assert pulls[0].seconds < 1
 
 
 @pytest.mark.parametrize(
     "faults",
     [
         [RegistryFault(502, AT_S, 0.5)],
-        [RegistryFault(503, AT_S, 14)],
+        [RegistryFault(503, AT_S, 9.9)],
         [RegistryFault(None, AT_S, 14)],
         [RegistryFault(500, AT_S, FOREVER_S, every=3)],
         [RegistryFault(502, AT_S, 6), RegistryFault(502, AT_S + 15, 3), RegistryFault(502, AT_S + 59.9, 1)],
@@ -129,16 +169,18 @@ def test_a_broken_repository(simulator: Simulator) -> None:
     """The cluster resolves the tag that fails, but not one that the registry refuses at the same time."""
     faults = RegistryFault(500, 10, FOREVER_S, "app0/"), RegistryFault(401, 10, 80, "app1/")
     pulls, _ = run(simulator, *faults, starts_s=[AT_S, AT_S + 3])
-    assert attempts(pulls)[0] == (2, "cluster")
+    assert attempts(pulls)[0] == (1, "cluster")
     assert not pulls[1].is_resolved_by_mirror
 
 
 @pytest.mark.parametrize(("status", "words"), [(401, "demands a credential"), (404, "lacks"), (429, "limits the rate")])
-@pytest.mark.parametrize("is_private", [False, True])
-def test_fallback_tags(simulator: Simulator, status: int, words: str, is_private: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.ENCLOSE), (True, Layout.REDIRECT)]
+)
+def test_fallback_tags(simulator: Simulator, status: int, words: str, is_private: bool, layout: Layout) -> None:
     """The second attempt of a fallback tag works after any refusal, unless it is private. The log has the reason."""
     options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
-    pulls, outcome = run(simulator, RegistryFault(status, 10, 35), options=options)
+    pulls, outcome = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout)
     assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
     assert any(f"problem=fell back to the registry, but the registry {words}" in line for line in outcome.log)
 

@@ -14,6 +14,7 @@ from lab.simulation.pulls.scenario import (
     Fault,
     Host,
     Image,
+    Layout,
     Mishap,
     Outcome,
     Pull,
@@ -92,6 +93,34 @@ def test_replicas_behind_a_locked_manifest(simulator: Simulator, options: Mappin
     assert images_of_attempts(outcome)[2:] == [["new"]] * 3
 
 
+@pytest.mark.parametrize("layout", list(Layout))
+@pytest.mark.parametrize(("rejections", "verifies_s"), [(0, 0.05), (1, 0.05), (1, 8.0)])
+def test_replicas_with_several_secrets(
+    simulator: Simulator, layout: Layout, rejections: int, verifies_s: float
+) -> None:
+    """A wrong secret and a verifier's rejection are no failures of the registry, so no fallback tag gets old."""
+    pull = Pull(1, "new", by_tag=True, wrong_secrets=2, rejections=rejections)
+    replicas = [replace(pull, at_s=AT_S + after_s) for after_s in (0, 0.01, 6, 13)]
+    scenario = private([_OLD_WEB, _NEW_WEB], [_OLD_PULL, *replicas], options=FALLBACK_TAGS)
+    hosts = [replace(each, layout=layout, verifies_s=verifies_s) for each in scenario.hosts]
+    outcome = run_truthfully(simulator, replace(scenario, hosts=hosts))
+    assert images_of_attempts(outcome)[1:] == [["", "", "new"] * (1 + rejections)] * 4
+
+
+@both_releases
+@both_settings
+@pytest.mark.parametrize("needs_login", [False, True], ids=["public", "private"])
+def test_a_verifier_rejects_the_new_image(
+    simulator: Simulator, release: str, options: Mapping[str, str], needs_login: bool
+) -> None:
+    """Pulls that fail after they have their digest never lead to the old image."""
+    pulls = [_OLD_PULL, Pull(1, "new", AT_S, by_tag=True, rejections=3)]
+    scenario = private([_OLD_WEB, _NEW_WEB], pulls, release, options)
+    hosts = [replace(each, verifies_s=0.05) for each in scenario.hosts]
+    outcome = run_truthfully(simulator, replace(scenario, hosts=hosts, needs_login=needs_login))
+    assert images_of_attempts(outcome)[1] == ["new"] * 4
+
+
 @both_releases
 def test_many_pods_on_a_new_node(simulator: Simulator, release: str) -> None:
     """Thirty pods with fifteen images start on a slow node, and all of their pulls are listed as successes."""
@@ -145,15 +174,15 @@ def _outage(pulls: Sequence[Pull], images: Sequence[Image], release: str, option
 @both_releases
 @both_settings
 def test_an_outage_on_an_idle_node(simulator: Simulator, release: str, options: Mapping[str, str]) -> None:
-    """An outage costs one failed attempt."""
+    """An outage costs no attempt."""
     outcome = run_truthfully(simulator, _outage([], [], release, options))
-    assert images_of_attempts(outcome)[0] == ["", "old"]
+    assert images_of_attempts(outcome)[0] == ["old"]
 
 
 @both_settings
 @pytest.mark.parametrize("lead_s", [0.01, 0.5, 1.9])
 def test_an_outage_on_a_busy_node(simulator: Simulator, options: Mapping[str, str], lead_s: float) -> None:
-    """An outage costs at most two failed attempts, although the node starts a pull of 15 s every two seconds.
+    """An outage costs no attempt, although the node starts a pull of 15 s every two seconds.
 
     One of these begins `lead_s` before the first attempt.
     """
@@ -162,4 +191,4 @@ def test_an_outage_on_a_busy_node(simulator: Simulator, options: Mapping[str, st
     scenario = _outage(pulls, images, NEW, options)
     holder, busy = scenario.hosts
     outcome = run_truthfully(simulator, replace(scenario, hosts=[holder, replace(busy, unpacks_s=15)]))
-    assert images_of_attempts(outcome)[0] in (["", "old"], ["", "", "old"])
+    assert images_of_attempts(outcome)[0] == ["old"]

@@ -198,6 +198,8 @@ class Job:
     )
     #: The hosts at which the registry has asked for the secret.
     logins: set[HostEntry] = field(default_factory=set)
+    #: Where the latest request has gone.
+    last_asked: tuple[str, int] = MIRROR
 
     def close(self) -> None:
         for connections in self.idle.values():
@@ -249,7 +251,7 @@ class Containerd:
         `images` are all that exist. Raises `PullFailed`. Kill the greenlet to cancel the pull.
         """
         with self._lease() as lease, closing(Job(result, attempt, lease)) as job:
-            digest = self._resolve(job)
+            digest = self._resolve(job, now_s)
             attempt.image = next(name for name, top in images.items() if top.digest == digest)
             attempt.resolved_s = now_s()
             if self.host.verifies_s:
@@ -271,7 +273,7 @@ class Containerd:
         finally:
             del self.leases[name]
 
-    def _resolve(self, job: Job) -> str:
+    def _resolve(self, job: Job, now_s: Callable[[], float]) -> str:
         """Return the digest that the first host gives for the name."""
         reference = job.attempt.name[len(job.attempt.repository) + 1 :]
         is_digest = "@" in job.attempt.name
@@ -279,8 +281,10 @@ class Containerd:
         for kind, entry in product(["manifests", "blobs"] if is_digest else ["manifests"], entries):
             if response := self._request(job, entry, "HEAD", f"{kind}/{reference}"):
                 response.release()
-                job.result.is_resolved_by_mirror = response.address == MIRROR
+                job.attempt.is_resolved_by_mirror = response.address == MIRROR
                 return response.field("Docker-Content-Digest")
+            if job.last_asked == registry.ADDRESS:
+                job.attempt.refused_s = min(job.attempt.refused_s, now_s())
         raise PullFailed("no host resolves the image")
 
     def _pull(self, job: Job, top: Blob) -> None:
@@ -517,7 +521,7 @@ class Containerd:
         """Send one request. Return None after an error. After a 2xx, the caller owns the connection."""
         name, _, target = url.partition("://")[2].partition("/")
         host, _, port = name.partition(":")
-        address = host, int(port)
+        address = job.last_asked = host, int(port)
         lines = f"{method} /{target} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: containerd/v{self.host.containerd}\r\n"
         if address == registry.ADDRESS and entry in job.logins:
             lines += registry.LOGIN if job.attempt.has_right_secret else registry.WRONG_LOGIN

@@ -276,7 +276,10 @@ class Attempt:
     has_right_secret: bool = True
     #: Whether the verifier will reject the image.
     is_rejected: bool = False
+    #: When a request for its name has first failed at the registry. A later host may still have resolved it.
+    refused_s: float = inf
     resolved_s: float = inf
+    is_resolved_by_mirror: bool = False
     ended_s: float = inf
     ending: Ending = Ending.CANCELLED
     #: The image that it has got by resolving its name, as `Image.name`.
@@ -331,9 +334,12 @@ class PullResult:
     registry_bytes: int = 0
     #: Why attempts have failed with the last secret.
     failures: list[str] = field(default_factory=list)
-    #: Whether the mirror has resolved the name in the last attempt, and not the registry.
-    is_resolved_by_mirror: bool = False
     attempts: list[Attempt] = field(default_factory=list)
+
+    @property
+    def is_resolved_by_mirror(self) -> bool:
+        """Whether the mirror has resolved the name in the last attempt, and not the registry."""
+        return self.attempts[-1].is_resolved_by_mirror
 
 
 @dataclass
@@ -411,8 +417,8 @@ class Outcome:
         for own, _ in pairs:
             has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
             if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
-                max_s = promised_s(max(it.seconds for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3))
-                if own.seconds > max_s and not own.failures:
+                beside = [it for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3 and not it.pull.rejections]
+                if not own.failures and own.seconds > (max_s := promised_s(max(it.seconds for it in beside))):
                     yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {max_s:.1f} s"
 
 
@@ -427,7 +433,18 @@ def scenario_of(seed: int) -> Scenario:
     options = rng.choice([{}, FALLBACK_TAGS])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
-    return _with_busy_hosts(scenario, rng) if is_busy else scenario
+    return _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
+
+
+def _with_set_ups(scenario: Scenario, rng: Random) -> Scenario:
+    """Sometimes give the hosts other layouts of hosts.toml or an image verifier, and the pods several secrets."""
+    layouts = rng.choice([[Layout.REDIRECT], [Layout.REDIRECT], [Layout.REDIRECT], [Layout.ENCLOSE], list(Layout)])
+    secrets = rng.choice([[0], [0], [0, 1, 2]])
+    verifies_s = rng.choice([0.0, 0.0, 0.0, 0.05])
+    hosts = [replace(host, layout=rng.choice(layouts), verifies_s=verifies_s) for host in scenario.hosts]
+    rejections = [0, 0, 0, 1] if verifies_s else [0]
+    pulls = [replace(it, wrong_secrets=rng.choice(secrets), rejections=rng.choice(rejections)) for it in scenario.pulls]
+    return replace(scenario, hosts=hosts, pulls=pulls)
 
 
 def _rollout(seed: int) -> Scenario:

@@ -3,19 +3,12 @@
 Both compare with the model's own record of each attempt. They know nothing of how a mirror follows a pull.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
-from lab.simulation.pulls.scenario import (
-    BREAKS_BODIES,
-    STALLS_BODY,
-    Attempt,
-    Ending,
-    Listing,
-    Mishap,
-    Outcome,
-)
+from lab.simulation.pulls.scenario import Attempt, Ending, Listing, Mishap, Outcome, RegistryFault
 
 #: With these, a host can't reach the registry.
 _OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
@@ -23,6 +16,10 @@ _OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
 _ABSENCES = Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.REBOOT
 #: A mirror may miss a failure if another attempt runs within this time. The kubelet's retry comes later.
 _DOUBT_S = 8.0
+#: A registry that has failed for less than this is not down.
+_MIN_OUTAGE_S = 10.0
+#: A fallback tag needs a failure that is at least this old. Younger ones may be those of the pod's other secrets.
+_MIN_FAILURE_AGE_S = 5.0
 
 
 def wrong_digests(outcome: Outcome) -> Iterator[str]:
@@ -39,25 +36,36 @@ def wrong_digests(outcome: Outcome) -> Iterator[str]:
 
 
 def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
-    """Return whether the cluster may resolve this attempt's tag.
+    """Return whether the cluster may resolve this attempt's tag."""
+    has_fallback = "fallback_tags" in outcome.scenario.hosts[host].options
+    return _meets_outage(outcome, host, attempt) or (has_fallback and _fails_again(outcome, host, attempt))
 
-    It may do so in an outage. `--fallback-tags` also allows it after an attempt that really got no digest, since a
-    check without the credential can't show that the registry is back.
-    """
-    if _meets_outage(outcome, host, attempt):
-        return True
-    if "fallback_tags" not in outcome.scenario.hosts[host].options:
-        return False
-    earlier = [it for it in _attempts(outcome, host) if it.name == attempt.name and it.began_s < attempt.began_s]
-    return any(not each.image or _meets_outage(outcome, host, each) for each in earlier)
+
+def _fails_again(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the registry has failed this attempt and an earlier one, and has given no digest since."""
+    others = [each for each in _attempts(outcome, host) if each.name == attempt.name and each is not attempt]
+    digests_s = [it.resolved_s for it in others if it.resolved_s < attempt.resolved_s and not it.is_resolved_by_mirror]
+    worked_s = max(digests_s, default=-inf)
+    has_failed_before = any(worked_s < it.refused_s <= attempt.resolved_s - _MIN_FAILURE_AGE_S for it in others)
+    return has_failed_before and attempt.refused_s <= attempt.resolved_s
 
 
 def _meets_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
-    """Return whether the registry has failed for this host while the attempt was resolving its name."""
+    """Return whether the registry was down for this host while the attempt was resolving its name.
+
+    A mirror sees only samples, so several short faults may count as one long one.
+    """
     times = [(it.from_s, it.to_s) for it in outcome.sufferings if it.host == host and it.mishap in _OUTAGES]
-    faults = (each for each in outcome.scenario.registry_faults if each.status not in (BREAKS_BODIES, STALLS_BODY))
-    times += [(each.at_s, each.at_s + each.for_s) for each in faults]
-    return any(from_s <= min(attempt.resolved_s, attempt.ended_s) and attempt.began_s <= to_s for from_s, to_s in times)
+    times += [(it.at_s, it.at_s + it.for_s) for it in outcome.scenario.registry_faults if _is_outage(it, attempt)]
+    is_long = any(from_s <= attempt.resolved_s - _MIN_OUTAGE_S for from_s, _ in times)
+    return is_long and any(from_s <= attempt.resolved_s and attempt.began_s <= to_s for from_s, to_s in times)
+
+
+def _is_outage(fault: RegistryFault, attempt: Attempt) -> bool:
+    """Return whether each request for this name gets a server error or no response. A refusal is no outage."""
+    repository, _, tag = attempt.name.partition("/")[2].partition(":")
+    is_hit = fault.every == 1 and bool(re.search(fault.path, f"/v2/{repository}/manifests/{tag}"))
+    return is_hit and (fault.status is None or fault.status >= 500)
 
 
 def wrong_listings(outcome: Outcome) -> Iterator[str]:
@@ -78,8 +86,11 @@ def wrong_listings(outcome: Outcome) -> Iterator[str]:
 
 
 def _false_failures(listing: Listing, attempts: Sequence[Attempt]) -> Iterator[str]:
-    """Each entry that was ever shown as failed needs an attempt of its own that has failed or was cancelled."""
-    lost = [each for each in attempts if each.ending is not Ending.DONE]
+    """Each entry that was ever shown as failed needs an attempt of its own that has failed or was cancelled.
+
+    A secret that gets no digest is no failed pull if the pod has another one.
+    """
+    lost = [it for it in attempts if it.ending is not Ending.DONE and (it.image or it.ending is not Ending.NEXT_SECRET)]
     if listing.counted_failures > len(lost):
         yield f"counts {listing.counted_failures:g} failed pulls, but there were {len(lost)}"
     shown = list(listing.ever_failed.values())
