@@ -108,7 +108,7 @@ class Leases:
         for lease in self._leases_at(stored_at):
             lease.has_image |= image.target.digest in lease.digests
             if (start := lease.starts.get(key)) and start.at <= stored_at:
-                start.has_digest = True
+                start.has_digest = start.has_image = True
                 lease.has_image |= start.leases == [lease]
         # The kubelet may have tried other secrets first. Those attempts have ended, and their pod has its image.
         for start in (each.starts[key] for each in self._ended if key in each.starts):

@@ -34,6 +34,17 @@ class Lease:
     def is_alive(self) -> bool:
         return self.ended_at == inf
 
+    @property
+    def may_lack_digest(self) -> bool:
+        """Whether nothing shows that its pull has got a digest.
+
+        A pull of an image that the node has is too quick to list anything. But its lease ends with it, so it owns this
+        one if all others that it may own are alive. Case: `test_a_healthy_registry_is_never_checked`.
+        """
+        done = (each for each in self.starts.values() if each.has_image)
+        is_done = not self.is_alive and any(all(it is self or it.is_alive for it in each.leases) for each in done)
+        return not (self.digests or self.awaited or self.has_image or is_done)
+
 
 @dataclass(eq=False, slots=True)
 class PullStart:
@@ -46,6 +57,8 @@ class PullStart:
     leases: list[Lease] = field(default_factory=list)
     #: Whether the name was resolved for certain: a download was matched to it, or containerd has stored its image.
     has_digest: bool = False
+    #: Whether containerd has stored an image of this name while one of its leases was alive.
+    has_image: bool = False
 
     def lists(self, digest: Digest) -> bool:
         """Return whether one of its living leases lists this digest."""

@@ -189,6 +189,8 @@ class TagRule:
         key = query.key
         if query.begins_pull and query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
             self._watch(query)
+            if query.entry is Entry.PLAIN:
+                self._failed.declined(key, self.clock())
         if isinstance(key.reference, Digest) and query.is_download:
             name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
             if name is not None and self.clock() - at < _RESOLUTION_TTL_S:

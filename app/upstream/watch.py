@@ -119,9 +119,12 @@ class PullWatcher:
         watched.is_checking = False
 
     def _list_if_failed(self, start: PullStart, watched: _Watched) -> None:
-        """List a pull that is over. Without a lease, its silence proves nothing, so a check must have failed too."""
+        """List a pull that is over, if its leases or a check show that it has failed.
+
+        The leases can't show that if it has none, or if it began together with a pull that has failed in a download.
+        """
         result = watched.result
-        has_failed = start.has_left_nothing if start.leases else result is not None and result.is_refusal
+        has_failed = start.has_left_nothing or (result is not None and result.is_refusal)
         # Only the latest attempt of a name counts. The kubelet tries the next secret after one was refused.
         if not has_failed or self._pulls.start_of(start.key) is not start:
             return
@@ -136,4 +139,4 @@ def _lacks_digest(start: PullStart, watched: _Watched) -> bool:
     """Return whether a check is worthwhile. It is not if the pull only waits for a download slot, or for a manifest."""
     if not watched.may_be_refused:
         return watched.is_held and start.may_be_resolving
-    return not start.leases or any(not (each.digests or each.awaited or each.has_image) for each in start.leases)
+    return not start.leases or any(each.may_lack_digest for each in start.leases)
