@@ -314,7 +314,7 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
     wrong = {"tag": f"{image}-typo", "digest": f"{REGISTRY}/test/events@sha256:{'1' * 64}"}
 
     def expect(*incidents: tuple[str, str, dict[str, str], str]) -> None:
-        """Run all pods at once, since each may have to wait for the kubelet's second attempt."""
+        """Run all pods at once, since a pull by digest shows its error only at the kubelet's second attempt."""
         causes = {}
         for incident, node, references, cause in incidents:
             for kind, reference in references.items():
@@ -326,14 +326,13 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
         finally:
             cluster.run("kubectl", "delete", "pods", *causes, "--wait=false")
 
-    needs_login = f"rykte: fell back to {REGISTRY}, whose last check without a login got .*; the pull secret"
+    needs_login = "no basic auth credentials"
     with cluster.upstream.login_needed(), upstream_blocked(cluster, refusing=["n3"]):
         expect(
             ("no-secret", "n1", right, needs_login),
             ("wrong-private", "n2", wrong, needs_login),
-            ("outage", "n3", right, f"rykte: fell back to {REGISTRY}, whose last check failed .connection refused"),
+            ("outage", "n3", right, "dial tcp .*: connection refused"),
         )
-    # The mirror of n2 still sends its hint for these names. That must not hide the registry's own 404.
     expect(("wrong-public", "n2", wrong, ": not found\n"))
 
 

@@ -251,6 +251,7 @@ def test_a_new_node_in_an_outage(cluster: Cluster, mirrors: Release) -> None:
         cluster.run_pod("outage", "late", image)
         cluster.join("late", taints=[TAINT])
         wait_for_pods(cluster, "outage")
+    assert "Failed to pull image" not in cluster.run("kubectl", "describe", "pod", "outage"), "the first attempt works"
 
 
 def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirrors: Release) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import gevent
 import pytest
@@ -19,7 +19,8 @@ from gevent.pywsgi import WSGIServer
 from app.access.access import Access, AccessLayer
 from app.content.containerd.api import ContainerdApi
 from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
-from app.registry.redirects import RedirectLayer
+from app.registry.content import ContentHandler
+from app.registry.entries import EntryLayer
 from app.server.listener import Listener
 from app.server.plain_head import peek_known
 from app.telemetry.metrics import Metrics
@@ -115,7 +116,7 @@ class Scene:
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = RegistryCheck(api.try_pull, lambda: self.node.containerd.certs, lambda _token: False)
         gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str, is_open=False)
-        layer = RedirectLayer(self.check, gate)
+        layer = EntryLayer(self.check, cast(ContentHandler, None), gate)  # only checks come to this port
         with self.node.namespace.entered():
             port = Listener(
                 ("127.0.0.1", REGISTRY_PORT),
@@ -221,12 +222,11 @@ def test_checks(shared_lab: Lab) -> None:
         assert (check(tag("503"), 60).result, check.works(30)) == (CheckResult.UNKNOWN, False)
 
         # As on Bottlerocket: the files have no token, and the name of the checks has a dead host behind the mirror.
-        mirror = f'[host."http://127.0.0.1:{REGISTRY_PORT}"]\n'
-        (containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n{mirror}')
-        hosts.write_text(f'server = "http://{HOST}:{CLOSED}"\n{mirror}')
-        failures = [
-            name for name in ("200", "token-401", "404", "429", "502") if check(tag(name), 60).result.is_failure
-        ]
-        assert failures == ["502"]
-        hosts.write_text(f'server = "http://{HOST}:{PLAIN}/v2/silent"\noverride_path = true\n{mirror}')
-        assert not check(tag("token-401"), 1).result.is_failure
+        for paths in ("/first/v2", "/second/v2"), ("",):
+            mirror = "".join(f'[host."http://127.0.0.1:{REGISTRY_PORT}{path}"]\n' for path in paths)
+            (containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n{mirror}')
+            hosts.write_text(f'server = "http://{HOST}:{CLOSED}"\n{mirror}')
+            names = "200", "token-401", "404", "429", "502"
+            assert [name for name in names if check(tag(name), 60).result.is_failure] == ["502"]
+            hosts.write_text(f'server = "http://{HOST}:{PLAIN}/v2/silent"\noverride_path = true\n{mirror}')
+            assert not check(tag("token-401"), 1).result.is_failure

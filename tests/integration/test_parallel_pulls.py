@@ -22,8 +22,6 @@ from tests.integration.test_tags import behind_front_door, wait_until_served
 #: The lab's registry under a second name, so that it can work while the first one is down.
 _OTHER_PORT = PORT + 2
 _OTHER = f"{NAME.partition(':')[0]}:{_OTHER_PORT}"
-#: The kubelet's pauses after the first and the second failed attempt.
-_BACK_OFFS_S = 10, 20
 #: A busy node starts a pull at the first interval, and each of them lasts for the second.
 _BUSY_INTERVAL_S, _BUSY_PULL_S = 2, 15
 
@@ -105,27 +103,15 @@ def test_replicas_of_an_image_in_download(shared_lab: Lab) -> None:
 
 @pytest.mark.containerd("containerd-2")
 def test_an_outage_on_a_busy_node(shared_lab: Lab) -> None:
-    """With and without `--fallback-tags`, an outage costs at most two attempts while other pulls keep beginning."""
+    """With and without `--fallback-tags`, the first attempt works in an outage while other pulls keep beginning."""
     nodes = shared_lab.nodes["usual"], shared_lab.nodes["falling-back"]
     image = hold(shared_lab, "team/needed", *nodes)
     shared_lab.upstream.namespace.redirect(_OTHER_PORT, PORT)
     shared_lab.upstream.namespace.redirect(PORT, 1)
-    with busy(shared_lab, nodes), ThreadPoolExecutor() as pool:
-        results = list(pool.map(lambda node: pull_as_kubelet(node, "team/needed:prod"), nodes))
-    print("attempts of each node:", [len(attempts) for attempts in results])
-    for attempts in results:
-        assert not attempts[0].ok
-        assert attempts[-1].image_id == image.config.digest, attempts
-
-
-def pull_as_kubelet(node: Node, reference: str) -> list[Outcome]:
-    """Make up to three attempts, and return their outcomes."""
-    attempts = [node.try_pull(reference)]
-    for pause_s in _BACK_OFFS_S:
-        if not attempts[-1].ok:
-            time.sleep(pause_s)
-            attempts.append(node.try_pull(reference))
-    return attempts
+    with busy(shared_lab, nodes):
+        calls = [node.start_pull("team/needed:prod") for node in nodes]
+        outcomes = [call.outcome() for call in calls]
+    assert {each.image_id for each in outcomes} == {image.config.digest}, outcomes
 
 
 @contextmanager

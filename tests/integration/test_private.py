@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from app.upstream.result import CheckResult
 from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -18,7 +17,6 @@ from tests.integration.test_tags import (
     push,
     push_for_two_platforms,
     requests_during,
-    wait_for_problem,
     wait_until_known,
     wait_until_served,
 )
@@ -130,10 +128,6 @@ def test_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 
         set_plan({".": 503})
         attempts = (first, names[0]), (second, names[1]), (holder, names[1])
-        for node, name in attempts:
-            assert not node.try_pull(name, login=LOGIN).ok
-        for node, name in attempts:
-            wait_for_problem(node, name, CheckResult.FAILS.value)
         calls = [node.start_pull(name, login=LOGIN) for node, name in attempts]
         assert [call.outcome().message for call in calls] == [""] * len(calls)
 

@@ -211,9 +211,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
                 wait_for_problem(node, "team/private:main", CheckResult.DENIES.value)
         for name in "team/private:main", unknown:
             wait_for_problem(nodes[1], name, CheckResult.DENIES.value)
-            assert re.search(
-                "the pull secret|no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message
-            )
+            assert re.search("no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message)
         assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
         asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
         assert for_tag(asked, "team/private")
@@ -222,7 +220,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 
 def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
-    words = {"login": "502 Bad Gateway|timeout", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
+    words = {"login": "502 Bad Gateway", "manifest": "Too Many Requests", "layer": "Service Unavailable"}
     images = {name: push(shared_lab, f"team/error-{name}", "1") for name in words}
     with behind_front_door(shared_lab) as set_plan:
         set_plan({"^/token.*error-login": 502, images["manifest"].digest: 429, images["layer"].layers[1].digest: 503})
@@ -265,7 +263,7 @@ def test_fixed_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 
 
 def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The second attempt gets a tag that one other node has. A fallback tag works after a 429, a private one never."""
+    """In an outage, the first attempt works. After a 429, only a fallback tag works, and at the second attempt."""
     holder, puller, lenient, _ = nodes
     lenient.rykte.stop()
     lenient.rykte.options = "--fallback-tags", ".", "--private-registry", f"{NAME.partition(':')[0]}/team/secret"
@@ -278,16 +276,17 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
             for node in (puller, lenient) if name != "secret" else ():
                 wait_until_served(node, holder, f"team/{name}:latest", *image.digests)
         set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
-        attempts = [(puller, "token", True), (puller, "limited", False), (lenient, "limited", True)]
-        attempts.append((lenient, "secret", False))
+        in_outage = puller.start_pull("team/token:latest")
+        attempts = [(puller, "limited", False), (lenient, "limited", True), (lenient, "secret", False)]
         for node, name, _ in attempts:
             assert not node.try_pull(f"team/{name}:latest").ok
         for node, name, _ in attempts:
-            result = CheckResult.FAILS if name == "token" else CheckResult.LIMITS
-            wait_for_problem(node, f"team/{name}:latest", result.value)
+            wait_for_problem(node, f"team/{name}:latest", CheckResult.LIMITS.value)
+        time.sleep(ANSWER_TIMEOUT_S)  # an earlier failure counts only after this time
         for node, name, works in attempts:
             assert node.try_pull(f"team/{name}:latest").ok is works
             assert node.has_whole(images[name]) is works
+        assert in_outage.outcome().image_id == images["token"].config.digest, in_outage.outcome()
     eventually(lambda: puller.rykte.sample("rykte_outage_tags_total") > 0, 10, "the tag is counted")
     lenient.rykte.stop()
 
@@ -319,8 +318,6 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     for holder in first, second, nodes[3]:
         wait_until_served(third, holder, reference)
     with refusing(shared_lab):
-        assert not third.try_pull(reference).ok
-        wait_for_problem(third, reference, CheckResult.UNREACHABLE.value)
         third.pull(reference)
         assert third.points_to(reference) == new.digest
         assert third.rykte.api("status")["registries"] == {NAME: "down"}
@@ -343,14 +340,15 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
         time.sleep(ANSWER_TIMEOUT_S + 1)
         new = push(shared_lab, repository, "new")
         holder.pull(reference)
-        with refusing(shared_lab, tenant):
+        with behind_front_door(shared_lab) as set_plan:
+            set_plan({"/manifests/main": 429})
             assert not tenant.try_pull(reference).ok
     assert delayed.outcome().ok
     for node, image in (tenant, old), (holder, new):
         eventually(partial(_has_confirmation, node, image.digest), 10, f"{node.name} has saved the confirmation")
         wait_until_served(third, node, reference, *image.digests)
     with refusing(shared_lab):
-        eventually(lambda: third.try_pull(reference).ok, 40, "the cluster resolves the tag")
+        third.pull(reference)
     assert third.points_to(reference) == new.digest
 
 
@@ -362,14 +360,13 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
     """A member has its own image under a tag, and can't reach the registry. That changes nothing for other nodes."""
     hostile, victim, *_ = nodes
     reference = "team/private-target:main"
-    push(shared_lab, "team/private-target", "foreign")
+    foreign = push(shared_lab, "team/private-target", "foreign")
     hostile.pull(reference)
     real = push(shared_lab, "team/private-target", "real")
     wait_until_known(victim, hostile, f"{NAME}/{reference}")
     with refusing(shared_lab, hostile), behind_front_door(shared_lab):
-        assert not hostile.try_pull(reference).ok
         assert not victim.try_pull(reference, login="puller:wrong").ok
-        wait_for_problem(hostile, reference, CheckResult.UNREACHABLE.value)
+        assert hostile.try_pull(reference).image_id == foreign.config.digest
         wait_for_problem(victim, reference, CheckResult.DENIES.value)
         assert not victim.try_pull(reference, login="puller:wrong").ok
         victim.pull(reference, login=LOGIN)

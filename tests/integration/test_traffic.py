@@ -150,7 +150,7 @@ def test_bytes_by_source(shared_lab: Lab) -> None:
     wait_until_known(third, "app", first, second)
     eventually(lambda: third.rykte.api("status")["registries"].get(NAME) == "up", 20, "n3 has reached the registry")
     lab.upstream.process.stop()
-    eventually(lambda: third.try_pull("app:v1").ok, 30, "the cluster covers the outage")
+    third.pull("app:v1")
 
     miss, hit, outage = (logged(node, "app", 40) for node in lab.nodes.values())
     assert (miss["from_peers"], hit["from_registry"], outage["from_registry"]) == (0, 0, 0)
