@@ -123,7 +123,7 @@ def follow_a_tag(cluster: Installation, holder: Node, node: Node, registry: str)
 
 
 def survive_an_outage(cluster: Installation, holder: Node, node: Node) -> None:
-    """A wrong password never works while the registry is up. In an outage, the kubelet's second attempt works."""
+    """A wrong password never works while the registry is up. In an outage, the first attempt works."""
     pushed = {}
     for name in (f"{PUBLIC}/needed:v1", f"{COMPANY}/needed:v1"):
         pushed[name] = push(cluster, "needed", name)
@@ -133,11 +133,8 @@ def survive_an_outage(cluster: Installation, holder: Node, node: Node) -> None:
         assert not start_pull(node, f"{COMPANY}/needed:v1", "puller:wrong").outcome().ok
     for port in (443, 5443):
         cluster.upstream.namespace.redirect(port, 1)
-    for name in pushed:
-        assert not start_pull(node, name).outcome().ok
-    time.sleep(_BACK_OFF_S)
-    for name, image in pushed.items():
-        pull(node, name, image)
+    with ThreadPoolExecutor() as kubelet:
+        list(kubelet.map(partial(pull, node), pushed, pushed.values()))
     cluster.upstream.namespace.mend()
 
 
