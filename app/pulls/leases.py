@@ -118,6 +118,11 @@ class Leases:
         """Return the starts with this name whose pulls may still wait for a digest."""
         return [it.starts[name] for it in self._alive.values() if name in it.starts and not (it.digests or it.awaited)]
 
+    def downloading(self, name: Key) -> list[PullStart]:
+        """Return the starts with this name whose only possible lease is alive, and lists a digest."""
+        starts = ((it, it.starts[name]) for it in self._alive.values() if name in it.starts and it.digests)
+        return [start for lease, start in starts if start.leases == [lease]]
+
     def _leases_at(self, at: float) -> list[Lease]:
         return [each for each in (*self._alive.values(), *self._ended) if each.created_at <= at <= each.ended_at]
 
