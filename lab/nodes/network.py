@@ -108,6 +108,10 @@ class Namespace:
         """Drop packets to this port. `more` restricts the rule, for example with `--syn`."""
         self._iptables("-A", "INPUT", "!", "-i", "lo", "-p", protocol, "--dport", str(port), *more, "-j", "DROP")
 
+    def swallow_local(self, port: int) -> None:
+        """Drop the TCP packets that this host sends to its own port."""
+        self._iptables("-A", "INPUT", "-i", "lo", "-p", "tcp", "--dport", str(port), "-j", "DROP")
+
     def swallow_large(self, address: str) -> None:
         """Drop packets from this address that are larger than an overlay's MTU."""
         self._iptables("-A", "INPUT", "-s", address, "-m", "length", "--length", "1356:65535", "-j", "DROP")
@@ -127,9 +131,7 @@ class Namespace:
         _ip(self.name, "link set eth0 down")
 
     def mend(self) -> None:
-        """Undo `cut`, `swallow`, `swallow_large`, `redirect`, `queue_packets` and `unplug`. Does nothing if nothing is
-        broken.
-        """
+        """Undo `cut`, each `swallow`, `redirect`, `queue_packets` and `unplug`. Does nothing if nothing is broken."""
         if self._is_broken:
             self._iptables("-F", "INPUT")
             self._iptables("-F", "OUTPUT")

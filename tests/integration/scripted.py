@@ -1,0 +1,207 @@
+"""A registry in the test's process, whose faults a test can script, and a lab whose nodes are set up as by the chart.
+
+The mirror tracks the state of each registry by its host and port. So scenarios can run at once in one lab, if each has
+a registry of its own.
+"""
+
+import base64
+import json
+import re
+import socket
+import ssl
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.client import responses
+from itertools import count
+from typing import Any, Self
+
+import gevent
+from gevent.pywsgi import WSGIServer
+
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.cri import Call, Outcome
+from lab.nodes.image import MANIFEST_TYPE, Document, Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.upstream import LOGIN, NAME
+from lab.nodes.waiting import eventually
+
+HOST = NAME.partition(":")[0]
+#: The name of the certificate that all nodes trust like a public one, and of one that they don't.
+TRUSTED, UNTRUSTED = "trusted", "untrusted"
+#: The tags of repositories with this word in their name are in `--fallback-tags`.
+FALLBACK = "fallback"
+#: This repository is in `--policy-registry`.
+POLICY = "private-policy"
+_BASIC = f"Basic {base64.b64encode(LOGIN.encode()).decode()}"
+_INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
+_PORTS = count(6000)
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    """A request to the registry."""
+
+    client: str
+    method: str
+    path: str
+    headers: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Reply:
+    status: int
+    headers: dict[str, str] = field(default_factory=dict)
+    body: bytes = b""
+
+
+class ScriptedRegistry:
+    """Listens on a new port of the registry's machine, inside a `with` block.
+
+    Repositories with `basic` in their name need `LOGIN` with each request. Those with `private` need a token for it,
+    and others any token.
+    """
+
+    def __init__(self, lab: Lab, certificate: str | None = TRUSTED, port: int | None = None) -> None:
+        """Without a certificate, it speaks plain HTTP."""
+        self.port = port or next(_PORTS)
+        self.name = f"{HOST}:{self.port}"
+        self.received: list[Received] = []
+        #: The status for each path that matches a pattern. Outside of `/token`, the login is checked first.
+        self.faults: dict[str, int] = {}
+        #: The same, but each of these is used only once.
+        self.single_faults: dict[str, int] = {}
+        self._lab = lab
+        self._contents: dict[str, _Reply] = {}
+        self._tls = {}
+        if certificate is not None:
+            context = self._tls["ssl_context"] = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(lab.directory / f"{certificate}.crt", lab.directory / f"{certificate}.key")
+
+    def __enter__(self) -> Self:
+        with self._lab.upstream.namespace.entered():
+            listener = socket.create_server(("0.0.0.0", self.port))
+        environ = {"SERVER_NAME": HOST}  # or the server would look up its name
+        self._server = _QuietServer(listener, self._serve, spawn=1000, log=None, environ=environ, **self._tls)
+        self._server.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._server.stop(0)
+
+    def push(self, repository: str, seed: str = "", *, only_for: str = "") -> tuple[str, Image]:
+        """Let the tag `main` mean a new image. Return its full name, and the image.
+
+        With `only_for`, the tag means an index that lists the image for this architecture.
+        """
+        image = Image.of(f"{self.port}-{repository}-{seed}", 1000)
+        for blob in (image.config, *image.layers):
+            self._store(f"{repository}/blobs", blob.digest, b"".join(blob.chunks()), "application/octet-stream")
+        top, media_type = image.manifest, MANIFEST_TYPE
+        self._store(f"{repository}/manifests", top.digest, top.content, media_type)
+        if only_for:
+            child = {"mediaType": media_type, "digest": top.digest, "size": top.size}
+            child["platform"] = {"os": "linux", "architecture": only_for}
+            media_type = _INDEX_TYPE
+            top = Document(json.dumps({"schemaVersion": 2, "mediaType": media_type, "manifests": [child]}).encode())
+            self._store(f"{repository}/manifests", top.digest, top.content, media_type)
+        self._contents[f"/v2/{repository}/manifests/main"] = self._contents[f"/v2/{repository}/manifests/{top.digest}"]
+        return f"{self.name}/{repository}:main", image
+
+    def _store(self, place: str, digest: str, body: bytes, media_type: str) -> None:
+        headers = {"Content-Type": media_type, "Docker-Content-Digest": digest}
+        self._contents[f"/v2/{place}/{digest}"] = _Reply(200, headers, body)
+
+    def _serve(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        headers = {name: value for name, value in environ.items() if name.startswith("HTTP_")}
+        request = Received(environ["REMOTE_ADDR"], environ["REQUEST_METHOD"], environ["PATH_INFO"], headers)
+        self.received.append(request)
+        reply = self._reply(request)
+        length = "Content-Length", str(len(reply.body))
+        start_response(f"{reply.status} {responses[reply.status]}", [*reply.headers.items(), length])
+        return [] if request.method == "HEAD" else [reply.body]
+
+    def _reply(self, request: Received) -> _Reply:
+        path, given = request.path, request.headers.get("HTTP_AUTHORIZATION", "")
+        if path.startswith("/token"):
+            if request.method == "POST" or given not in ("", _BASIC):
+                return _Reply(404 if request.method == "POST" else 401)
+            return self._fault(path) or _Reply(200, body=json.dumps({"token": "member" if given else "guest"}).encode())
+        if "basic" in path and given != _BASIC:
+            return _Reply(401, {"WWW-Authenticate": 'Basic realm="test"'})
+        if "basic" not in path and not given.startswith("Bearer member" if "private" in path else "Bearer "):
+            realm = f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
+            error = ',error="insufficient_scope"' if given else ""
+            return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
+        return self._fault(path) or self._contents.get(path, _Reply(404))
+
+    def _fault(self, path: str) -> _Reply | None:
+        for pattern, status in (self.faults | self.single_faults).items():
+            if re.search(pattern, path):
+                self.single_faults.pop(pattern, None)
+                return _Reply(status)
+        return None
+
+
+class _QuietServer(WSGIServer):
+    def wrap_socket_and_handle(self, client_socket: Any, address: Any) -> None:
+        try:
+            super().wrap_socket_and_handle(client_socket, address)
+        except OSError:
+            client_socket.close()  # containerd has refused the certificate
+
+
+@contextmanager
+def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
+    """Yield a lab in which nothing runs yet. No tag is fixed, and the node `bare` will get no mirror."""
+    with Lab(release, names, fixed_tags="^$") as lab:
+        for name in TRUSTED, UNTRUSTED:
+            words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
+            words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{HOST}"]
+            run(*words, "-out", f"{lab.directory}/{name}.crt", "-keyout", f"{lab.directory}/{name}.key")
+        for node in lab.nodes.values():
+            node.containerd.process.command[:0] = ["env", f"SSL_CERT_FILE={lab.directory}/{TRUSTED}.crt"]
+            node.rykte.options = "--fallback-tags", FALLBACK, "--policy-registry", f"{HOST}/{POLICY}"
+        yield lab
+
+
+def install(lab: Lab) -> None:
+    """Start the containerds, and the mirrors with a `_default`."""
+    names = [name for name in lab.nodes if name != "bare"]
+    lab.start_containerds()
+    for name in names:
+        lab.nodes[name].rykte.add_to_containerd("_default")
+    lab.start_mirrors(*names)
+
+
+def attempt(node: Node, name: str, login: str = LOGIN, timeout_s: float = 60) -> Outcome:
+    """Pull an image by its full name."""
+    return node.finish_pull(Call(node.containerd.socket, "PullImage", name, timeout_s, login))
+
+
+def hold(holder: Node, name: str, image: Image, *others: Node) -> None:
+    """Pull an image, and wait until the holder would give it to the other nodes."""
+    outcome = attempt(holder, name)
+    assert outcome.image_id == image.config.digest, outcome
+
+    def is_served(node: Node) -> bool:
+        holders = node.rykte.api(f"explain?image={name}")["holders"]
+        is_confirmed = any(each["node"] == holder.name and each["confirmed"] for each in holders)
+        return is_confirmed and all(holder.name in node.rykte.holders(digest) for digest in image.digests)
+
+    eventually(lambda: all(map(is_served, others)), 20, f"{holder.name} serves {name}")
+
+
+def listed(node: Node, name: str) -> list[tuple[str, str | None]]:
+    """Return the state and the problem of each finished pull of this name that the node lists."""
+    pulls = node.rykte.api("pulls?limit=100")["finished"]
+    return [(each["state"], each["problem"]) for each in pulls if (each["node"], each["image"]) == (node.name, name)]
+
+
+def at_once(function: Callable[[Any], Any], items: Sequence[Any]) -> list[Any]:
+    """Call the function for all items concurrently, and return the results. The first exception is raised."""
+    greenlets = [gevent.spawn(function, item) for item in items]
+    gevent.joinall(greenlets)
+    return [each.get() for each in greenlets]

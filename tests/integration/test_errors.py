@@ -1,0 +1,177 @@
+"""A pod gets the registry's own errors, and the registry gets neither more requests nor the mirror's token."""
+
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from app.oci.entry import Entry
+from lab.nodes.containerd import Release
+from lab.nodes.cri import Outcome
+from lab.nodes.lab import Lab
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.upstream import LOGIN
+from lab.nodes.waiting import eventually
+from tests.integration.scripted import (
+    HOST,
+    TRUSTED,
+    UNTRUSTED,
+    ScriptedRegistry,
+    at_once,
+    attempt,
+    chart_lab,
+    hold,
+    install,
+    listed,
+)
+
+WRONG = "puller:wrong"
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    """Two nodes with mirrors, and one without."""
+    with chart_lab(release, ("holder", "node", "bare")) as lab:
+        install(lab)
+        yield lab
+
+
+def error_of(outcome: Outcome) -> str:
+    """Return the status and the message of a pull, without URLs and the word "redirect"."""
+    text = re.sub(r'https?://[^\s"]*[^\s":]', "URL", f"{outcome.status}: {outcome.message}")
+    # The login fails while the redirect is followed, so containerd names the request once more.
+    return re.sub('failed to do request: Head "URL": (failed to authorize)( redirect)?', r"\1", text)
+
+
+def test_errors_in_resolving(shared_lab: Lab) -> None:
+    """At the first attempt, each error equals the one without Rykte. That holds also if a peer has the tag."""
+    holder, node, bare = shared_lab.nodes.values()
+    with ExitStack() as stack:
+        registry, untrusted, plain = (
+            stack.enter_context(ScriptedRegistry(shared_lab, each)) for each in (TRUSTED, UNTRUSTED, None)
+        )
+        held = dict(map(registry.push, ("private", "basic", "400", "403", "404", "429", "token-429")))
+        at_once(lambda name: hold(holder, name, held[name], node), list(held))
+        for status in 400, 403, 404, 429, 500, 502, 503:
+            registry.faults |= {f"^/v2/{status}/": status, f"^/token/token-{status}": status}
+        cases = {
+            (f"{registry.name}/private:main", ""): "pull access denied",
+            (f"{registry.name}/private:main", WRONG): "401 Unauthorized",
+            (f"{registry.name}/basic:main", ""): "no basic auth credentials",
+            (f"{registry.name}/basic:main", WRONG): "401 Unauthorized",
+            (f"{registry.name}/400:main", LOGIN): "400 Bad Request",
+            (f"{registry.name}/403:main", LOGIN): "403 Forbidden",
+            (f"{registry.name}/404:main", LOGIN): "not found",
+            (f"{registry.name}/429:main", LOGIN): "429 Too Many Requests",
+            (f"{registry.name}/500:main", LOGIN): "500 Internal Server Error",
+            (f"{registry.name}/503:main", LOGIN): "503 Service Unavailable",
+            (f"{registry.name}/token-429:main", LOGIN): "429 Too Many Requests",
+            (f"{registry.name}/token-502:main", LOGIN): "502 Bad Gateway",
+            (f"{untrusted.name}/app:main", LOGIN): "certificate signed by unknown authority",
+            (f"{shared_lab.upstream.namespace.address}:{registry.port}/app:main", LOGIN): "cannot validate certificate",
+            (f"{plain.name}/app:main", LOGIN): "server gave HTTP response to HTTPS client",
+            (f"{HOST}:1/app:main", LOGIN): "connection refused",
+        }
+        without, with_mirror = (
+            dict(zip(cases, at_once(lambda case, at=at: error_of(attempt(at, *case)), list(cases)), strict=True))
+            for at in (bare, node)
+        )
+    assert {case: error for case, error in without.items() if cases[case] not in error} == {}
+    assert with_mirror == without
+
+
+def test_errors_in_downloads(shared_lab: Lab) -> None:
+    """A failed manifest, config or layer shows the registry's error at the second attempt, and a hint before."""
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        for part, status in ("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503):
+            name, image = registry.push(f"private-{part}-{status}")
+            digest = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}[part]
+            registry.faults[digest] = status
+            without = error_of(attempt(bare, name))
+            assert re.search(f"{status} [A-Z]|not found", without)
+            first, second = (error_of(attempt(node, name)) for _ in range(2))
+            assert "the next attempt shows the registry's error" in first
+            assert "not found" not in first
+            assert second == without
+
+
+@pytest.mark.parametrize(("repository", "login_requests"), [("public", 3), ("private", 3), ("basic", 1)])
+def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str, login_requests: int) -> None:
+    """Apart from one more login, the registry gets the same requests as without Rykte.
+
+    A login is a request that gets a 401, and for a token also a POST and a GET.
+    """
+    _, node, bare = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        name, image = registry.push(repository)
+        assert {attempt(each, name).image_id for each in (bare, node)} == {image.config.digest}
+    counts = []
+    for at in bare, node:
+        own = [each for each in registry.received if each.client == at.namespace.address]
+        served = [each for each in own if each.path.startswith("/v2/") and "HTTP_AUTHORIZATION" in each.headers]
+        counts.append((sorted((each.method, each.path) for each in served), len(own)))
+    (served_without, without), (served_with, with_mirror) = counts
+    assert served_with == served_without
+    assert with_mirror <= without + login_requests
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_shared", "entries"),
+    [
+        ("", False, [Entry.FIRST, Entry.SECOND]),
+        (f'[host."https://{HOST}:1"]\n', False, [Entry.PLAIN, Entry.FIRST, Entry.LAST]),
+        ("skip_verify = true\n", False, [Entry.PLAIN, Entry.LAST]),
+        ("skip_verify = true\n", True, [Entry.PLAIN]),
+    ],
+    ids=["redirect", "enclose a cache", "enclose options", "single"],
+)
+def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, entries: list[Entry]) -> None:
+    """With each layout, the registry never gets the token, and an impostor without TLS never gets the password."""
+    node, registry = shared_lab.nodes["node"], ScriptedRegistry(shared_lab)
+    directory = node.containerd.certs / registry.name
+    directory.mkdir()
+    (directory / "hosts.toml").write_text(settings if "[host" in settings else f"{settings}[host]\n")
+    if is_shared:
+        directory.with_name("other.test").symlink_to(directory.name)
+    node.rykte.add_to_containerd("_default")
+    hosts = map(Entry.of_url, tomllib.loads((directory / "hosts.toml").read_text())["host"])
+    assert [entry for entry, address in hosts if address.endswith(f":{REGISTRY_PORT}")] == entries
+    with registry:
+        name, image = registry.push("basic")
+        for failing in "/main", image.digest, image.digest, image.layers[0].digest, image.layers[0].digest:
+            registry.faults = {failing: 403}
+            assert not attempt(node, name).ok
+        registry.faults = {}
+        assert attempt(node, name).image_id == image.config.digest
+    with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
+        assert not attempt(node, f"{registry.name}/basic:other").ok
+    token = node.rykte.token.removeprefix("Bearer ")
+    assert [each for each in registry.received if token in str(each)] == []
+    assert impostor.received == []
+
+
+def test_an_index_without_the_platform(shared_lab: Lab, release: Release) -> None:
+    """The pull is listed as failed. containerd 2 keeps the index, so the cause is listed too."""
+    node = shared_lab.nodes["node"]
+    with ScriptedRegistry(shared_lab) as registry:
+        name, _ = registry.push("private", only_for="s390x")
+        assert not attempt(node, name).ok
+        ((state, problem),) = eventually(lambda: listed(node, name), 30, "the pull is listed")
+    assert state == "failed"
+    assert "platform" in str(problem) or release.config_version() == 2
+
+
+@pytest.mark.containerd("containerd-2")
+def test_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> None:
+    """The pull works. Without a `dial_timeout` for each entry, it would run into its time limit."""
+    node = shared_lab.nodes["node"]
+    node.namespace.swallow_local(REGISTRY_PORT)
+    try:
+        with ScriptedRegistry(shared_lab) as registry:
+            name, image = registry.push("private")
+            assert attempt(node, name).image_id == image.config.digest
+    finally:
+        node.namespace.mend()

@@ -1,0 +1,84 @@
+"""A request can fail although the registry works. The pod must then not get the image that a peer has."""
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from app.upstream.health import ANSWER_TIMEOUT_S, MIN_OUTAGE_S
+from lab.nodes.containerd import Release
+from lab.nodes.lab import Lab
+from lab.nodes.upstream import LOGIN
+from tests.integration.scripted import (
+    FALLBACK,
+    HOST,
+    POLICY,
+    ScriptedRegistry,
+    at_once,
+    attempt,
+    chart_lab,
+    hold,
+    install,
+    listed,
+)
+
+#: Without a login, the checks get a digest. With one, they don't, so only the attempts protect a fallback tag.
+REPOSITORIES = "public", "private", f"public-{FALLBACK}", f"private-{FALLBACK}"
+#: After this pause, an earlier failure counts for `--fallback-tags`.
+_PAUSE_S = ANSWER_TIMEOUT_S + 1
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    with chart_lab(release, ("holder", "node")) as lab:
+        install(lab)
+        yield lab
+
+
+def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
+    """A pod with several secrets, a single 503 and a closed port of a policy registry give no peer's image."""
+    scenarios = [(each, repository) for each in (several_secrets, a_single_503) for repository in REPOSITORIES]
+    scenarios.append((a_closed_port, POLICY))
+
+    def play(number: int) -> None:
+        scenario, repository = scenarios[number]
+        with ScriptedRegistry(shared_lab) as registry:
+            scenario(shared_lab, registry, repository)
+
+    at_once(play, range(len(scenarios)))
+
+
+def several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+    """Three pods start one after another. The kubelet tries their secrets in turn, and only the last one is right."""
+    holder, node = lab.nodes.values()
+    hold(holder, *registry.push(repository, "old"), node)
+    for number, pause_s in enumerate((0, _PAUSE_S, _PAUSE_S)):
+        time.sleep(pause_s)
+        name, new = registry.push(repository, f"new-{number}")
+        images = [attempt(node, name, login).image_id for login in ("team-a:other", "team-b:expired", LOGIN)]
+        assert images == ["", "", new.config.digest], name
+    assert {state for state, _ in listed(node, name)} == {"done"}, name
+
+
+def a_single_503(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+    """The registry fails one request of each pull. containerd then repeats it at its last host."""
+    holder, node = lab.nodes.values()
+    hold(holder, *registry.push(repository, "old"), node)
+    for number, pause_s in enumerate((0, _PAUSE_S)):
+        time.sleep(pause_s)
+        name, new = registry.push(repository, f"new-{number}")
+        registry.single_faults["/manifests/main"] = 503
+        assert attempt(node, name).image_id == new.config.digest, name
+        assert not registry.single_faults
+
+
+def a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+    """A tenant without a secret names a port at which the registry's host refuses connections, as in an outage."""
+    holder, node = lab.nodes.values()
+    name, image = registry.push(repository)
+    hold(holder, name, image, node)
+    for pause_s in 0, MIN_OUTAGE_S + 2:
+        time.sleep(pause_s)
+        for reference in f"@{image.digest}", ":main":
+            assert not attempt(node, f"{HOST}:1/{repository}{reference}", "").ok
+    assert not node.has_file(image.digest)
