@@ -128,6 +128,10 @@ class PullWatcher:
         # Only the latest attempt of a name counts. The kubelet tries the next secret after one was refused.
         if not has_failed or self._pulls.start_of(start.key) is not start:
             return
+        # A stranger can attach any number of invented names to a lease. Only its first name is likely to be its own.
+        is_first = any(next(iter(each.starts)) == start.key for each in start.leases)
+        if not (watched.may_be_refused or watched.is_held or is_first):
+            return
         if result is None or result in _NO_VERDICT or not (watched.may_be_refused or result.is_refusal):
             problem = "fell back to the registry, and the pull ended before its first download: see the pod's events"
         else:
