@@ -133,7 +133,8 @@ class Pulls:
         pulls = (each for each in self.running if _repository(each.key) == _repository(name) and each.manifest)
         named = (each for each in pulls if each.name in (name.image_name, each.key.image_name))
         # A pull that waits for a download slot has no record yet.
-        return any(each.resolution.resolver == "registry" for each in (*named, *self.leases.downloading(name)))
+        resolutions = [each.resolution for each in named] + [each.resolution for each in self.leases.downloading(name)]
+        return any(each.resolver == "registry" for each in resolutions)
 
     def resolved_by_cluster(self, tag: Key, resolution: TagResolution) -> None:
         """Record that the mirror has responded to the request for this tag with a digest."""

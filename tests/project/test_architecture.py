@@ -70,7 +70,7 @@ def test_named_cases_exist():
 
 def test_no_sleep_in_unit_tests():
     """Only tests with real programs may wait for time to pass."""
-    with_real_parts = {ROOT / "tests" / name for name in ("integration", "e2e", "golden", "stress")}
+    with_real_parts = {ROOT / "tests" / name for name in ("integration", "e2e", "golden", "serf", "stress", "versions")}
     sleeping = [
         f"{relative(path)}:{number}"
         for path in sorted((ROOT / "tests").glob("**/test_*.py"))
