@@ -205,12 +205,12 @@ def test_all_are_refused(simulator: Simulator) -> None:
     assert outcome.seconds[-1] < 13
 
 
-@pytest.mark.parametrize(("release", "path"), [(OLD, "/manifests/sha256"), (NEW, "/blobs/")])
-def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str, path: str) -> None:
-    """All hosts have failed in their downloads. When the registry is back, their next attempts share one copy."""
-    scenario = rollout([replace(_FAST, containerd=release)] * 4, [5, 5], at_s=[0] + [0.05] * 3)
-    pulls = [replace(each, by_tag=True) for each in scenario.pulls]
-    outcome = simulator.run(replace(scenario, pulls=pulls, registry_faults=[RegistryFault(503, 0, 9, path)]))
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str) -> None:
+    """All hosts have failed on a layer. Their retries share one copy, although all begin before its first piece."""
+    scenario = rollout([replace(_FAST, containerd=release)] * 4, [3], at_s=[0] + [0.05] * 3)
+    outage = RegistryFault(503, 0, 9, build(scenario.images[0]).children[-1].digest)
+    outcome = simulator.run(replace(scenario, uplink=MB / 4, registry_faults=[outage]))
     assert not outcome.errors
     assert [len(each.failures) for each in outcome.pulls] == [1] * 4
     assert outcome.copies < 1.01

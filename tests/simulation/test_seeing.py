@@ -18,6 +18,7 @@ from lab.simulation.pulls.scenario import (
     Fault,
     Host,
     Image,
+    Layout,
     Mishap,
     Pull,
     RegistryFault,
@@ -181,12 +182,14 @@ def test_the_true_cause_is_named(simulator: Simulator, scenario: Scenario, patte
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
 
 
-def test_the_cause_in_an_outage(simulator: Simulator) -> None:
+@pytest.mark.parametrize(("layout", "more"), [(Layout.REDIRECT, ""), (Layout.SINGLE, " Its first attempt failed.")])
+def test_the_cause_in_an_outage(simulator: Simulator, layout: Layout, more: str) -> None:
     """It says that the cluster has resolved the tag, and how old the digest is."""
     pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 15, by_tag=True)], RegistryFault(503, 10, 100)
-    scenario = Scenario([Host(NEW)] * 2, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
+    hosts = [Host(NEW, layout=layout)] * 2
+    scenario = Scenario(hosts, [Image("app", [MB])], pulls, registry_faults=[outage], looks_s=[45])
     rollout = simulator.run(scenario).seen[45, "n0"]["rollout"]
-    assert rollout["summary"].endswith("The slowest pull is that of n1. Its first attempt failed.")
+    assert rollout["summary"].endswith(f"The slowest pull is that of n1.{more}")
     said = _text(rollout["cause"])
     assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", said), said
     assert "registry resolves" not in said
