@@ -565,8 +565,8 @@ class _Inquiry:
 
 
 def _awaits_registry(pull: PullInfo, since_s: float) -> bool:
-    """Return whether a part that fell back to the registry before this time is still incomplete."""
-    incomplete = (part for part in pull.parts if part.state not in ("complete", "present"))
+    """Return whether a part that fell back to the registry before this time was still incomplete then."""
+    incomplete = (it for it in pull.parts if it.state not in ("complete", "present") or since_s < _end_s(pull, it))
     return any(part.fell_back_s is not None and part.fell_back_s < since_s for part in incomplete)
 
 
