@@ -376,10 +376,19 @@ class Containerd:
         """Remove all images and their content."""
         names, self.images, self.contents = list(self.images), {}, {}
         self._unpacked.clear()
-        for path in (self.root / "blobs/sha256").iterdir():
-            path.unlink()
+        if not self.host.shares_blobs:
+            for path in (self.root / "blobs/sha256").iterdir():
+                path.unlink()
         for name, notify in product(names, self.subscribers):
             notify(name)
+
+    def disk_usage(self) -> SimpleNamespace:
+        """Replaces `shutil.disk_usage`; see `Host.disk_bytes`."""
+        if not self.host.disk_bytes:
+            real = os.statvfs(self.root)
+            return SimpleNamespace(total=real.f_blocks * real.f_frsize, free=real.f_bavail * real.f_frsize)
+        used = sum(path.stat().st_size for path in (self.root / "blobs/sha256").iterdir())
+        return SimpleNamespace(total=self.host.disk_bytes, free=self.host.disk_bytes - used)
 
     def collect_garbage(self) -> None:
         """Delete the files of cancelled downloads."""

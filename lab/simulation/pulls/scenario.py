@@ -76,6 +76,10 @@ class Host:
     has_firewall: bool = False
     #: containerd links no manifest to its layers (`discard_unpacked_layers`). The model does not delete them.
     discards_layers: bool = False
+    #: Another namespace has the same blobs, so their files stay when the images are removed.
+    shares_blobs: bool = False
+    #: The size of a disk that has only the blobs. With 0, the mirror measures the real disk.
+    disk_bytes: int = 0
     layout: Layout = Layout.REDIRECT
     #: How long its image verifier takes for each pull that has a digest. It rejects all checks. 0 for no verifier.
     verifies_s: float = 0.0
@@ -352,7 +356,7 @@ class Outcome:
     log: list[str] = field(default_factory=list)
     #: By the time of a look and the mirror that was asked: its responses for `/api/v1/nodes` and `pulls`, merged.
     seen: dict[tuple[float, str], Any] = field(default_factory=dict)
-    #: The same for `/api/v1/status` and `doctor`. They also depend on the real machine, such as its paths.
+    #: The same for `/api/v1/status`, `doctor` and `/metrics`. They also depend on the real machine, such as its paths.
     inspected: dict[tuple[float, str], Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     crossed_bytes: int = 0

@@ -7,6 +7,7 @@ import base64
 import json
 import logging
 import re
+import shutil
 import socket
 import traceback
 from collections.abc import Callable, Iterator
@@ -104,7 +105,7 @@ class Mirror:
         gossip.close()
 
     def look(self, seen: Callable[[Any], None], inspected: Callable[[Any], None]) -> None:
-        """Pass on the state and the pulls of all nodes, and then this node's status and the doctor's result.
+        """Pass on the state and the pulls of all nodes, and then this node's status, diagnosis and metrics.
 
         Runs in the mirror's process.
         """
@@ -113,7 +114,8 @@ class Mirror:
         for latest in [each for each in found["finished"] if each["digest"]][:1]:
             found["rollout"] = get(f"/api/v1/rollouts/{latest['id']}").json
         seen(found | {"finished": [get(f"/api/v1/pulls/{each['id']}").json for each in found["finished"]]})
-        inspected({"status": get("/api/v1/status").json, "doctor": get("/api/v1/doctor").json})
+        documents = {"status": get("/api/v1/status").json, "doctor": get("/api/v1/doctor").json}
+        inspected(documents | {"metrics": get("/metrics").text})
 
     @property
     def responds(self) -> bool:
@@ -390,6 +392,7 @@ class World(logging.Handler):
         containerds = {each.machine: each.containerd for each in self._computers}
         grpc.insecure_channel = lambda *_, **__: Channel(containerds[LOOP.process.machine])
         grpc.experimental.gevent.init_gevent = lambda: None
+        shutil.disk_usage = lambda _path: containerds[LOOP.process.machine].disk_usage()
         engines: dict[str, ModelEngine] = {}
         ENGINES["model"] = lambda config, _keys, rng, _notify: self.engine(engines, local_node(config, rng), rng)
         structlog.configure(processors=[self._log], cache_logger_on_first_use=True)
