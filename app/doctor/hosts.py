@@ -14,7 +14,7 @@ from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
 from app.doctor.network import Identity, Network, attempt
 from app.doctor.node import CheckedNode
 from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
-from app.hosts.layouts import resolves
+from app.hosts.layouts import first_entry_problem, resolves
 from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
 from app.oci.entry import Entry
@@ -293,6 +293,9 @@ def _file_faults(file: _File, mirrors: Sequence[str], version: tuple[int, int]) 
         yield Finding("hosts-broken", f"{file.path}: {file.problem}")
     elif version[0] == 1 and file.brackets is not None:
         yield Finding("hosts-ipv6", f"{file.path}: {file.brackets}")
+    registry = Registry.of_directory(file.path.parent.name)
+    if problem := first_entry_problem(file.document, registry.host if registry else None):
+        yield Finding("hosts-wrong-redirect", f"{file.path}: {problem}")
     if mirrors and (first := next(iter(file.hosts))) not in mirrors:
         yield Finding("mirror-not-first", f"{file.path} has {first} before {mirrors[0]}")
 

@@ -56,6 +56,20 @@ def without_entries(hosts: Hosts, server: Mapping[str, Any], registry: str, mirr
     return dict(kept[:-1] if is_copy else kept)
 
 
+def first_entry_problem(document: Mapping[str, Any], registry: str | None) -> str | None:
+    """Return what is wrong with a first entry that somebody has written by hand, or None. See `with_entries`."""
+    hosts = [(*Entry.of_url(url), table) for url, table in document.get("host", {}).items()]
+    server = {name: value for name, value in document.items() if name != "host"}
+    hosts.append((Entry.PLAIN, server.get("server", ""), server))
+    for number, (entry, _, own) in enumerate(hosts):
+        if entry.redirects and _options(own).keys() - {"override_path"}:
+            return f"its first entry has the option {min(_options(own).keys() - {'override_path'})}"
+        for kind, url, table in hosts[number + 1 :] if entry.redirects else ():
+            if kind is Entry.PLAIN and resolves(table) and _redirect_to(url, table, registry) is not entry:
+                return f"its first entry does not lead to {url or 'the registry'} as that host's settings do"
+    return None
+
+
 def resolves(table: Mapping[str, Any]) -> bool:
     """Return whether containerd asks a host with these options for tags."""
     capabilities = next((value for name, value in table.items() if name.lower() == "capabilities"), None)

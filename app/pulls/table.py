@@ -128,6 +128,11 @@ class Pulls:
                 return {child.digest for child in parse_manifest(content, str(index)).children}
         return ()
 
+    def is_downloading(self, content: Key) -> bool:
+        """Return whether a running pull has requested this content."""
+        parts = (pull.parts.get(content.reference) for pull in self.running if isinstance(content.reference, Digest))
+        return any(part is not None and part.origin is not None for part in parts)
+
     def has_registry_digest(self, name: Key) -> bool:
         """Return whether a running pull may have got its digest for this name from the registry."""
         pulls = (each for each in self.running if _repository(each.key) == _repository(name) and each.manifest)

@@ -112,20 +112,28 @@ class ContentHandler:
         # Without `ns`, the image's name has the mirror's own address, so there is no registry to redirect to.
         if not _ns(environ.get("QUERY_STRING", "")) or environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
             return redirect_or_404(None)
-        is_name = self.tag_rule.asks_registry(query)
-        if not (self._redirects_name(query, environ) if is_name else self._redirects_retry(query, environ)):
+        # A file that was written by hand may give this entry the token. containerd would send it on to the registry.
+        if "HTTP_AUTHORIZATION" in environ:
+            return redirect_or_404(None)
+        if not self._redirects(query, environ):
             return redirect_or_404(self._hint(query, environ))
         scheme = "http" if query.entry is Entry.FIRST_HTTP else "https"
         return redirect_or_404(UpstreamHost(f"{scheme}://{api_host(key.registry)}/v2").url(key, query.kind.value))
 
+    def _redirects(self, query: Query, environ: Environ) -> bool:
+        """Return whether the first entry sends this request to the registry."""
+        if isinstance(query.key.reference, Tag) and not query.begins_pull:
+            return not is_local(query.key.registry)  # the GET after a HEAD without a digest. It has no next host
+        if self.tag_rule.asks_registry(query):
+            return self._redirects_name(query, environ)
+        return self._redirects_retry(query, environ)
+
     def _redirects_name(self, query: Query, environ: Environ) -> bool:
-        """Return whether the first entry sends a request for a name to the registry, and record that."""
-        if not query.begins_pull:
-            return True  # containerd's GET after a HEAD without a digest. It would ask no other host
+        """Return whether to redirect the first request of a pull, and record that."""
         if self.tag_rule.registries.hangs(query.key):
             return False  # containerd 1.x would wait for ever, and 2.x for 30 s
         self.requested(query)
-        if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ['REMOTE_PORT']}"):
+        if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ.get('REMOTE_PORT')}"):
             record = RequestRecord(self.recorder, query, "HEAD")
             _bypass(query, record)
             record.first_byte()
@@ -139,7 +147,9 @@ class ContentHandler:
         """
         if not self._may_redirect(query, environ):
             return False
-        if self.retries.take(query) and not self._is_served(self._adapted(query, environ)):
+        # While the download runs, the request is a stranger's. It must not disturb the pull, or learn of it.
+        is_running = not query.begins_pull and self.tag_rule.pulls.is_downloading(query.key)
+        if not is_running and (retry := self.retries.take(query)) and not self._is_served(retry):
             self.retries.redirected(query)
         return self.retries.is_redirected(query)
 
@@ -203,9 +213,9 @@ class ContentHandler:
             platform = environ.get(_PLATFORM, "")
             platform = platform if PLATFORM_SYNTAX.fullmatch(platform) else ""
             return Query(kind, key, mirror[:_NODE_NAME_SHOWN], platform=platform, placed=_PLACED in environ)
-        if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
-            return Query(kind, key, client=Client(is_measuring=True))
         entry = environ.get(ENTRY, Entry.PLAIN)
+        if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
+            return Query(kind, key, client=Client(is_measuring=True), entry=entry)
         if not _is_full_get(environ):
             return Query(kind, key, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD", entry=entry)
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))

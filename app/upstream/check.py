@@ -141,7 +141,8 @@ class RegistryCheck:
             return _NOWHERE  # the first entry has led to the registry already
         check.routes = environ.get(variable(ROUTES_HEADER), "")
         is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))
-        if "HTTP_AUTHORIZATION" in environ or not (is_plain or check.allows_headers):
+        # A first entry in a file with the token has a `dial_timeout`. A slow connection would look like an outage.
+        if "HTTP_AUTHORIZATION" in environ or not (check.allows_headers or (is_plain and entry is Entry.PLAIN)):
             return None
         if environ["REQUEST_METHOD"] != "HEAD":
             check.is_resolved = True

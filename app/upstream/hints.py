@@ -22,11 +22,11 @@ reveals only what anybody can learn there without a login.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key, Tag
-from app.source import Query
+from app.oci.key import Digest, Tag
+from app.source import Kind, Query
 from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
 from app.upstream.result import CheckReport, CheckResult
 
@@ -42,7 +42,7 @@ _MAX_RETRIES = 1024
 
 @dataclass(slots=True)
 class _Declined:
-    key: Key
+    query: Query
     at: float
     is_redirected: bool = False
 
@@ -60,32 +60,40 @@ class Retries:
         self._declined: LimitedDict[tuple[Digest | Tag, bool], _Declined] = LimitedDict(_MAX_RETRIES)
 
     def declined(self, query: Query) -> None:
-        self._declined[_id(query)] = _Declined(query.key, self._clock())
+        self._declined[_id(query)] = _Declined(query, self._clock())
 
     def arrived(self, digest: Digest) -> None:
         """Call this for each blob that the store gets."""
         for begins_pull in False, True:
             self._declined.pop((digest, begins_pull), None)
 
-    def take(self, query: Query) -> bool:
-        """Return whether this request has failed at the registry. It does so once, since anybody can send a request."""
+    def take(self, query: Query) -> Query | None:
+        """Return the query to search with if this request has failed at the registry, or else None.
+
+        Anybody can send the request. So it is taken only once, and its client is the one that had the token.
+        """
         known = self._find(query)
         if known is None or known.is_redirected:
-            return False
+            return None
         del self._declined[_id(query)]
-        return self._clock() - known.at < FAILURE_TTL_S
+        client = replace(known.query.client, has_left=query.client.has_left)
+        return replace(query, client=client) if self._clock() - known.at < FAILURE_TTL_S else None
 
     def redirected(self, query: Query) -> None:
-        self._declined[_id(query)] = _Declined(query.key, self._clock(), is_redirected=True)
+        self._declined[_id(query)] = _Declined(query, self._clock(), is_redirected=True)
 
     def is_redirected(self, query: Query) -> bool:
-        """Return whether this request has just been redirected. containerd repeats it after the registry's 401."""
-        known = self._find(query)
-        return known is not None and known.is_redirected and self._clock() - known.at < ANSWER_TIMEOUT_S
+        """Return whether this request has just been redirected. containerd repeats it after the registry's 401.
+
+        And if the response to a HEAD lacks the size, containerd sends a GET to the same host, and to no other.
+        """
+        head = replace(query, begins_pull=True) if query.kind is Kind.MANIFEST else query
+        known = filter(None, (self._find(query), self._find(head)))
+        return any(each.is_redirected and self._clock() - each.at < ANSWER_TIMEOUT_S for each in known)
 
     def _find(self, query: Query) -> _Declined | None:
         known = self._declined.get(_id(query))
-        return known if known and known.key == query.key else None
+        return known if known and known.query.key == query.key else None
 
 
 def _id(query: Query) -> tuple[Digest | Tag, bool]:

@@ -39,6 +39,7 @@ from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
 from app.upstream.fallback import FailedTags
+from app.upstream.health import ANSWER_TIMEOUT_S
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
 from app.upstream.watch import PullWatcher
@@ -221,7 +222,9 @@ class TagRule:
         """Return whether an earlier attempt has failed, and none has worked since. Waits for concurrent ones."""
         while self._failed.may_become_due(tag, failed_at, self.clock()):
             gevent.sleep(_FALLBACK_POLL_INTERVAL_S)
-        return self._failed.is_due(tag, failed_at) and not self.pulls.has_registry_digest(tag)
+        # After a failed request, containerd asks the registry again. While that pull runs, it has not failed.
+        is_undecided = self.pulls.leases.is_resolving(tag, failed_at - ANSWER_TIMEOUT_S, self.pulls.start_of(tag))
+        return self._failed.is_due(tag, failed_at) and not (is_undecided or self.pulls.has_registry_digest(tag))
 
     def _watch(self, query: Query) -> None:
         """Watch a pull that goes to the registry for its name."""

@@ -64,7 +64,7 @@ class PullWatcher:
     def redirected(self, start: PullStart, *, is_held: bool) -> bool:
         """Watch a pull that the first entry has redirected. Return whether it is a new one.
 
-        Anybody can send such a request. So it needs a lease, and only a name that some node has can cause a check.
+        Anybody can send such a request. So it needs a lease, and only a name that some node may have can cause a check.
         Otherwise a stranger could make containerd send requests to any host.
         """
         is_new = bool(start.leases) and start not in self._watched

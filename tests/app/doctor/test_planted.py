@@ -145,6 +145,8 @@ def _behind_harbor(text: str, **options: tuple[str, ...]) -> Plant:
 
 _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
+_FIRST = f'[host."{MIRROR}/second/v2"]\n[host."{MIRROR}/first/v2"]\n'
+_WRONG_REDIRECT = "hosts-wrong-redirect", "a.test/hosts.toml: its first entry", ()
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
 
 
@@ -460,6 +462,8 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "private tags": (_private("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
     "policy registry as the server": (_behind_harbor(_AS_SERVER, policy=("harbor.test/",)), *_BEHIND),
     "private registry as a host": (_behind_harbor(_AS_HOST, private=("harbor.test/hub/",)), *_BEHIND),
+    "first entry with a CA": (_own_directory("a.test", f'{_FIRST}ca = "a.crt"\n'), *_WRONG_REDIRECT),
+    "first entry before a cache": (_own_directory("a.test", f'{_FIRST}[host."https://b.test"]\n'), *_WRONG_REDIRECT),
     "single entry": (_single_entry, "hosts-single-entry", "_default/hosts.toml", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),

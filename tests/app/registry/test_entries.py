@@ -61,6 +61,11 @@ class Port:
         gate = AccessLayer(Access([b"key"], self.clock), self._respond, metrics, self.clock, str, is_open=False)
         self.layer = EntryLayer(RegistryCheck(lambda *_: "", lambda: certs, bool), self.content, gate)
 
+    def fail_pulls(self) -> None:
+        """Let the kubelet's pause pass, in which the running pulls end without an image."""
+        self.clock.now += 10
+        self.rule.pulls.poll_leases()
+
     def _respond(self, environ: dict[str, Any], start_response: Any) -> Any:
         response = self.content.respond(environ)
         start_response(response.status, response.headers)
@@ -154,8 +159,11 @@ def test_a_tag_is_redirected(port: Port, method: str, entry: str, ns: str, api: 
 def test_the_first_entry_reveals_no_content(port: Port, paths: tuple[str, str], method: str, version: int) -> None:
     """It leads to the next host in the same way, whether or not a node has the content, and asks no peer."""
     present, absent = (port.ask("/first", path, method, version=version) for path in paths)
-    assert present == absent
-    assert present in (Response(404), Response(307, NEXT_ATTEMPT_HINT))
+    if method == "GET" and "fixed" in paths[0]:  # a tag's GET always goes to the registry
+        assert [present, absent] == [Response(307, f"{API}/{path}") for path in paths]
+    else:
+        assert present == absent
+        assert present in (Response(404), Response(307, NEXT_ATTEMPT_HINT))
     assert port.peers.asked == []
 
 
@@ -234,7 +242,8 @@ def test_the_retry_of_a_download(port: Port, kind: str) -> None:
     assert port.ask("/first", path, "GET") == Response(307, NEXT_ATTEMPT_HINT)
     for _ in range(2):
         assert port.ask("/second", path, "GET") == Response(307, NEXT_HOST_HINT)
-        port.clock.now += 10
+        assert port.ask("/first", path, "GET") == Response(307, NEXT_ATTEMPT_HINT)  # a stranger, while it runs
+        port.fail_pulls()
         assert [port.ask("/first", path, "GET") for _ in range(2)] == [Response(307, f"{API}/{path}")] * 2
 
 
@@ -245,6 +254,7 @@ def test_a_retry_that_is_not_redirected(port: Port, why: str) -> None:
     port.ask("/second", path, "GET")
     if why == "peer":
         port.peers.put(b"absent")
+    port.fail_pulls()
     response = port.ask("/first", path, "GET", **{"Range": "bytes=0-"} if why == "range" else {})
     assert (response.location or "").startswith("rykte:")
     assert all(body.closed for each in port.peers.contents.values() for body in each.bodies)
@@ -283,3 +293,16 @@ def test_the_hint_of_the_plain_entry(port: Port, path: str) -> None:
 def test_which_requests_get_a_hint(port: Port, path: str, more: dict[str, Any], has_hint: bool) -> None:
     """Each request of a pull does, also one that resumes. Others keep their 404, since their clients may expect it."""
     assert port.ask("", path, **more).status == (307 if has_hint else 404)
+
+
+@pytest.mark.parametrize("reference", ["fixed-absent", ABSENT])
+def test_the_get_after_a_redirected_retry(port: Port, reference: str | Digest) -> None:
+    """If the registry's response to a HEAD is incomplete, containerd sends a GET, and asks no other host."""
+    path = f"manifests/{reference}"
+    port.ask("/second", path)
+    assert [port.ask("/first", path, method) for method in ("HEAD", "GET")] == [Response(307, f"{API}/{path}")] * 2
+
+
+def test_a_token_is_never_redirected(port: Port) -> None:
+    """A file that gives the first entry the token by mistake does not send it to a registry."""
+    assert port.ask("/first", "manifests/v1", **TOKEN) == Response(404)

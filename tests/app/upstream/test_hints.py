@@ -51,7 +51,7 @@ def test_a_retry_counts_once(pause_s: float, is_retry: bool) -> None:
     assert not retries.take(DOWNLOAD)
     retries.declined(DOWNLOAD)
     clock.now += pause_s
-    assert [retries.take(DOWNLOAD), retries.take(DOWNLOAD)] == [is_retry, False]
+    assert [retries.take(DOWNLOAD), retries.take(DOWNLOAD)] == [DOWNLOAD if is_retry else None, None]
 
 
 @pytest.mark.parametrize("other", [HEAD, replace(DOWNLOAD, key=Key("b.test", "app", DIGEST))])
@@ -59,7 +59,7 @@ def test_another_request_is_no_retry(other: Query) -> None:
     """Neither the other method is one, nor the same digest in another registry."""
     retries = Retries(FakeClock())
     retries.declined(DOWNLOAD)
-    assert [retries.take(other), retries.take(DOWNLOAD)] == [False, True]
+    assert [retries.take(other), retries.take(DOWNLOAD)] == [None, DOWNLOAD]
 
 
 @pytest.mark.parametrize("query", [HEAD, DOWNLOAD])
@@ -75,6 +75,6 @@ def test_a_redirect_lasts_for_the_login() -> None:
     """containerd repeats the request after a 401. The attempt after that asks the peers again."""
     retries = Retries(clock := FakeClock())
     retries.redirected(DOWNLOAD)
-    assert (retries.take(DOWNLOAD), retries.is_redirected(DOWNLOAD)) == (False, True)
+    assert (retries.take(DOWNLOAD), retries.is_redirected(DOWNLOAD)) == (None, True)
     clock.now += ANSWER_TIMEOUT_S
     assert not retries.is_redirected(DOWNLOAD)

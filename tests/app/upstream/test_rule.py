@@ -169,6 +169,16 @@ def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
         bench.wait()
 
 
+def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
+    """After a connection that was too slow for the first entry, containerd asks the registry again, and may succeed."""
+    bench, choices = make(fallback="."), []
+    bench.upstream.result = CheckResult.DENIES
+    for lease in "first", "second":
+        choices.append(bench.attempt(lease=lease))
+        bench.wait()
+    assert choices == [TagRoute.REGISTRY] * 2
+
+
 def test_no_fallback_beside_a_download(make: Make) -> None:
     """While a pull with the right secret downloads the new image, a pod with a wrong one does not get the old one."""
     bench = make(fallback=".")
