@@ -122,8 +122,11 @@ class ContentHandler:
 
     def _redirects(self, query: Query, environ: Environ) -> bool:
         """Return whether the first entry sends this request to the registry."""
-        if isinstance(query.key.reference, Tag) and not query.begins_pull:
-            return not is_local(query.key.registry)  # the GET after a HEAD without a digest. It has no next host
+        # If the response to a HEAD lacks the digest or the size, containerd sends a GET to the same host, and no other.
+        # That GET accepts all types of manifests, and a download only its own.
+        accepts_all = query.kind is Kind.MANIFEST and environ.get("HTTP_ACCEPT", "").count(",") > 1
+        if not query.begins_pull and (accepts_all or isinstance(query.key.reference, Tag)):
+            return not is_local(query.key.registry)
         if self.tag_rule.asks_registry(query):
             return self._redirects_name(query, environ)
         return self._redirects_retry(query, environ)

@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Tag
-from app.source import Kind, Query
+from app.source import Query
 from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
 from app.upstream.result import CheckReport, CheckResult
 
@@ -83,13 +83,9 @@ class Retries:
         self._declined[_id(query)] = _Declined(query, self._clock(), is_redirected=True)
 
     def is_redirected(self, query: Query) -> bool:
-        """Return whether this request has just been redirected. containerd repeats it after the registry's 401.
-
-        And if the response to a HEAD lacks the size, containerd sends a GET to the same host, and to no other.
-        """
-        head = replace(query, begins_pull=True) if query.kind is Kind.MANIFEST else query
-        known = filter(None, (self._find(query), self._find(head)))
-        return any(each.is_redirected and self._clock() - each.at < ANSWER_TIMEOUT_S for each in known)
+        """Return whether this request has just been redirected. containerd repeats it after the registry's 401."""
+        known = self._find(query)
+        return known is not None and known.is_redirected and self._clock() - known.at < ANSWER_TIMEOUT_S
 
     def _find(self, query: Query) -> _Declined | None:
         known = self._declined.get(_id(query))

@@ -13,6 +13,7 @@ from werkzeug.test import create_environ
 from app.access.access import Access, AccessLayer, containerd_token
 from app.local.verification import Verifier
 from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY, Digest, parse_image_name
+from app.oci.media_types import IMAGE_TYPES
 from app.registry.content import ContentHandler
 from app.registry.entries import EntryLayer
 from app.registry.record import RequestRecorder
@@ -300,7 +301,9 @@ def test_the_get_after_a_redirected_retry(port: Port, reference: str | Digest) -
     """If the registry's response to a HEAD is incomplete, containerd sends a GET, and asks no other host."""
     path = f"manifests/{reference}"
     port.ask("/second", path)
-    assert [port.ask("/first", path, method) for method in ("HEAD", "GET")] == [Response(307, f"{API}/{path}")] * 2
+    accept = ", ".join((*IMAGE_TYPES, "*/*"))
+    responses = [port.ask("/first", path, method, Accept=accept) for method in ("HEAD", "GET")]
+    assert responses == [Response(307, f"{API}/{path}")] * 2
 
 
 def test_a_token_is_never_redirected(port: Port) -> None:
