@@ -129,9 +129,15 @@ class Pulls:
         return ()
 
     def is_downloading(self, content: Key) -> bool:
-        """Return whether a running pull has requested this content."""
+        """Return whether a running pull has requested this content, and no pull of its repository has begun since.
+
+        A failed pull stays in `running` for some seconds, and its retry may be quicker.
+        """
         parts = (pull.parts.get(content.reference) for pull in self.running if isinstance(content.reference, Digest))
-        return any(part is not None and part.origin is not None for part in parts)
+        times = [part.left_at for part in parts if part is not None and part.origin is not None]
+        starts = (each for each in self._starts.values() if _repository(each.key) == _repository(content))
+        leases = (lease for each in starts for lease in each.leases)
+        return bool(times) and not any(lease.is_alive and lease.created_at > max(times) for lease in leases)
 
     def has_registry_digest(self, name: Key) -> bool:
         """Return whether a running pull may have got its digest for this name from the registry."""
