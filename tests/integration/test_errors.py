@@ -41,6 +41,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 def error_of(outcome: Outcome) -> str:
     """Return the status and the message of a pull, without URLs and the word "redirect"."""
     text = re.sub(r'https?://[^\s"]*[^\s":]', "URL", f"{outcome.status}: {outcome.message}")
+    text = re.sub(r"pulling from host \S+", "pulling from URL", text)  # 1.6 names only the URL's host
     # The login fails while the redirect is followed, so containerd names the request once more.
     return re.sub('failed to do request: Head "URL": (failed to authorize)( redirect)?', r"\1", text)
 
@@ -59,7 +60,7 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
         cases = {
             (f"{registry.name}/private:main", ""): "pull access denied",
             (f"{registry.name}/private:main", WRONG): "401 Unauthorized",
-            (f"{registry.name}/basic:main", ""): "no basic auth credentials",
+            (f"{registry.name}/basic:main", ""): "no basic auth credentials|401 Unauthorized",  # the second on 1.6
             (f"{registry.name}/basic:main", WRONG): "401 Unauthorized",
             (f"{registry.name}/400:main", LOGIN): "400 Bad Request",
             (f"{registry.name}/403:main", LOGIN): "403 Forbidden",
@@ -78,7 +79,7 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             dict(zip(cases, at_once(lambda case, at=at: error_of(attempt(at, *case)), list(cases)), strict=True))
             for at in (bare, node)
         )
-    assert {case: error for case, error in without.items() if cases[case] not in error} == {}
+    assert {case: error for case, error in without.items() if not re.search(cases[case], error)} == {}
     assert with_mirror == without
 
 
