@@ -114,6 +114,10 @@ class Leases:
         for start in (each.starts[key] for each in self._ended if key in each.starts):
             start.has_digest |= start.at <= stored_at < start.at + _QUICK_PULL_TIMEOUT_S
 
+    def starts_listing(self, digest: Digest | None) -> list[PullStart]:
+        """Return the starts that may own a living lease which lists this digest."""
+        return [start for each in self._alive.values() if digest in each.digests for start in each.starts.values()]
+
     def resolving(self, name: Key) -> list[PullStart]:
         """Return the starts with this name whose pulls may still wait for a digest."""
         return [it.starts[name] for it in self._alive.values() if name in it.starts and not (it.digests or it.awaited)]

@@ -274,7 +274,9 @@ class Pulls:
         pulls = [pull for pull in known if self._has_top(pull, key.registry, top) and not self._lacks_platform(pull)]
         unnamed = [pull for pull in pulls if not (pull.state.is_over or pull.ready_at) and pull.began_at <= stored_at]
         for pull in unnamed:
-            self._take_name(pull, start or PullStart(key, pull.began_at))
+            # The CRI plugin also names each image by its digest. If the tag has moved again at once, only that is seen.
+            if start or isinstance(key.reference, Tag) or pull.name == pull.key.image_name:
+                self._take_name(pull, start or PullStart(key, pull.began_at))
             pull.ready_at = self._clock()
         if start and not unnamed:
             other = _downloaded_for(start, pulls)
@@ -526,7 +528,9 @@ class Pulls:
         now = self._clock()
         top = pull.index or pull.manifest
         repository = _repository(pull.key)
-        starts = [it for it in self._starts.values() if _repository(it.key) == repository and it.at <= pull.began_at]
+        # A later pull of the same tag replaces a start in `_starts`, but not on its lease.
+        known = {each.key: each for each in (*self._starts.values(), *self.leases.starts_listing(top))}
+        starts = [it for it in known.values() if _repository(it.key) == repository and it.at <= pull.began_at]
         own = [each for each in starts if top and (each.key.reference == top or each.lists(top))]
         if not own:
             own = [each for each in starts if isinstance(each.key.reference, Tag) and _awaits_record(each, now)]
