@@ -124,6 +124,8 @@ def test_lease_of_another_program(world: _World) -> None:
     assert "PUT" not in world.fake.asked
 
 
+# `stop` ends a request at any point. If urllib3 holds its connection just then, only the garbage collector closes it.
+@pytest.mark.filterwarnings("ignore:unclosed <socket object:ResourceWarning")
 def test_lease_is_renewed_until_stop(world: _World) -> None:
     """A candidate takes and renews the Lease in the background. Errors of the API server don't end that."""
     world.fake.verbs = set()
