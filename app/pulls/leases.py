@@ -114,6 +114,10 @@ class Leases:
         for start in (each.starts[key] for each in self._ended if key in each.starts):
             start.has_digest |= start.at <= stored_at < start.at + _QUICK_PULL_TIMEOUT_S
 
+    def starts_of(self, name: Key) -> list[PullStart]:
+        """Return the starts with this name whose pulls may still be running."""
+        return [each.starts[name] for each in self._alive.values() if name in each.starts]
+
     def starts_listing(self, digest: Digest | None) -> list[PullStart]:
         """Return the starts that may own a living lease which lists this digest."""
         return [start for each in self._alive.values() if digest in each.digests for start in each.starts.values()]

@@ -279,6 +279,8 @@ class Pulls:
                 self._take_name(pull, start or PullStart(key, pull.began_at))
             pull.ready_at = self._clock()
         if start and not unnamed:
+            # An earlier pull of this name may have waited for the download, and `_starts` has only the latest.
+            start = min((start, *self.leases.starts_of(key)), key=attrgetter("at"))
             other = _downloaded_for(start, pulls)
             if other is not None:
                 self._list_without_requests(start, other)
