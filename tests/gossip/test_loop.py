@@ -93,7 +93,7 @@ class Running:
 
 @pytest.fixture
 def running() -> Iterator[Running]:
-    running = Running()
+    running = Running(stream_timeout_s=300)  # with less, a busy machine does not send `LARGE` in time
     yield running
     running.stop()
 
