@@ -25,7 +25,7 @@ from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
 from app.registry.probes import PROBE_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
-_PULLS_AFTER_START = 4
+_PULLS_AFTER_START = 2
 _VERSION_TIMEOUT_S = 3.0
 #: Time limit for the test pull. containerd asks the mirror within some ms, and what it does after that does not matter.
 _TEST_PULL_TIMEOUT_S = 3.0

@@ -35,21 +35,14 @@ class PeerCheck:
 
 
 def check(node: CheckedNode, network: Network, rng: random.Random) -> list[PeerCheck]:
-    """Check some peers, chosen at random. Those that share their name with another member come first.
+    """Check some peers, chosen at random. Suspects, and peers that share their name with another member, come first.
 
-    Peers with a problem are checked twice, since a mirror gossips some seconds before it opens its registry port.
+    In a large cluster, the next random choice would miss a suspect, so its fault would never be confirmed.
     """
-
-    def check_all(peers: Sequence[PeerMirror]) -> list[PeerCheck]:
-        return list(Pool(MAX_CHECKED_PEERS).map(lambda peer: _check(peer, network), peers))
-
     names = Counter([node.name, *(each.node for each in node.peers)])
     order = rng.sample(node.peers, len(node.peers))
-    checks = check_all(sorted(order, key=lambda peer: names[peer.node] == 1)[:MAX_CHECKED_PEERS])
-    if again := [each.peer for each in checks if each.problems]:
-        network.pause()
-        checks = [*(each for each in checks if not each.problems), *check_all(again)]
-    return checks
+    order.sort(key=lambda peer: names[peer.node] == 1 and peer.node not in node.suspects)
+    return list(Pool(MAX_CHECKED_PEERS).map(lambda peer: _check(peer, network), order[:MAX_CHECKED_PEERS]))
 
 
 def _check(peer: PeerMirror, network: Network) -> PeerCheck:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from pathlib import Path
 from random import Random
@@ -37,6 +38,11 @@ _CHECK_INTERVAL_S = 600.0
 #: After the first check, which is still incomplete, and while there are errors or problems with peers.
 _SHORT_INTERVAL_S = 60.0
 _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them last only for seconds
+#: A new fault counts only if it is found again after this pause. On a busy node, any request of the doctor can time out
+#: once, and a peer gossips some seconds before it opens its registry port. `helm test` would then fail by chance.
+_CONFIRMATION_DELAY_S = 3.0
+#: A confirmation can find yet another fault. The last one counts in any case, so that no fault can hide by changing.
+_MAX_CONFIRMATIONS = 2
 #: Maximum number of requests that wait for a check. More could leave no connection for the kubelet's probes.
 _MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
@@ -59,11 +65,12 @@ class NodeApi(Protocol):
 class NodeDoctor:
     """Checks the node regularly and on request, and reports the result in the log and the metrics."""
 
-    #: Gets the number of recent packets of other clusters, and whether it may try a registry check.
-    check_node: Callable[[int, bool], Diagnosis]
+    #: Gets the number of recent packets of other clusters, whether it may try a registry check, and the last result.
+    check_node: Callable[[int, bool, Diagnosis], Diagnosis]
     refused: Callable[[], Mapping[str, int]]  # counts refused gossip by reason
     metrics: Metrics
     clock: Callable[[], float]
+    sleep: Callable[[float], None]
 
     def __post_init__(self) -> None:
         self._foreign = (0, 0)  # the count of foreign packets at each of the last two checks
@@ -119,12 +126,25 @@ class NodeDoctor:
             began_at = self.clock()
             before, foreign = self.diagnosis, self.refused().get("foreign", 0)
             may_try = is_requested or any(each.check == CANNOT_CHECK for each in before.findings)
-            self.diagnosis = self.check_node(foreign - self._foreign[0], may_try)
+            self.diagnosis = self._confirmed(partial(self.check_node, foreign - self._foreign[0], may_try))
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
         period_s = self._period_s(began_at, is_first=before is _NOT_YET)
         self._due_at = self.clock() + period_s
         return period_s
+
+    def _confirmed(self, diagnose: Callable[[Diagnosis], Diagnosis]) -> Diagnosis:
+        """Repeat `diagnose` until it finds no fault that its last result lacked, and return that result."""
+        last = self.diagnosis
+        found = diagnose(last)
+        for _ in range(_MAX_CONFIRMATIONS):
+            if _faults(found) <= _faults(last):
+                break
+            log.debug("doctor: confirming", faults=sorted(_faults(found)))
+            self.sleep(_CONFIRMATION_DELAY_S)
+            last = found
+            found = diagnose(last)
+        return found
 
     def _period_s(self, began_at: float, *, is_first: bool) -> float:
         if not any(map(_is_urgent, self.diagnosis.findings)):
@@ -147,6 +167,10 @@ class NodeDoctor:
             log.info("doctor: resolved", check=check)
         for unchecked in set(now.unchecked) - set(before.unchecked):
             log.info("doctor: not checked", topic=unchecked.topic, reason=unchecked.reason)
+
+
+def _faults(diagnosis: Diagnosis) -> set[str]:
+    return {each.check for each in diagnosis.findings if each.fault.severity is not Severity.NOTICE}
 
 
 def _is_urgent(finding: Finding) -> bool:
@@ -184,7 +208,7 @@ def node_doctor(
     throttling = Throttling()
     has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
 
-    def check_this_node(foreign: int, may_try: bool) -> Diagnosis:
+    def check_this_node(foreign: int, may_try: bool, last: Diagnosis) -> Diagnosis:
         prepare_grpc()
         members = msgspec.to_builtins(api.members())
         node = CheckedNode(
@@ -200,7 +224,8 @@ def node_doctor(
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
             search_problem=search_problem(),
+            suspects={name for each in last.findings for name in each.about},
         )
         return check_node(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 
-    return NodeDoctor(check_this_node, lambda: membership.refused, metrics, time.monotonic)
+    return NodeDoctor(check_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep)

@@ -555,7 +555,14 @@ def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[st
 
 def test_every_fault_is_tested() -> None:
     """`PLANTED` has every fault in `FAULTS` except those that the command reports, not `NodeCheck`."""
-    by_command = {"node-unreachable", "mirror-missing", "mirror-in-transition", "pulls-before-mirror", "port-taken"}
+    by_command = {
+        "node-unreachable",
+        "node-blocked",
+        "mirror-missing",
+        "mirror-in-transition",
+        "pulls-before-mirror",
+        "port-taken",
+    }
     assert {fault for _, fault, _, _ in PLANTED.values()} | by_command == FAULTS.keys()
 
 
@@ -596,11 +603,6 @@ def _stranger(scene: Scene) -> None:
 def _failed_and_restarted(scene: Scene) -> None:
     members = scene.members["members"]
     members.append({**members[1], "name": "n2-before", "state": "failed"})
-
-
-def _slow_start(scene: Scene) -> None:
-    near = scene.network.identities.pop(("10.0.0.2", 5000))
-    scene.network.paused = lambda: scene.network.identities.update({("10.0.0.2", 5000): near})
 
 
 def _slow_service(scene: Scene) -> None:
@@ -675,7 +677,6 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _surge,
         _new_member,
         _stranger,
-        _slow_start,
         _slow_service,
         _ipv6_as_a_key,
         _lonely,
@@ -735,7 +736,7 @@ def test_containerd_never_asks_a_new_node(scene: Scene) -> None:
     _not_asked(scene)
     assert (scene.found(), len(scene.containerd.pulled)) == (["mirror-not-asked"], 1)
     scene.status["uptime_s"] = 4.0
-    assert (scene.found(), len(scene.containerd.pulled)) == (["mirror-not-asked"], 1 + 4)
+    assert (scene.found(), len(scene.containerd.pulled)) == (["mirror-not-asked"], 1 + 2)
 
 
 def test_loopback_address_in_a_pod(scene: Scene) -> None:
@@ -810,3 +811,13 @@ def test_containerd_without_cri(scene: Scene) -> None:
     assert diagnosis.findings == ()
     assert isinstance(diagnosis.unchecked[0], Unchecked)
     assert "CRI plugin is not loaded" in diagnosis.unchecked[0].reason
+
+
+def test_a_suspect_is_asked_again(scene: Scene) -> None:
+    """Among hundreds of peers, the one that the last diagnosis has blamed is always asked."""
+    members = scene.members["members"]
+    members += [{**members[1], "name": f"m{number}", "node": f"m{number}"} for number in range(500)]
+    scene.network.small_only.add(("10.0.0.3", 5000))
+    assert scene.found() == []
+    scene.more["suspects"] = {"n3"}
+    assert scene.found() == ["peer-downloads-lost"]

@@ -24,14 +24,16 @@ class Bench:
 
     def __init__(self) -> None:
         self.found = Diagnosis()
+        self.glitches: list[Finding] = []  # each replaces one result
+        self.pauses: list[float] = []
         self.refused: Counter[str] = Counter()
         self.metrics = Metrics()
         self.clock = FakeClock()
-        self.doctor = NodeDoctor(self._check_node, lambda: self.refused, self.metrics, self.clock)
+        self.doctor = NodeDoctor(self._check_node, lambda: self.refused, self.metrics, self.clock, self.pauses.append)
 
-    def _check_node(self, foreign: int, may_try: bool) -> Diagnosis:
+    def _check_node(self, foreign: int, may_try: bool, _last: Diagnosis) -> Diagnosis:
         self.foreign, self.may_try = foreign, may_try
-        return self.found
+        return Diagnosis((self.glitches.pop(0),)) if self.glitches else self.found
 
     def run(self, *found: Finding | Unchecked) -> float:
         self.found = Diagnosis.of(found)
@@ -62,6 +64,22 @@ def test_fault_is_logged_once(bench: Bench) -> None:
     assert [(each["event"], each["check"]) for each in lines] == [("doctor: resolved", "config-path-unset")]
     assert bench.sample("config-path-unset") is None
     assert bench.sample("versions-differ") == 1
+
+
+@pytest.mark.parametrize("glitches", [["mirror-not-asked"], ["peer-downloads-lost", "containerd-silent"]])
+@pytest.mark.parametrize("lasting", [(), (_UNSET,)])
+def test_a_fault_of_a_moment(bench: Bench, glitches: list[str], lasting: tuple[Finding, ...]) -> None:
+    """A fault that is not found twice in a row is not reported, and hides no lasting one."""
+    bench.glitches = [Finding(name, "timed out") for name in glitches]
+    bench.run(*lasting)
+    assert bench.doctor.diagnosis.findings == lasting
+
+
+def test_only_new_faults_are_confirmed(bench: Bench) -> None:
+    """Neither a notice nor a known fault makes the doctor wait."""
+    for found, pauses in ((Finding("mirror-open", ""), 0), (_UNSET, 1), (_UNSET, 1)):
+        bench.run(found)
+        assert len(bench.pauses) == pauses
 
 
 def test_unchecked_topics_are_logged_once(bench: Bench) -> None:
@@ -133,14 +151,14 @@ def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
     """At most four requests wait for a check. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def check_node(_foreign: int, _may_try: bool) -> Diagnosis:
+    def check_node(_foreign: int, _may_try: bool, _last: Diagnosis) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:
             raise OSError("no containerd")
         return Diagnosis()
 
-    doctor = NodeDoctor(check_node, Counter, Metrics(), FakeClock())
+    doctor = NodeDoctor(check_node, Counter, Metrics(), FakeClock(), gevent.sleep)
     callers = [gevent.spawn(_refresh, doctor) for _ in range(requests)]
     gevent.idle()
     assert sum(not each.ready() for each in callers) == min(requests, 4)
