@@ -220,10 +220,12 @@ class NodeState(StrEnum):
     responds, but not with a report that this mirror can read. `pending`: it has not been asked yet, or its response is
     on its way.
 
-    A mirror knows nothing about pods, so only `kubectl rykte status` has the following states. `missing`: the node has
-    a mirror's pod, but no mirror in the cluster. `starting` and `stopping`: that is so only for the moment.
+    A mirror knows nothing about pods, so only `kubectl rykte status` has the following states. `blocked`: the node
+    has kept the start-up taint for too long. `missing`: it has a mirror's pod, but no working mirror in the cluster.
+    `starting` and `stopping`: that is so only for the moment.
     """
 
+    BLOCKED = "blocked"
     MISSING = "missing"
     FAILED = "failed"
     UNREACHABLE = "unreachable"

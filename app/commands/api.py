@@ -4,6 +4,7 @@ import json
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from enum import IntEnum
@@ -17,7 +18,7 @@ from click.core import ParameterSource
 
 from app.admin.documents import LEFT_OUT, Document, Failure, NodeList
 from app.commands.kubectl import KubectlError, Tunnel
-from app.commands.pods import with_pods
+from app.commands.pods import with_kubernetes
 from app.commands.terminal import Block, Terminal, printable
 from app.config.config import OPTIONS
 from app.net.address import host_port
@@ -27,6 +28,8 @@ from app.net.http_client import NoResponse, body_of, reason_of
 _MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
 _WAIT_SHARE = 0.4  # the node waits for its peers for this part of `--timeout`
 _MAX_PEER_WAIT_S = 30  # the API allows no longer wait
+#: Time for the remover of the start-up taint, before a node counts as blocked.
+_TAINT_CONFIRMATION_DELAY_S = 3.0
 
 #: The metrics address of a mirror on this machine, unless it was changed.
 _HERE = "127.0.0.1", OPTIONS["--metrics-addr"].default_value[1]
@@ -125,7 +128,14 @@ class ApiClient:
     def all_nodes(self) -> NodeList:
         """Return the nodes of the cluster. With a kubeconfig, that includes those whose mirror does not run."""
         nodes = self.collect("/api/v1/nodes", NodeList, cluster=True)
-        return with_pods(nodes, self.tunnel.pods) if self.tunnel else nodes
+        if self.tunnel is None:
+            return nodes
+        machines = self.tunnel.nodes()
+        # Kubernetes does not say when a taint was set. The update of a pool may have just put it on an old node.
+        if any(each.overdue_taint(nodes.now_at) for each in machines):
+            time.sleep(min(_TAINT_CONFIRMATION_DELAY_S, self.timeout_s))
+            machines = self.tunnel.nodes()
+        return with_kubernetes(nodes, self.tunnel.pods, machines)
 
     def _decode(self, status: int, body: bytes, kind: type[_D]) -> _D:
         if status == 401:

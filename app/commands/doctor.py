@@ -50,8 +50,9 @@ _FULL_BYTES = 65_000
 #: How often `--daemonset` looks for the nodes that are still missing.
 _RETRY_INTERVAL_S = 2.0
 _CONNECT_TIMEOUT_S = 1.0
-#: The finding for each state that follows from a node's pod.
+#: The finding for each state that follows from a Node or its pod.
 _POD_CHECKS = {
+    NodeState.BLOCKED: "node-blocked",
     NodeState.MISSING: "mirror-missing",
     NodeState.STARTING: "mirror-in-transition",
     NodeState.STOPPING: "mirror-in-transition",
@@ -123,13 +124,14 @@ def doctor(
 
 
 def _with_pods(all_seen: Sequence[NodeCheckInfo], listed: NodeList) -> list[NodeCheckInfo]:
-    """Return the results. For a node without a working mirror, the status of its pod takes their place."""
+    """Return the results of the listed nodes. Where Kubernetes has decided a node's state, that takes their place."""
     by_pod = {
         each.node: NodeCheckInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
         for each in listed.nodes
         if each.state in _POD_CHECKS
     }
-    return [*(each for each in all_seen if each.node not in by_pod), *by_pod.values()]
+    others = {each.node for each in listed.nodes} - by_pod.keys()
+    return [*(each for each in all_seen if each.node in others), *by_pod.values()]
 
 
 def check_by_name(

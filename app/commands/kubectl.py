@@ -13,14 +13,14 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from app.commands.pods import Pod
+from app.commands.pods import KubernetesNode, Pod
 from app.commands.terminal import printable
 from app.doctor.diagnosis import join_names
 
 #: The chart's value `nameOverride` changes the label with the name, but not these two.
 _SELECTOR = "app.kubernetes.io/component=mirror,helm.sh/chart"
 #: One line for each pod, with the fields of `Pod`. Kubernetes allows no comma and no line break in any of them.
-_FIELDS = (
+_POD_FIELDS = (
     ".metadata.namespace",
     ".metadata.name",
     ".spec.nodeName",
@@ -38,9 +38,24 @@ _FIELDS = (
     ".status.reason",
     '.status.conditions[?(@.type=="PodScheduled")].reason',
     ".status.initContainerStatuses[*].state.*.reason",
-    '.status.containerStatuses[?(@.name=="mirror")].state.*.reason',
+    ".status.containerStatuses[*].state.*.reason",
 )
-_TEMPLATE = "{range .items[*]}" + ",".join(f"{{{each}}}" for each in _FIELDS) + r'{"\n"}{end}'
+#: The same for `KubernetesNode`.
+_NODE_FIELDS = (
+    ".metadata.name",
+    ".metadata.creationTimestamp",
+    '.status.conditions[?(@.type=="Ready")].status',
+    '.status.conditions[?(@.type=="Ready")].lastTransitionTime',
+    ".spec.taints[*].key",
+)
+_DAEMONSET_FIELDS = (
+    ".metadata.namespace",
+    ".metadata.name",
+    r".metadata.labels.helm\.sh/chart",
+    ".spec.template.spec.nodeName",
+)
+#: Undoes the patch of docs/how-to/turn-it-off.md.
+_TURN_ON = '{"spec": {"template": {"spec": {"nodeName": null}}}}'
 #: The node of a pod, a comma, and all its images.
 _IMAGES_TEMPLATE = "{.spec.nodeName}," + " ".join(
     f"{{.spec.{each}}}"
@@ -110,8 +125,7 @@ class Tunnel:
     def exec_command(self) -> str:
         """Return the beginning of a shell command that runs `rykte` in a mirror's pod. Raises `KubectlError`."""
         pod = self._candidates()[0]
-        _, *words = self._command("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror")
-        return shlex.join(["kubectl", *words, "--", "rykte"])
+        return self._shell_command("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror") + " -- rykte"
 
     def follow_pod(self, pod: str) -> list[str]:
         """Choose the mirror on the node of `[NAMESPACE/]NAME`, and return that pod's images. Raises `KubectlError`.
@@ -131,6 +145,13 @@ class Tunnel:
             raise KubectlError(f"the pod {name!r} has no node yet, so it pulls nothing: see `kubectl describe pod`")
         self.node = node
         return images.split()
+
+    def nodes(self) -> list[KubernetesNode]:
+        """Return the cluster's Nodes, or warn and return none if the user may not list them. Raises `KubectlError`."""
+        if self._may_list("nodes", ["--all-namespaces"]):
+            return [KubernetesNode(*row) for row in self._list("nodes", _NODE_FIELDS)]
+        click.echo("warning: the start-up taint was not checked: you need `list` on `nodes`", err=True)
+        return []
 
     def close(self) -> None:
         """End kubectl. May be called twice."""
@@ -157,20 +178,29 @@ class Tunnel:
         places[f"the namespace {name}"] = [f"--namespace={name}"]
         problem = "you may not look for the mirrors: you need `list` on `pods` in their namespace (-n)"
         for place, flags in places.items():
-            if not self._output("auth", "can-i", "list", "pods", *flags).startswith("yes"):
+            if not self._may_list("pods", flags):
                 continue
             if found := self._pods_in(flags):
                 return found
+            self._raise_if_turned_off(flags)
             on_node = f" on the node {self.node!r}" if self.node else ""
             problem = f"{place} has no mirror{on_node}: check --context and -n, or give an address by --api"
             if flags == ["--all-namespaces"]:
                 break
         raise KubectlError(problem)
 
+    def _raise_if_turned_off(self, flags: list[str]) -> None:
+        if not self._may_list("daemonsets", flags):
+            return
+        daemonsets = self._list("daemonsets", _DAEMONSET_FIELDS, *flags, f"--selector={_SELECTOR}")
+        for namespace, name, chart, node in daemonsets:
+            if chart.startswith("rykte-") and node:
+                turn_on = self._shell_command("patch", f"daemonset/{name}", "-n", namespace, "--patch", _TURN_ON)
+                raise KubectlError(f"Rykte is turned off (docs/how-to/turn-it-off.md). To turn it on, run: {turn_on}")
+
     def _pods_in(self, flags: list[str]) -> list[Pod]:
         """Return the pods of the mirrors in one place. Names their installation if other pods look like mirrors."""
-        listed = self._output("get", "pods", *flags, f"--selector={_SELECTOR}", f"--output=jsonpath={_TEMPLATE}")
-        pods = (Pod(*line.split(",", len(_FIELDS) - 1)) for line in listed.splitlines())
+        pods = (Pod(*row) for row in self._list("pods", _POD_FIELDS, *flags, f"--selector={_SELECTOR}"))
         labelled = [each for each in pods if each.chart.startswith("rykte-")]
         found = [each for each in labelled if each.host_mount and (not self.node or each.node == self.node)]
         used = {each.installation for each in found}
@@ -200,6 +230,19 @@ class Tunnel:
                 self.close()
                 raise _failure(pod, printable(" ".join(said.split())) or f"no response in {self.timeout_s:g} s")
             time.sleep(_TUNNEL_POLL_INTERVAL_S)
+
+    def _may_list(self, kind: str, flags: list[str]) -> bool:
+        return self._output("auth", "can-i", "list", kind, *flags).startswith("yes")
+
+    def _list(self, kind: str, fields: tuple[str, ...], *flags: str) -> list[list[str]]:
+        """Return these fields of each object."""
+        template = "{range .items[*]}" + ",".join(f"{{{each}}}" for each in fields) + r'{"\n"}{end}'
+        listed = self._output("get", kind, *flags, f"--output=jsonpath={template}")
+        return [line.split(",", len(fields) - 1) for line in listed.splitlines()]
+
+    def _shell_command(self, *words: str) -> str:
+        """Return a command for the user to copy."""
+        return shlex.join(["kubectl", *self._command(*words)[1:]])
 
     def _output(self, *words: str) -> str:
         """Run kubectl, and return what it prints. The user sees its errors, and the questions of a login."""

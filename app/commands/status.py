@@ -14,6 +14,7 @@ from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
 _STATES = {
+    NodeState.BLOCKED: ("bold red", Exit.FAULT),
     NodeState.MISSING: ("bold red", Exit.FAULT),
     NodeState.FAILED: ("bold red", Exit.FAULT),
     NodeState.UNREACHABLE: ("bold red", Exit.FAULT),
@@ -47,7 +48,8 @@ def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     """Show whether the node is healthy, and how many of containerd's bytes came from peers instead of a registry.
 
     With --cluster, show one line for each node, the worst first. The bytes are those of the last day, also from
-    before a restart of the mirrors. With a kubeconfig, a node whose mirror does not run is listed too.
+    before a restart of the mirrors. With a kubeconfig, a node whose mirror does not run is listed too, and so is one
+    that the start-up taint blocks.
     """
     cluster = cluster or api.is_any_node
     nodes = api.all_nodes() if cluster else api.collect("/api/v1/nodes", NodeList, cluster=False)

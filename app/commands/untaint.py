@@ -24,7 +24,15 @@ from lightkube.resources.core_v1 import Event, Node, Pod
 from lightkube.types import PatchType
 
 from app.config import values
-from app.kubernetes.taints import NOT_READY_TIMEOUT_S, Document, StartupTaints, TaintedNode
+from app.kubernetes.taints import (
+    MAX_FAILED_PULLS,
+    NOT_READY_TIMEOUT_S,
+    READY_TIMEOUT_S,
+    Document,
+    RemovalReason,
+    StartupTaints,
+    TaintedNode,
+)
 from app.telemetry.log import configure
 
 log = structlog.get_logger()
@@ -51,11 +59,17 @@ _OUTDATED = (404, 409, 422)
 @click.option(
     "--timeout",
     type=click.IntRange(min=1),
-    default=60,
+    default=READY_TIMEOUT_S,
     metavar="SECONDS",
     help="How long a Ready node waits for its mirror.",
 )
-def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int) -> None:
+@click.option(
+    "--ready-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="For a readiness probe: open this TCP port once the nodes and the pods are listed.",
+)
+def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
     """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
     configure("info")
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # it would log each request
@@ -66,12 +80,12 @@ def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int) -> 
         raise click.ClickException(f"the API server is unknown ({error}): run this in a pod with a token") from error
     selector = {name: value for name, _, value in (each.partition("=") for each in labels)}
     with suppress(asyncio.CancelledError):
-        asyncio.run(_TaintRemover(client, StartupTaints(key, timeout)).run(namespace, selector))
+        asyncio.run(_TaintRemover(client, StartupTaints(key, timeout)).run(namespace, selector, ready_port))
 
 
 @dataclass
 class _Watch:
-    """Reports all objects of one kind, and then each change. `scope` has the namespace and the labels, if any."""
+    """Reports all objects of one kind, and then each change. `scope` has the namespace and the selectors, if any."""
 
     client: AsyncClient
     kind: Any
@@ -82,6 +96,8 @@ class _Watch:
     wake: asyncio.Event
     #: Set when the first list has ended, or failed.
     tried: asyncio.Event = field(default_factory=asyncio.Event)
+    #: Set when the first list has succeeded.
+    listed: asyncio.Event = field(default_factory=asyncio.Event)
     _names: set[str] = field(default_factory=set)
 
     async def run(self) -> None:
@@ -109,6 +125,7 @@ class _Watch:
         for name in missing:
             self._forget(name)
         self.tried.set()
+        self.listed.set()
         log.info("watching the cluster", kind=self.kind.__name__, objects=len(self._names))
         return listing.resourceVersion
 
@@ -139,7 +156,7 @@ class _TaintRemover:
     client: AsyncClient
     taints: StartupTaints
 
-    async def run(self, namespace: str, labels: dict[str, str]) -> None:
+    async def run(self, namespace: str, labels: dict[str, str], ready_port: int | None) -> None:
         """Run until SIGTERM. An unexpected error ends the process, so that Kubernetes starts it again."""
         task = asyncio.current_task()
         assert task is not None
@@ -148,22 +165,26 @@ class _TaintRemover:
         scope = {"namespace": namespace, "labels": labels}
         pods = _Watch(self.client, Pod, scope, _POD_WATCH_S, taints.pod_changed, taints.pod_deleted, wake)
         nodes = _Watch(self.client, Node, {}, _NODE_WATCH_S, taints.node_changed, taints.node_deleted, wake)
+        failures = {"namespace": namespace, "fields": {"reason": "Failed"}}
+        events = _Watch(self.client, Event, failures, _POD_WATCH_S, taints.event_changed, taints.event_deleted, wake)
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(pods.run())
-            tasks.create_task(nodes.run())
+            for watch in (pods, nodes, events):
+                tasks.create_task(watch.run())
+            if ready_port is not None:
+                tasks.create_task(_report_ready(ready_port, nodes, pods))
             await pods.tried.wait()  # otherwise a node with a ready mirror could get an Event
             while True:
                 wake.clear()
                 if due := list(taints.due(time.time())):
                     # In random order, the replicas share the work when a whole pool is tainted at once.
                     chosen = random.SystemRandom().sample(due, min(len(due), _MAX_PARALLEL_PATCHES))
-                    await asyncio.gather(*(self._remove(node, has_mirror=has_mirror) for node, has_mirror in chosen))
+                    await asyncio.gather(*(self._remove(node, reason) for node, reason in chosen))
                     continue
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_TICK_S):
                         await wake.wait()
 
-    async def _remove(self, node: TaintedNode, *, has_mirror: bool) -> None:
+    async def _remove(self, node: TaintedNode, reason: RemovalReason) -> None:
         patch = self.taints.attempt(node, time.time())
         try:
             await self.client.patch(Node, node.name, patch, patch_type=PatchType.JSON)
@@ -172,17 +193,19 @@ class _TaintRemover:
             if _code(error) not in _OUTDATED or node.attempts > 1:
                 log.warning("can't remove the start-up taint", node=node.name, reason=_reason(error))
             return
-        if has_mirror:
+        if reason is RemovalReason.MIRROR_READY:
             log.info("start-up taint removed", node=node.name)
             return
         log.warning("start-up taint removed without a ready mirror", node=node.name)
         try:
-            await self.client.create(self._event(node))
+            await self.client.create(self._event(node, reason))
         except (HTTPError, OSError) as error:
             log.warning("can't write the Event", node=node.name, reason=_reason(error))
 
-    def _event(self, node: TaintedNode) -> Event:
-        if node.is_ready:
+    def _event(self, node: TaintedNode, reason: RemovalReason) -> Event:
+        if reason is RemovalReason.PULL_FAILED:
+            why = f"{MAX_FAILED_PULLS} pulls of the mirror's image have failed"
+        elif node.is_ready:
             why = f"the node has been Ready for at least {self.taints.timeout_s:g} s"
         else:
             why = f"the node did not get Ready within {NOT_READY_TIMEOUT_S:g} s"
@@ -202,6 +225,14 @@ class _TaintRemover:
             lastTimestamp=now,
             count=1,
         )
+
+
+async def _report_ready(port: int, *watches: _Watch) -> None:
+    """Accept connections once all objects are listed. Otherwise a blind replica would replace one that works."""
+    for watch in watches:
+        await watch.listed.wait()
+    async with await asyncio.start_server(lambda _reader, writer: writer.close(), port=port) as server:
+        await server.serve_forever()
 
 
 def _code(error: Exception) -> int | None:

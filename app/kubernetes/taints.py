@@ -1,22 +1,45 @@
 """Decides when a node loses its start-up taint. Pure; `rykte untaint` watches the cluster and sends the requests.
 
-Only tainted nodes and the names of ready mirrors are kept, so 5,000 nodes take a few MB.
+It keeps only tainted nodes, and a few fields of the mirrors' pods and failed pulls. So 5,000 nodes take a few MB.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
-#: A Node or a Pod, in the JSON of the API server.
+#: A Node, a Pod or an Event, in the JSON of the API server.
 Document = Mapping[str, Any]
 
+#: The chart allows only keys with this end. So the doctor knows the taint, also after a rollback to other values.
+KEY_SUFFIX = "/rykte"
+#: How long a Ready node waits for its mirror.
+READY_TIMEOUT_S = 60
 #: A node that does not get Ready loses the taint after this time. Its network plugin may not tolerate the taint, and
 #: then the node, the mirror and the taint would wait for each other for ever.
 NOT_READY_TIMEOUT_S = 300.0
 #: Pauses between attempts for one node. Each is twice as long as the one before.
 _MIN_RETRY_S = 1.0
 _MAX_RETRY_S = 30.0
+#: A node stops waiting when the mirror's image could not be pulled this often. One failure is common while a node's
+#: network starts, and the kubelet repeats the pull after 10 s. Its later pauses are longer.
+MAX_FAILED_PULLS = 2
+#: How the kubelet's Event about a failed pull begins. Its reason, `Failed`, is that of other errors too.
+_FAILED_PULL = "Failed to pull image"
+
+
+class RemovalReason(Enum):
+    MIRROR_READY = auto()
+    PULL_FAILED = auto()
+    TIMEOUT = auto()
+
+
+class _MirrorPod(NamedTuple):
+    uid: str
+    node: str
+    is_ready: bool
 
 
 @dataclass(slots=True)
@@ -33,13 +56,14 @@ class TaintedNode:
 
 
 class StartupTaints:
-    """The tainted nodes and the ready mirrors. `timeout_s`: how long a Ready node waits for its mirror."""
+    """The tainted nodes and the mirrors' pods. `timeout_s`: how long a Ready node waits for its mirror."""
 
     def __init__(self, key: str, timeout_s: float) -> None:
         self.key = key
         self.timeout_s = timeout_s
         self._nodes: dict[str, TaintedNode] = {}
-        self._mirrors: dict[str, str] = {}  # the node of each ready pod
+        self._mirrors: dict[str, _MirrorPod] = {}
+        self._failed_pulls: dict[str, tuple[str, int]] = {}  # name of an Event -> the pod's UID, and the Event's count
 
     def node_changed(self, node: Document, now: float) -> None:
         name, uid = node["metadata"]["name"], node["metadata"]["uid"]
@@ -66,21 +90,37 @@ class StartupTaints:
         self._nodes.pop(name, None)
 
     def pod_changed(self, pod: Document, _now: float) -> None:
-        name = pod["metadata"]["name"]
-        if _ready_condition(pod) is not None and not pod["metadata"].get("deletionTimestamp"):
-            self._mirrors[name] = pod["spec"].get("nodeName", "")
-        else:
-            self.pod_deleted(name)
+        metadata = pod["metadata"]
+        is_ready = _ready_condition(pod) is not None and not metadata.get("deletionTimestamp")
+        self._mirrors[metadata["name"]] = _MirrorPod(metadata["uid"], pod["spec"].get("nodeName", ""), is_ready)
 
     def pod_deleted(self, name: str) -> None:
         self._mirrors.pop(name, None)
 
-    def due(self, now: float) -> Iterator[tuple[TaintedNode, bool]]:
-        """Yield the nodes whose taint is to be removed now, each with whether its mirror is ready."""
-        mirrored = set(self._mirrors.values()) if self._nodes else set()
-        for node in self._nodes.values():
-            if now >= node.retry_at and (node.name in mirrored or now >= node.deadline):
-                yield node, node.name in mirrored
+    def event_changed(self, event: Document, _now: float) -> None:
+        """Count a pod's failed pulls. Its status does not: that looks the same after each failure, and lags by one."""
+        if event.get("message", "").startswith(_FAILED_PULL):
+            self._failed_pulls[event["metadata"]["name"]] = event["involvedObject"].get("uid"), event.get("count", 1)
+
+    def event_deleted(self, name: str) -> None:
+        self._failed_pulls.pop(name, None)
+
+    def due(self, now: float) -> Iterator[tuple[TaintedNode, RemovalReason]]:
+        """Yield the nodes whose taint is to be removed now."""
+        nodes = [each for each in self._nodes.values() if now >= each.retry_at]
+        reasons = self._reasons_of_pods() if nodes else {}
+        for node in nodes:
+            if node.name in reasons or now >= node.deadline:
+                yield node, reasons.get(node.name, RemovalReason.TIMEOUT)
+
+    def _reasons_of_pods(self) -> dict[str, RemovalReason]:
+        """Return the nodes that need not wait for their deadline."""
+        failures: Counter[str] = Counter()
+        for uid, count in self._failed_pulls.values():
+            failures[uid] += count
+        pods = self._mirrors.values()
+        failed = {each.node: RemovalReason.PULL_FAILED for each in pods if failures[each.uid] >= MAX_FAILED_PULLS}
+        return failed | {each.node: RemovalReason.MIRROR_READY for each in pods if each.is_ready}
 
     def attempt(self, node: TaintedNode, now: float) -> list[dict[str, Any]]:
         """Record an attempt, and return the JSON patch that removes the node's taint.

@@ -16,18 +16,19 @@ from app import __version__
 from app.admin.new_nodes import Arrival
 from app.cli import PLUGIN, cli
 from app.commands.kubectl import Tunnel
-from app.commands.pods import Pod
+from app.commands.pods import KubernetesNode, Pod
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.commands.node_api import run, words
 from tests.project.test_requirements import metadata, names
 
 #: Reads what the cluster has from the files beside it. A pod with a file `NAME.error` can't be reached.
+#: A file `KIND.next` replaces `KIND` when that has been read.
 _SCRIPT = r"""#!/bin/sh
 cd "${0%/*}"
 printf '%s\n' "$*" >>calls
 case $1 in
 auth) case "$* " in *"$(cat may-list)"*) echo yes ;; *) echo no; exit 1 ;; esac ;;
-get) cat "${2%/*}" ;;
+get) cat "${2%/*}"; if [ -e "$2.next" ]; then mv "$2.next" "$2"; fi ;;
 port-forward)
     if [ -e "$4.error" ]; then cat "$4.error" >&2; exit 1; fi
     echo $$ >pid
@@ -69,7 +70,13 @@ def _pod(number: int, namespace: str = "mirrors", chart: str = "rykte-0.1.0", **
 def _waiting(number: int, age_s: float, **changed: str) -> str:
     """Return the line for a pod whose init container has not run yet."""
     fields = {"running_since": "", "ready": "False", "phase": "Pending", "created_at": _ago(age_s)}
-    return _pod(number, **fields | {"init_reasons": "PodInitializing", "mirror_reason": "PodInitializing"} | changed)
+    return _pod(
+        number, **fields | {"init_reasons": "PodInitializing", "container_reasons": "PodInitializing"} | changed
+    )
+
+
+def _node(number: int, taints: str = "", age_s: float = 3600, ready: str = "True") -> str:
+    return ",".join(KubernetesNode(f"node-{number}", _ago(3600), ready, _ago(age_s), taints))
 
 
 def _plugin(*arguments: str) -> Result:
@@ -83,6 +90,8 @@ def kubectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: str) -> FakeKu
     (tmp_path / "kubectl").chmod(0o755)
     fake.write("address", api)
     fake.write("may-list")
+    fake.write("daemonsets")
+    fake.write("nodes", *map(_node, range(8)))
     fake.write("pods", _pod(0), _pod(1, "other", chart="another-1.0"))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     return fake
@@ -136,9 +145,10 @@ def test_the_pulls_of_a_pod(kubectl: FakeKubectl, arguments: str) -> None:
 
 
 def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:
-    """The namespace of the installation guide is tried."""
+    """The namespace of the installation guide is tried. The command says what it could not see."""
     kubectl.write("may-list", "--namespace=rykte ")
-    assert _plugin("status").exit_code == 0
+    result = _plugin("status")
+    assert (result.exit_code, "taint was not checked: you need `list` on `nodes`" in result.stderr) == (0, True)
 
 
 def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> None:
@@ -219,7 +229,63 @@ def test_the_doctor_of_a_cluster_names_a_silent_node(kubectl: FakeKubectl, fleet
     )
 
 
-_NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_reasons": "", "mirror_reason": ""}
+@pytest.mark.parametrize("command", ["status", "doctor"])
+@pytest.mark.parametrize("pods", [[0, 1], [0, 1, 2]], ids=["pod gone", "pod left"])
+def test_a_scale_down(kubectl: FakeKubectl, fleet: FakeFleet, command: str, pods: list[int]) -> None:
+    """A silent member is a fault only while its Node exists."""
+    fleet.mirrors[2].fault = "refuses"
+    kubectl.write("pods", *map(_pod, pods))
+    assert _plugin(command).exit_code == 1
+    kubectl.write("nodes", _node(0), _node(1))
+    result = _plugin(command)
+    assert (result.exit_code, "node-2" in result.stdout) == (0, False)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+@pytest.mark.parametrize(
+    ("number", "taints", "age_s", "ready", "code"),
+    [
+        (1, "gpu a.test/rykte", 100, "True", 1),
+        (9, "a.test/rykte", 400, "False", 1),
+        (1, "a.test/rykte", 5, "True", 0),
+        (9, "a.test/rykte", 100, "False", 0),
+        (1, "rykte/seed", 400, "True", 0),
+    ],
+)
+def test_a_blocked_node(
+    kubectl: FakeKubectl, command: str, number: int, taints: str, age_s: int, ready: str, code: int
+) -> None:
+    """A node that keeps the start-up taint for longer than its remover waits is a fault, with or without a mirror."""
+    kubectl.write("nodes", _node(0), _node(number, taints, age_s, ready))
+    result = _plugin(command)
+    assert (result.exit_code, f"blocked: node-{number}" in result.stdout) == (code, bool(code))
+
+
+def test_an_old_node_that_was_just_tainted(kubectl: FakeKubectl) -> None:
+    """The remover gets a moment, before the node counts as blocked."""
+    kubectl.write("nodes", _node(0, "a.test/rykte"))
+    kubectl.write("nodes.next", _node(0))
+    assert _plugin("status").exit_code == 0
+
+
+def test_turned_off(kubectl: FakeKubectl) -> None:
+    """While Rykte is off, the error has the command that turns it on."""
+    kubectl.write("pods")
+    kubectl.write("daemonsets", "mirrors,rykte,rykte-0.1.0,turned-off")
+    said = _plugin("status").stderr
+    assert "Rykte is turned off" in said
+    assert "kubectl patch daemonset/rykte -n mirrors --patch '" in said
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_hosts_toml_can_not_be_written(kubectl: FakeKubectl, command: str) -> None:
+    """A container that fails beside a running mirror is a fault at once."""
+    kubectl.write("pods", _pod(0), _pod(1, ready="False", created_at=_ago(5), container_reasons="CrashLoopBackOff"))
+    result = _plugin(command)
+    assert (result.exit_code, "pod is CrashLoopBackOff. See" in result.stdout) == (1, True)
+
+
+_NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_reasons": "", "container_reasons": ""}
 
 
 @pytest.mark.parametrize(
@@ -229,7 +295,7 @@ _NOT_SCHEDULED = {"bound_node": "", "scheduling_reason": "Unschedulable", "init_
         (5, _NOT_SCHEDULED, "starting", "Unschedulable"),
         (5, {"running_since": "now"}, "starting", "Running, not ready"),
         (5, {"init_reasons": "Completed ImagePullBackOff"}, "missing", "Init:ImagePullBackOff"),
-        (5, {"init_reasons": "Completed", "mirror_reason": "CrashLoopBackOff"}, "missing", "CrashLoopBackOff"),
+        (5, {"init_reasons": "Completed", "container_reasons": "CrashLoopBackOff"}, "missing", "CrashLoopBackOff"),
         (5, {"phase": "Failed", "reason": "Evicted"}, "missing", "Evicted"),
         (900, {}, "missing", "PodInitializing"),
         (900, _NOT_SCHEDULED, "missing", "Unschedulable"),

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from app.kubernetes.taints import NOT_READY_TIMEOUT_S, StartupTaints
+from app.kubernetes.taints import NOT_READY_TIMEOUT_S, RemovalReason, StartupTaints
 
 _CREATED = 1_000_000
 
@@ -25,12 +25,12 @@ def _node(*keys: str, ready_at: float | None = 0, uid: str = "1") -> dict[str, A
 
 def _pod(node: str = "n1", ready: str = "True", **metadata: str) -> dict[str, Any]:
     status = {"conditions": [{"type": "Ready", "status": ready}]}
-    return {"metadata": {"name": "mirror", **metadata}, "spec": {"nodeName": node}, "status": status}
+    return {"metadata": {"name": "mirror", "uid": "pod", **metadata}, "spec": {"nodeName": node}, "status": status}
 
 
 def _due(taints: StartupTaints, seconds: float) -> list[bool]:
     """Return for each node that is due whether its mirror is ready."""
-    return [has_mirror for _, has_mirror in taints.due(_CREATED + seconds)]
+    return [reason is RemovalReason.MIRROR_READY for _, reason in taints.due(_CREATED + seconds)]
 
 
 @pytest.fixture
@@ -60,6 +60,26 @@ def test_timeout(taints: StartupTaints, ready_at: float | None, seen_at: float, 
     for now in (seen_at, seen_at + 5):
         taints.node_changed(_node("ours", ready_at=ready_at), _CREATED + now)
     assert (_due(taints, deadline - 1), _due(taints, deadline)) == ([], [False])
+
+
+@pytest.mark.parametrize(
+    ("counts", "uid", "message", "is_due"),
+    [
+        ([1], "pod", "Failed to pull image", False),
+        ([2], "pod", "Failed to pull image", True),
+        ([1, 1], "pod", "Failed to pull image", True),
+        ([2], "another pod", "Failed to pull image", False),
+        ([2], "pod", "Error: ImagePullBackOff", False),
+    ],
+)
+def test_failed_pulls(taints: StartupTaints, counts: list[int], uid: str, message: str, is_due: bool) -> None:
+    """The second failed pull of the mirror's own pod ends the wait, also if its error differs from the first."""
+    taints.node_changed(_node("ours"), _CREATED)
+    taints.pod_changed(_pod(ready="False"), _CREATED)
+    for name, count in [*enumerate(counts)] * 2:  # a new list reports each Event again
+        event = {"metadata": {"name": name}, "involvedObject": {"uid": uid}, "message": message, "count": count}
+        taints.event_changed(event, _CREATED)
+    assert [reason for _, reason in taints.due(_CREATED + 1)] == ([RemovalReason.PULL_FAILED] if is_due else [])
 
 
 def test_new_node_with_an_old_name(taints: StartupTaints) -> None:
