@@ -1,7 +1,7 @@
 """The command `rykte`. Exit codes: 0 for success, 1 for a failure, 2 for invalid arguments; see also `api.Exit`.
 
 A command's module is imported when the command is used. So gunicorn's master, which is made by `rykte serve`, needs
-little memory, and an init container with `rykte mirror add` does not wait for Flask.
+little memory, and `rykte mirror add` does not wait for Flask.
 """
 
 import sys

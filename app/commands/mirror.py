@@ -117,6 +117,12 @@ _certs_dir_option = click.option(
     " without one. No other host gets it. When the first key changes, run this again, unless --watch is given.",
 )
 @click.option("--header-file", type=_FILE, metavar="FILE", help="File of header fields for all mirrors, one per line.")
+@click.option(
+    "--hosts-marker",
+    type=_FILE,
+    metavar="FILE",
+    help="Create this file after a success. `rykte serve` can wait for it.",
+)
 @click.option("--replace", is_flag=True, help="Also restore the files of registries that only an earlier call named.")
 @click.option("--watch", is_flag=True, help="Keep running, and repeat this when hosts.toml files change.")
 def add(
@@ -127,6 +133,7 @@ def add(
     containerd_config: Path | None,
     key_file: Path | None,
     header_file: Path | None,
+    hosts_marker: Path | None,
     replace: bool,
     watch: bool,
     **settings: Any,  # fields of `Mirrors`
@@ -171,6 +178,8 @@ def add(
     files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
     private = _private(private_registries, prefixes)
     _report(certs_dir, lambda: files.add(parsed, wanted, replace=replace, private=private, with_checks=True))
+    if hosts_marker:
+        _create_marker(hosts_marker)
 
 
 @mirror.command()
@@ -179,6 +188,14 @@ def remove(certs_dir: Path) -> None:
     """Undo `mirror add`: restore each hosts.toml as it was before, byte for byte."""
     if not _report(certs_dir, HostsFiles(certs_dir).remove):
         click.echo(f"nothing to restore in {certs_dir}")
+
+
+def _create_marker(file: Path) -> None:
+    try:
+        file.touch()
+    except OSError as error:
+        problem = f"--hosts-marker {file} can't be created ({error.strerror}): give a path that this user may write"
+        raise click.ClickException(problem) from error
 
 
 def _read_config(file: Path, certs_dir: Path) -> tuple[list[Path], bool]:

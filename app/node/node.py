@@ -3,6 +3,7 @@
 This is the only module that knows all parts. There are no global objects, so a process can have several nodes.
 """
 
+import os
 import random
 import secrets
 import time
@@ -228,6 +229,8 @@ class Node:
             return "starting or stopping"
         if reason := self.not_alive() or self._bootstrap.not_connected():
             return reason
+        if (marker := self._config.hosts_marker) and not os.path.exists(marker):  # noqa: PTH110 - never raises
+            return "hosts.toml is not written yet: see the output of `rykte mirror add` (chart: the log of watch-hosts)"
         # Pods start on a new node as soon as it is ready. Without the peers' filters, they would use the registry.
         self._knows_peers = self._knows_peers or self.directory.wait_synchronised(0.0)
         return None if self._knows_peers else "waiting for the peers to report their content"

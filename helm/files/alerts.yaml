@@ -15,6 +15,17 @@ groups:
           description: >-
             Prometheus could not reach this mirror for five minutes. The node pulls from the registry, and other nodes
             don't get its images. Check that the node runs, and read the log of the mirror's last run.
+      - alert: RykteNodeBlocked
+        # The metric is that of kube-state-metrics, so the alert needs neither the taint's remover nor a mirror. A remover
+        # that works takes six minutes at most.
+        expr: max by (cluster, node) (kube_node_spec_taint{key=~".*/rykte"}) == 1
+        for: 7m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }}: the node keeps Rykte's start-up taint"
+          description: >-
+            No new pod starts on this node, unless it tolerates the taint. Check that the Deployment that removes the
+            taint exists and is ready. `kubectl rykte doctor` names the fix.
       - alert: RykteRegistryOutage
         # A tenant can stop a registry of its own, so the second line makes sure that the cluster covers an outage.
         expr: |

@@ -62,6 +62,9 @@
     {{- fail (printf "%s.repository %s must be only the image's name, without https://, tag or digest: set %s.tag or %s.digest" $name $repository $name $name) -}}
   {{- end -}}
 {{- end -}}
+{{- if not (hasSuffix "/rykte" $v.startupTaint.key) -}}
+  {{- fail (printf "startupTaint.key %s must end in /rykte, because the doctor and the alerts find a blocked node by that: write a key such as readiness.k8s.io/rykte" $v.startupTaint.key) -}}
+{{- end -}}
 {{- if contains ":" $v.containerd.hosts.certsDir -}}
   {{- fail (printf "containerd.hosts.certsDir %s must be one directory, not a list: give the first directory of containerd's config_path" $v.containerd.hosts.certsDir) -}}
 {{- end -}}

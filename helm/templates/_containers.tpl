@@ -8,17 +8,21 @@ allowPrivilegeEscalation: false
 capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* A namespace with a ResourceQuota refuses a pod if one of its containers has no resources. */}}
+{{- define "rykte.helperResources" -}}
+resources:
+  {{- toYaml .Values.helperResources | nindent 2 }}
+{{- end }}
+
 {{/*
-A container that writes hosts.toml. usage: include "rykte.writeHosts" (list . NAME). The init container `write-hosts` writes the files
-once. The container `watch-hosts` does it again whenever another program has changed them. It is not a native sidecar, because Kubernetes
-stops these last: it could write the files again after the uninstall has restored them.
+The container that writes hosts.toml, and does it again whenever another program has changed the files. It is no init container: the
+kubelet takes up to 2 s to notice that one has ended, and a new node's pods would wait for that. Nor is it a native sidecar, because
+Kubernetes stops these last: it could write the files again after the uninstall has restored them.
 */}}
-{{- define "rykte.writeHosts" -}}
-{{- $root := index . 0 -}}
-{{- $v := $root.Values -}}
-{{- $watches := eq (index . 1) "watch-hosts" -}}
-- name: {{ index . 1 }}
-  image: {{ include "rykte.image" $root | quote }}
+{{- define "rykte.watchHosts" -}}
+{{- $v := .Values -}}
+- name: watch-hosts
+  image: {{ include "rykte.image" . | quote }}
   imagePullPolicy: {{ $v.image.pullPolicy }}
   command: [rykte, mirror, add]
   args:
@@ -30,44 +34,40 @@ stops these last: it could write the files again after the uninstall has restore
     - {{ printf "--private-registry=%s" . | quote }}
     {{- end }}
     - --replace
-    - --mirror={{ include "rykte.mirrorURL" $root }}
+    - --mirror={{ include "rykte.mirrorURL" . }}
     {{- range $v.containerd.hosts.additionalMirrors }}
     - {{ printf "--mirror=%s" . | quote }}
     {{- end }}
     - --{{ ternary "" "no-" $v.resolveTags }}resolve-tags
     - --{{ ternary "" "no-" $v.containerd.hosts.upstream }}upstream
     - --containerd={{ $v.containerd.hosts.containerdVersion }}
-    - --containerd-config={{ include "rykte.configFile" $root }}
+    - --containerd-config={{ include "rykte.configFile" . }}
     {{- if not $v.access.open }}
     - --key-file=/etc/rykte/cluster-key/keys
     {{- end }}
     {{- if $v.containerd.hosts.headerSecret }}
     - --header-file=/etc/rykte/mirrors/headers
     {{- end }}
-    {{- if $watches }}
+    - --hosts-marker=/etc/rykte/hosts/written
     - --watch
-    {{- end }}
+  # If the files can't be written, the pod's status has the reason.
+  terminationMessagePolicy: FallbackToLogsOnError
   env:
     {{- include "rykte.fieldVariable" (list "HOST_IP" "status.hostIP") | nindent 4 }}
-  resources:
-    {{- if $watches }}
-    requests: {cpu: 1m, memory: 16Mi}
-    limits: {memory: 128Mi}
-    {{- else }}
-    {{- toYaml $v.resources | nindent 4 }}
-    {{- end }}
+  {{- include "rykte.helperResources" . | nindent 2 }}
   securityContext:
     {{- include "rykte.rootSecurityContext" . | nindent 4 }}
   volumeMounts:
-    {{- with include "rykte.configDirectory" $root }}
+    {{- with include "rykte.configDirectory" . }}
     - name: containerd-config
       mountPath: {{ . }}
       readOnly: true
     {{- end }}
     - name: certs
       mountPath: {{ $v.containerd.hosts.certsDir }}
-    {{- with include "rykte.laterCertsMounts" $root }}{{ . | trim | nindent 4 }}{{ end }}
+    {{- with include "rykte.laterCertsMounts" . }}{{ . | trim | nindent 4 }}{{ end }}
     {{- include "rykte.keyMount" . | nindent 4 }}
+    - {name: hosts-marker, mountPath: /etc/rykte/hosts}
     {{- if $v.containerd.hosts.headerSecret }}
     - name: mirror-headers
       mountPath: /etc/rykte/mirrors
@@ -100,8 +100,7 @@ the init container `agent-config`.
   imagePullPolicy: {{ $v.image.pullPolicy }}
   command: [rykte, agent-config]
   args: [--key-file=/etc/rykte/cluster-key/keys, /etc/rykte/agent/agent.json]
-  resources:
-    {{- toYaml $v.resources | nindent 4 }}
+  {{- include "rykte.helperResources" . | nindent 2 }}
   securityContext:
     {{- include "rykte.securityContext" . | nindent 4 }}
   volumeMounts:

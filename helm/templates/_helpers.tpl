@@ -179,6 +179,28 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- end -}}
 {{- end }}
 
+{{/* The mirror's ports on a node's address, as a JSON list. Loopback does not count, since no Service may name it. */}}
+{{- define "rykte.exposedPorts" -}}
+{{- $v := .Values -}}
+{{- if eq $v.access.kind "hostNetwork" -}}
+{{ list $v.ports.registry $v.ports.metrics $v.ports.gossip | toJson }}
+{{- else if eq $v.access.kind "nodePort" -}}
+{{ list $v.access.nodePort | toJson }}
+{{- else if not (regexMatch "^(127\\.|::1$)" ($v.access.hostIP | default "")) -}}
+{{ list $v.access.hostPort | toJson }}
+{{- end -}}
+{{- end }}
+
+{{/*
+Returns `yes` if the chart creates its admission policies, which need Kubernetes 1.30. A plain `helm template` knows no cluster, and
+Helm 3.14 then assumes 1.29. Its users would lose the policies without a word. So 1.29 counts as too old only if Helm has a cluster's
+list of kinds, as it does in `helm install`, Flux and Argo CD.
+*/}}
+{{- define "rykte.hasAdmissionPolicies" -}}
+{{- $needed := ternary ">=1.30.0-0" ">=1.29.0-0" (.Capabilities.APIVersions.Has "apps/v1/DaemonSet") -}}
+{{- if and .Values.admissionPolicies.enabled (semverCompare $needed .Capabilities.KubeVersion.Version) }}yes{{ end -}}
+{{- end }}
+
 {{/* An environment variable. $(NAME) in the value is escaped, because the kubelet would replace it. usage: (list "NAME" value) */}}
 {{- define "rykte.variable" -}}
 {{- $value := index . 1 -}}
@@ -213,6 +235,9 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- include "rykte.variable" (list "RYKTE_MIN_FREE_DISK" $v.containerd.minFreeDisk) }}
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONFIG" (include "rykte.configFile" .)) }}
 {{- include "rykte.variable" (list "RYKTE_CERTS_DIR" $v.containerd.hosts.certsDir) }}
+{{- if $v.containerd.hosts.write }}
+{{- include "rykte.variable" (list "RYKTE_HOSTS_MARKER" "/etc/rykte/hosts/written") }}
+{{- end }}
 {{- include "rykte.variable" (list "RYKTE_ENGINE" $v.gossip.engine) }}
 {{- include "rykte.variable" (list "RYKTE_KEY_FILE" "/etc/rykte/cluster-key/keys") }}
 {{- include "rykte.variable" (list "RYKTE_OPEN" $v.access.open) }}

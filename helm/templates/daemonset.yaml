@@ -68,16 +68,13 @@ spec:
       terminationGracePeriodSeconds: {{ add (include "rykte.preStopSeconds" .) 40 }}
       securityContext:
         {{- include "rykte.podSecurityContext" . | nindent 8 }}
-      {{- if or $v.extraInitContainers $v.containerd.hosts.write (eq $v.gossip.engine "serf") }}
+      {{- if or $v.extraInitContainers (eq $v.gossip.engine "serf") }}
       initContainers:
         {{- with $v.extraInitContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
         {{- if eq $v.gossip.engine "serf" }}
         {{- include "rykte.serfAgent" . | nindent 8 }}
-        {{- end }}
-        {{- if $v.containerd.hosts.write }}
-        {{- include "rykte.writeHosts" (list . "write-hosts") | nindent 8 }}
         {{- end }}
       {{- end }}
       containers:
@@ -114,11 +111,6 @@ spec:
               containerPort: {{ $v.ports.gossip }}
               protocol: UDP
             {{- end }}
-          # /livez instead of /readyz, because a restart does not help a mirror that waits for peers or for containerd.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 1
-            failureThreshold: 120
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             {{- if $v.startupTaint.enabled }}
@@ -134,8 +126,11 @@ spec:
             preStop:
               sleep: {seconds: {{ . }}}
           {{- end }}
+          # /livez instead of /readyz, because a restart does not help a mirror that waits for peers or for containerd.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
+            # Instead of a start-up probe, which would delay the readiness probe.
+            initialDelaySeconds: 60
             periodSeconds: 10
             failureThreshold: 6
             timeoutSeconds: 3
@@ -164,21 +159,25 @@ spec:
               mountPath: {{ $v.containerd.hosts.certsDir }}
               readOnly: true
             {{- with include "rykte.laterCertsMounts" . }}{{ . | trim | nindent 12 }}{{ end }}
+            - {name: hosts-marker, mountPath: /etc/rykte/hosts, readOnly: true}
             {{- end }}
             {{- include "rykte.keyMount" . | nindent 12 }}
         {{- if $v.containerd.hosts.write }}
-        {{- include "rykte.writeHosts" (list . "watch-hosts") | nindent 8 }}
+        {{- include "rykte.watchHosts" . | nindent 8 }}
         {{- end }}
       volumes:
         - name: containerd-run
           hostPath: {path: {{ dir $v.containerd.socket | quote }}, type: Directory}
+        # containerd 2 creates this directory with its first blob. On a blank node, the pod would wait for another pod's pull.
         - name: containerd-content
-          hostPath: {path: {{ $v.containerd.contentPath | quote }}, type: Directory}
+          hostPath: {path: {{ $v.containerd.contentPath | quote }}, type: DirectoryOrCreate}
         {{- with include "rykte.configDirectory" . }}
         - name: containerd-config
           hostPath: {path: {{ . | quote }}, type: DirectoryOrCreate}
         {{- end }}
         {{- if $v.containerd.hosts.write }}
+        - name: hosts-marker
+          emptyDir: {medium: Memory}
         - name: certs
           hostPath: {path: {{ $v.containerd.hosts.certsDir | quote }}, type: DirectoryOrCreate}
         {{- range $number, $path := include "rykte.laterCertsDirs" . | fromJsonArray }}
@@ -190,7 +189,7 @@ spec:
           secret:
             secretName: {{ . }}
             items: [{key: headers, path: headers}]
-            # Only root may read it. The containers that write hosts.toml run as root.
+            # Only root may read it. The container that writes hosts.toml runs as root.
             defaultMode: 0400
         {{- end }}
         {{- end }}

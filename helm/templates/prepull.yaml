@@ -96,8 +96,7 @@ spec:
           env:
             - {{ $uid }}
           resources:
-            requests: {cpu: 1m, memory: 4Mi}
-            limits: {memory: 64Mi}
+            {{- toYaml $v.prePullResources | nindent 12 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" $ | nindent 12 }}
           volumeMounts:
@@ -114,8 +113,7 @@ spec:
             # CUDA images ask NVIDIA's runtime for all GPUs of the node.
             - {name: NVIDIA_VISIBLE_DEVICES, value: void}
           resources:
-            requests: {cpu: 1m, memory: 4Mi}
-            limits: {memory: 64Mi}
+            {{- toYaml $v.prePullResources | nindent 12 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" $ | nindent 12 }}
           volumeMounts:

@@ -65,6 +65,7 @@ spec:
           image: {{ include "rykte.image" . | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [rykte, init-secret, {{ include "rykte.keySecret" . }}]
+          {{- include "rykte.helperResources" . | nindent 10 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" . | nindent 12 }}
 {{- end }}

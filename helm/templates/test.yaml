@@ -72,6 +72,7 @@ spec:
           rykte explain {{ include "rykte.image" . }} --measure --no-layers --mirror=http://{{ $mirrors }}
           --key-file=/etc/rykte/cluster-key/keys
         {{- end }}
+      {{- include "rykte.helperResources" . | nindent 6 }}
       securityContext:
         {{- include "rykte.guestSecurityContext" . | nindent 8 }}
       volumeMounts:

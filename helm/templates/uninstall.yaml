@@ -92,6 +92,7 @@ spec:
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [rykte, uninstall, restore]
           args: [--mirrors={{ include "rykte.name" . }}, --certs-dir={{ $v.containerd.hosts.certsDir }}]
+          {{- include "rykte.helperResources" . | nindent 10 }}
           securityContext:
             {{- include "rykte.rootSecurityContext" . | nindent 12 }}
           volumeMounts:
@@ -102,6 +103,7 @@ spec:
           image: {{ include "rykte.image" . | quote }}
           imagePullPolicy: {{ $v.image.pullPolicy }}
           command: [catatonit, -P]
+          {{- include "rykte.helperResources" . | nindent 10 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" . | nindent 12 }}
       volumes:
@@ -147,6 +149,7 @@ spec:
             - --daemonset={{ $name }}
             - --timeout={{ $v.uninstall.timeout }}
             - --test-pod={{ include "rykte.name" . }}-test
+          {{- include "rykte.helperResources" . | nindent 10 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" . | nindent 12 }}
 {{- end }}

@@ -36,7 +36,7 @@ kind: Role
 metadata:
   {{- include "rykte.metadata" (list . "untaint" "-untaint") | nindent 2 }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [pods, events], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -52,7 +52,7 @@ metadata:
   {{- include "rykte.metadata" (list . "untaint" "-untaint") | nindent 2 }}
 spec:
   replicas: 2
-  # If the new image can't be pulled or does not run, the old replicas stay.
+  # If the new image can't be pulled, or a new replica can't list the nodes, the old replicas stay.
   minReadySeconds: 5
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
@@ -116,9 +116,12 @@ spec:
             {{- range $label, $value := include "rykte.selector" . | fromYaml }}
             - --label={{ $label }}={{ $value }}
             {{- end }}
+            - --ready-port={{ $v.ports.metrics }}
+          readinessProbe:
+            tcpSocket: {port: {{ $v.ports.metrics }}}
+            periodSeconds: 2
           resources:
-            requests: {cpu: 10m, memory: 64Mi}
-            limits: {memory: 256Mi}
+            {{- toYaml $v.startupTaint.resources | nindent 12 }}
           securityContext:
             {{- include "rykte.guestSecurityContext" . | nindent 12 }}
 {{- end }}

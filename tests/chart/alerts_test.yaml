@@ -43,6 +43,26 @@ tests:
             exp_annotations: {summary: "10.0.0.4: the mirror is down", description: *down}
           - exp_labels: {severity: warning, job: rykte, instance: 10.0.0.5, node: n5}
             exp_annotations: {summary: "n5: the mirror is down", description: *down}
+  - name: a node that keeps the start-up taint
+    interval: 1m
+    input_series:
+      - series: kube_node_spec_taint{node="n1", key="startup-taint.cluster-autoscaler.kubernetes.io/rykte"}
+        values: 1x10
+      # n2 is starting, and n3 has another taint
+      - series: kube_node_spec_taint{node="n2", key="startup-taint.cluster-autoscaler.kubernetes.io/rykte"}
+        values: _x4 1x6
+      - series: kube_node_spec_taint{node="n3", key="nvidia.com/gpu"}
+        values: 1x10
+    alert_rule_test:
+      - alertname: RykteNodeBlocked
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, node: n1}
+            exp_annotations:
+              summary: "n1: the node keeps Rykte's start-up taint"
+              description: >-
+                No new pod starts on this node, unless it tolerates the taint. Check that the Deployment that removes the
+                taint exists and is ready. `kubectl rykte doctor` names the fix.
   - name: an outage that the cluster covers
     interval: 1m
     input_series:

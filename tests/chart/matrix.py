@@ -4,6 +4,8 @@ from typing import Any
 
 #: Kinds of custom resources. The schemas of Kubernetes don't contain them.
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
+#: How the kinds without a namespace begin.
+CLUSTER_WIDE = ("Cluster", "ValidatingAdmission")
 
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
 AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}

@@ -5,6 +5,8 @@ import yaml
 
 from app.commands.untaint import untaint
 from app.config.config import Config
+from app.kubernetes.taints import KEY_SUFFIX
+from lab.kubernetes.helm import refusal
 from tests.chart.conftest import CHART, only
 from tests.chart.matrix import AUTOSCALED
 
@@ -31,7 +33,7 @@ def test_mirror_listens_on_the_nodes_address(render, address):
     config = Config.from_options({}, environ)
     assert [config.registry_addr, config.metrics_addr, config.gossip_addr] == [(address, n) for n in (5001, 7951, 7946)]
     assert (pod["hostNetwork"], pod["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
-    assert "--mirror=http://127.0.0.1:5001" in pod["initContainers"][0]["args"]
+    assert "--mirror=http://127.0.0.1:5001" in pod["containers"][1]["args"]
     assert pod["containers"][0]["ports"] == [
         {"name": "registry", "containerPort": 5001},
         {"name": "metrics", "containerPort": 7951},
@@ -49,7 +51,7 @@ def test_only_the_remover_may_change_nodes(render):
     assert [(each["resources"], each["verbs"]) for each in rules] == [
         (["nodes"], ["list", "watch", "patch"]),
         (["events"], ["create"]),
-        (["pods"], ["list", "watch"]),
+        (["pods", "events"], ["list", "watch"]),
     ]
 
 
@@ -59,6 +61,7 @@ def test_remover_finds_the_mirrors(render):
     (container,) = only(objects, "Deployment", "-untaint")["spec"]["template"]["spec"]["containers"]
     given = untaint.make_context("untaint", container["args"]).params
     assert (given["key"], given["namespace"], given["timeout"]) == (KEY, "mirrors", 60)
+    assert container["readinessProbe"]["tcpSocket"] == {"port": given["ready_port"]}
     selector = only(objects, "DaemonSet")["spec"]["selector"]["matchLabels"]
     assert dict(each.split("=") for each in given["labels"]) == selector
 
@@ -70,3 +73,10 @@ def test_the_taint_is_always_tolerated(render, kind, suffix):
     assert only(objects, kind, suffix)["spec"]["template"]["spec"]["tolerations"] == [
         {"key": KEY, "operator": "Exists"}
     ]
+
+
+@pytest.mark.helm
+def test_only_keys_that_the_doctor_knows():
+    """The chart refuses a key by which neither the doctor nor the alert would find a blocked node."""
+    assert f"must end in {KEY_SUFFIX}" in refusal({"startupTaint.key": "example.org/mirror"})
+    assert not refusal({"startupTaint.key": f"readiness.k8s.io{KEY_SUFFIX}"})

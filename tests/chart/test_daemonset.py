@@ -14,9 +14,9 @@ K3S = "/var/lib/rancher/k3s/agent/etc/containerd"
 
 
 def pod(render: Render, values: dict[str, Any] | None = None) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
-    """Return the pod, its first init container, which writes hosts.toml by default, and the container that serves."""
+    """Return the pod, its last container, which writes hosts.toml by default, and the container that serves."""
     found = only(render(values), "DaemonSet")["spec"]["template"]["spec"]
-    return found, found.get("initContainers", [{}])[0], found["containers"][0]
+    return found, found["containers"][-1], found["containers"][0]
 
 
 def variables(container: dict[str, Any]) -> dict[str, Any]:
@@ -90,7 +90,7 @@ def test_containerds_directories(render):
         "volumes"
     ]
     assert {"name": "containerd-content", "mountPath": content, "readOnly": True} in mirror["volumeMounts"]
-    assert len(mirror["volumeMounts"]) == 6
+    assert len(mirror["volumeMounts"]) == 7
     assert all(each["readOnly"] for each in mirror["volumeMounts"])
 
 
@@ -106,7 +106,7 @@ def test_configuration_for_the_doctor(render):
 def test_own_files_are_visible(render):
     """No mount hides the pod's own /etc."""
     _, _, mirror = pod(render, {"containerd.hosts.certsDir": "/etc/certs.d"})
-    assert len(mirror["volumeMounts"]) == 4
+    assert len(mirror["volumeMounts"]) == 5
     assert {"name": "certs", "mountPath": "/etc/certs.d", "readOnly": True} in mirror["volumeMounts"]
 
 
@@ -147,10 +147,21 @@ def test_node_port(render):
 def test_probes(render):
     """The kubelet asks the mirror itself whether it is alive and ready. A mirror that is not ready is not restarted."""
     _, _, mirror = pod(render)
-    alive = {"path": "/livez", "port": "metrics"}
-    assert mirror["startupProbe"] == {"httpGet": alive, "periodSeconds": 1, "failureThreshold": 120}
     assert mirror["readinessProbe"]["httpGet"]["path"] == "/readyz"
     assert mirror["livenessProbe"]["httpGet"]["path"] == "/livez"
+
+
+def test_the_mirror_waits_for_hosts_toml(render):
+    """Both containers start at once, and share the marker. A new pod does not see that of its predecessor."""
+    spec, installer, mirror = pod(render)
+    assert "initContainers" not in spec
+    assert "startupProbe" not in mirror
+    marker = variables(mirror)["RYKTE_HOSTS_MARKER"]
+    assert f"--hosts-marker={marker}" in installer["args"]
+    mount = {"name": "hosts-marker", "mountPath": marker.rpartition("/")[0]}
+    assert mount in installer["volumeMounts"]
+    assert mount | {"readOnly": True} in mirror["volumeMounts"]
+    assert {"name": "hosts-marker", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
 
 
 def test_hosts_toml(render):
@@ -171,6 +182,8 @@ def test_hosts_toml(render):
         "--containerd=2",
         "--containerd-config=/etc/cri/conf.d/config.toml",
         KEYS,
+        "--hosts-marker=/etc/rykte/hosts/written",
+        "--watch",
     ]
     assert {"name": "certs", "hostPath": {"path": "/etc/cri/conf.d/hosts", "type": "DirectoryOrCreate"}} in spec[
         "volumes"
@@ -221,7 +234,8 @@ def test_credentials_of_other_mirrors(render):
 def test_hosts_toml_can_be_switched_off(render):
     """Without `containerd.hosts.write`, the pod has no access to the hosts.toml files."""
     spec, _, mirror = pod(render, {"containerd.hosts.write": False})
-    assert "initContainers" not in spec
+    assert spec["containers"] == [mirror]
+    assert "RYKTE_HOSTS_MARKER" not in variables(mirror)
     assert "certs" not in {each["name"] for each in (*spec["volumes"], *mirror["volumeMounts"])}
 
 
@@ -256,7 +270,8 @@ def test_serf(render):
 
 def test_the_agent_gets_only_the_gossip_key(render):
     """The agent does not mount the cluster's key. An init container writes its configuration."""
-    spec, writer, _ = pod(render, SERF)
+    spec, _, _ = pod(render, SERF)
+    writer = spec["initContainers"][0]
     (mount,) = spec["initContainers"][1]["volumeMounts"]
     assert {"name": mount["name"], "emptyDir": {"medium": "Memory"}} in spec["volumes"]
     assert {"name": mount["name"], "mountPath": mount["mountPath"]} in writer["volumeMounts"]

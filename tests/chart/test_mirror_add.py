@@ -1,4 +1,4 @@
-"""`rykte mirror add` accepts the arguments of the init container, and writes the hosts that the chart's values name."""
+"""`rykte mirror add` accepts the chart's arguments, and writes the hosts that the chart's values name."""
 
 import stat
 import tomllib
@@ -21,8 +21,8 @@ _TOKEN = containerd_token(http_key(_KEY.encode()))
 
 def container(render: Render, values: dict[str, Any]) -> dict[str, Any]:
     """Return the container that writes hosts.toml."""
-    containers = only(render(values), "DaemonSet")["spec"]["template"]["spec"].get("initContainers", ())
-    (found,) = (each for each in containers if each["name"] == "write-hosts")
+    containers = only(render(values), "DaemonSet")["spec"]["template"]["spec"]["containers"]
+    (found,) = (each for each in containers if each["name"] == "watch-hosts")
     return found
 
 
@@ -33,11 +33,14 @@ def run(render: Render, values: dict[str, Any], certs_dir: Path, host_ip: str = 
     header_file.write_text(_SECRET)
     key_file.write_text(_KEY)
     places = {"--certs-dir": certs_dir, "--header-file": header_file, "--key-file": key_file}
+    places["--hosts-marker"] = marker = certs_dir.parent / "marker"
     arguments = []
     for each in given["args"]:
         option, _, value = each.replace("$(HOST_IP)", host_ip).partition("=")
         arguments.append(f"{option}={places.get(option, value)}" if value else option)
+    arguments.remove("--watch")
     done = CliRunner().invoke(cli, [*given["command"][1:], *arguments])
+    assert marker.exists(), done.output
     assert done.exit_code == 0, done.output
 
 
@@ -104,17 +107,6 @@ def test_no_upstream_with_credentials(render, tmp_path):
     }
     (mirror,) = (each for each in pod["containers"] if each["name"] == "mirror")
     assert not any(mount["name"] == "mirror-headers" for mount in mirror["volumeMounts"])
-
-
-@pytest.mark.parametrize("name", WRITING)
-def test_watch_hosts_has_the_same_command(render, name):
-    """The container that watches hosts.toml has the same command and rights as the init container."""
-    once = container(render, MATRIX[name][1])
-    pod = only(render(MATRIX[name][1]), "DaemonSet")["spec"]["template"]["spec"]
-    (watching,) = (each for each in pod["containers"] if each["name"] == "watch-hosts")
-    assert watching["args"] == [*once["args"], "--watch"]
-    differ = {"name", "args", "resources"}
-    assert {key: watching[key] for key in watching.keys() - differ} == {key: once[key] for key in once.keys() - differ}
 
 
 @pytest.mark.parametrize("major", [1, 2])

@@ -65,7 +65,7 @@ EXPRESSIONS = expressions("5m", "6h") | {rule["alert"]: rule["expr"] for rule in
 @pytest.mark.parametrize("name", EXPRESSIONS)
 def test_queries_use_existing_metrics(name):
     """The alerts and the dashboard use only existing metrics and labels. A query for any other would return no data."""
-    assert _METRIC.search(EXPRESSIONS[name])
+    assert _METRIC.search(EXPRESSIONS[name]) or name == "RykteNodeBlocked"  # it must work without any pod of ours
     assert unknown(EXPRESSIONS[name]) == []
 
 

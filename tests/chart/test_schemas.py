@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 
 from tests.chart.conftest import CHART, NEWEST, Render, helm
-from tests.chart.matrix import FOREIGN, MATRIX
+from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, MATRIX
 
 #: Versions of Kubernetes: the oldest that Chart.yaml allows, the first with PreferSameNode, and the newest.
 MINORS = ("1.25", "1.34", "1.37")
@@ -62,7 +62,7 @@ def test_names_and_namespaces(render: Render, name: str) -> None:
     keys = [(each["kind"], each["metadata"]["name"]) for each in documents]
     assert len(set(keys)) == len(keys)
     for each in documents:
-        assert each["metadata"].get("namespace") == (None if each["kind"].startswith("Cluster") else "mirrors")
+        assert each["metadata"].get("namespace") == (None if each["kind"].startswith(CLUSTER_WIDE) else "mirrors")
         assert each["metadata"]["labels"]["app.kubernetes.io/instance"] == "rykte"
         for wanted, value in MATRIX[name][1].get("commonLabels", {}).items():
             assert each["metadata"]["labels"][wanted] == value

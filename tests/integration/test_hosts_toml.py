@@ -245,7 +245,7 @@ def test_a_directory_that_is_added_later_gets_the_mirror(
     """`rykte mirror add --watch` adds the mirror to new directories, and stops at once when it is told to."""
     command = [COMMAND, "mirror", "add", "--watch", "--certs-dir", tmp_path, "--registry", "_default"]
     file = tmp_path / hosts.host("registry") / "hosts.toml"
-    # as the chart's init container does, so that `--watch` has nothing to write when it starts
+    # once by itself, so that `--watch` has nothing to write when it starts
     HostsFiles(tmp_path).add([Registry.parse("_default")], Mirrors((hosts.url("mirror"),)), with_checks=True)
     with subprocess.Popen([*command, "--mirror", hosts.url("mirror")], stdout=subprocess.PIPE, text=True) as watching:
         try:

@@ -115,8 +115,6 @@ class Installation(Lab):
     def install(self) -> None:
         """Start the DaemonSet's pods, and wait until the mirrors know each other."""
         for node in self.nodes.values():
-            for container in self.pod.get("initContainers", ()):
-                self._run(node, self.pod, container).check_returncode()
             for container in self.pod["containers"]:
                 name, command = f"{node.name}/{container['name']}", self._command(node, self.pod, container)
                 self.containers[name] = Process(command, node.namespace, self._hosts, self.directory / f"{name}.log")

@@ -1,4 +1,4 @@
-"""The tables of attacks in SECURITY.md name tests that exist."""
+"""SECURITY.md names tests that exist, and the calls that the mirror makes."""
 
 import re
 
@@ -23,3 +23,11 @@ def test_each_protection_names_its_test(row: list[str]):
     assert named or row[1].strip().startswith("**Nothing")
     for file, function in named:
         assert f"\ndef {function}(" in (ROOT / file).read_text()
+
+
+def test_the_calls_of_containerd():
+    """The page lists exactly the calls that the mirror's client of containerd has."""
+    made = set(re.findall(r'\.v1\.(\w+/\w+)"', (ROOT / "app/content/containerd/api.py").read_text()))
+    section = (ROOT / "SECURITY.md").read_text().partition("## What the mirror asks")[2].partition("\n## ")[0]
+    assert set(re.findall(r"`([A-Z]\w+/[A-Z]\w+)`", section)) == made
+    assert f"these {len(made)} calls" in section

@@ -1,0 +1,78 @@
+"""The chart in a cluster with tenants and rules: its admission policies, its resources, and its documented rights."""
+
+import re
+
+import pytest
+
+from tests.chart.conftest import CHART, helm
+from tests.chart.matrix import AUTOSCALED, MATRIX, NODE_PORT
+
+
+@pytest.mark.parametrize(
+    ("values", "ports"),
+    [
+        ({}, None),
+        ({"access.hostIP": "", "access.hostPort": 5001}, "[5001]"),
+        ({"access.hostIP": "0.0.0.0"}, "[7950]"),
+        (NODE_PORT, "[30050]"),
+        ({"access.kind": "hostNetwork"}, "[7950,7951,7946]"),
+        ({**AUTOSCALED, "admissionPolicies.enabled": False}, None),
+    ],
+)
+def test_ports_on_a_nodes_address_get_a_policy(render, values, ports):
+    """Each setting that opens a port on a node's address brings the policy for that port."""
+    policies = [each["spec"] for each in render(values) if each["kind"] == "ValidatingAdmissionPolicy"]
+    named = [re.findall(r"each.port in (\[.*?\])", each["validations"][0]["expression"]) for each in policies]
+    assert named == ([[ports]] if ports else [])
+
+
+@pytest.mark.helm
+@pytest.mark.parametrize(
+    ("options", "policies"),
+    [
+        ("--kube-version=1.29.0", 2),
+        ("--kube-version=1.30.0-eks-1 --api-versions=apps/v1/DaemonSet", 2),
+        ("--kube-version=1.29.0 --api-versions=apps/v1/DaemonSet", 0),
+        ("--kube-version=1.28.0", 0),
+    ],
+    ids=["default of Helm 3.14", "Argo CD", "Argo CD and an old cluster", "old cluster"],
+)
+def test_the_policies_reach_rendered_charts(options, policies):
+    """The policies are left out only if the cluster is known to be too old."""
+    values = f"--values={CHART / 'values-autoscaled.yaml'}", "--set=image.repository=a.test/rykte"
+    done = helm("template", str(CHART), *values, *options.split())
+    assert (done.returncode, done.stdout.count("kind: ValidatingAdmissionPolicy\n")) == (0, policies)
+
+
+def containers(objects):
+    """Yield all containers of the chart's own."""
+    for each in objects:
+        pod = each.get("spec", {}).get("template", each).get("spec", {})
+        yield from (it for it in (*pod.get("initContainers", ()), *pod.get("containers", ())) if "command" in it)
+
+
+@pytest.mark.parametrize("name", ["autoscaled", "serf"])
+def test_every_container_has_resources(render, name):
+    """A ResourceQuota accepts each container, and values can add what a stricter one demands."""
+    names = "resources", "helperResources", "prePullResources", "startupTaint.resources", "gossip.serf.resources"
+    found = list(containers(render(MATRIX[name][1] | {f"{each}.limits.cpu": 7 for each in names})))
+    assert len(found) > 7
+    for each in found:
+        resources = each["resources"]
+        assert resources["requests"].keys() == resources["limits"].keys() == {"cpu", "memory"}, each["name"]
+
+
+def test_the_table_of_rights(render):
+    """SECURITY.md lists exactly the rights that the chart can grant."""
+    objects = render({**AUTOSCALED, "bootstrap.kind": "lease", "topology.fromAPI": True})
+    roles = {(each["kind"], each["metadata"]["name"]): each["rules"] for each in objects if "rules" in each}
+    granted = set()
+    for binding in (each for each in objects if "roleRef" in each):
+        (subject,) = binding["subjects"]
+        for rule in roles[binding["roleRef"]["kind"], binding["roleRef"]["name"]]:
+            scope = "the cluster" if binding["kind"] == "ClusterRoleBinding" else "the namespace"
+            cells = [subject["name"]], rule["verbs"], rule["resources"], rule.get("resourceNames", [scope])
+            granted.add(tuple(", ".join(cell) for cell in cells))
+    section = (CHART.parent / "SECURITY.md").read_text().partition("## Rights in Kubernetes")[2].partition("\n## ")[0]
+    rows = [line.replace("`", "").strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| `")]
+    assert {tuple(row[:4]) for row in rows} == granted
