@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from lab.kubernetes.helm import rendered
-from tests.chart.matrix import FOREIGN, MATRIX, PRE_PULL
+from tests.chart.matrix import CLUSTER_WIDE, FOREIGN, MATRIX, PRE_PULL
 from tests.e2e.api_server import ApiServer
 
 
@@ -31,7 +31,7 @@ def collection(document: str) -> str | None:
         return None
     root = f"/apis/{version[1]}" if "/" in version[1] else f"/api/{version[1]}"
     plural = re.sub("ys$", "ies", f"{kind[1].lower()}s")
-    return f"{root}/{plural}" if kind[1].startswith("Cluster") else f"{root}/namespaces/mirrors/{plural}"
+    return f"{root}/{plural}" if kind[1].startswith(CLUSTER_WIDE) else f"{root}/namespaces/mirrors/{plural}"
 
 
 @pytest.mark.parametrize("name", MATRIX)

@@ -8,6 +8,7 @@ import base64
 import json
 import random
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -18,6 +19,7 @@ import yaml
 
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
+from app.node.node import MAX_DIAGNOSIS_AGE_S
 from app.oci.key import is_check_registry
 from lab.built_image import build_image
 from lab.docs.blocks import shell_blocks
@@ -163,31 +165,18 @@ def start_from_the_first_nodes_copy(cluster: Cluster, name: str) -> None:
 
 
 def all_are_healthy(cluster: Cluster, mirrors: Release) -> None:
-    """Wait until `rykte doctor` finds no fault in any pod. On a busy machine, it can find one for a moment."""
-
-    def report(node: Node) -> str:
-        """Return the report. Raises `CommandFailed` if there is a fault."""
-        return node.execute(mirrors.pod(node.name).container, "rykte", "doctor", "--json")
-
+    """Run `rykte doctor` in each pod. Raises `CommandFailed` if it finds a fault."""
     for node in cluster.nodes.values():
-        eventually(partial(report, node), 60, f"{node.name} is healthy")
+        node.execute(mirrors.pod(node.name).container, "rykte", "doctor", "--json")
 
 
 def assert_helm_test_names_a_fault(cluster: Cluster, mirrors: Release, helm: str) -> None:
     """Let the containerd of n2 bypass its mirror. `helm test --logs` must fail, and show the report once, as lines."""
-    fault = "\nerror: mirror-not-asked: n2\n"
-
-    def failure() -> str:
-        """Return the output of `helm test` if it has failed because of this fault, or else an empty text."""
-        try:
-            mirrors.test(helm)
-        except CommandFailed as error:
-            return str(error) if fault in str(error) else ""
-        return ""
-
-    # `helm test` can still succeed for some seconds, because a node reuses the result of a recent check
     with without_mirror(cluster.nodes["n2"]):
-        said = eventually(failure, 60, f"helm test fails with {fault}")
+        time.sleep(MAX_DIAGNOSIS_AGE_S)  # for this long, a node reuses its last result
+        with pytest.raises(CommandFailed, match="\nerror: mirror-not-asked: n2\n") as failure:
+            mirrors.test(helm)
+    said = str(failure.value)
     print(said)
     assert f"Fix: {FAULTS['mirror-not-asked'].fix}" in said
     assert said.count("mirror-not-asked: n2") == 1, said
@@ -221,8 +210,7 @@ def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> Non
     mirrors.install_plain()
     placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}
     check, try_it = shell_blocks(START_PAGE, "Check that it works", placeholders)
-    # On a busy machine, the doctor can find a fault for a moment.
-    said = eventually(partial(cluster.paste, check), 60, "the checks pass")
+    said = cluster.paste(check)
     assert said.count("\n3 nodes checked") == 2, said
     start_pods, command, rest = try_it.partition("kubectl rykte pulls")
     cluster.paste(start_pods)
@@ -251,8 +239,7 @@ def test_the_commands_of_the_notes(cluster: Cluster, mirrors: Release) -> None:
     """Each command in NOTES.txt succeeds, including `helm test`, `kubectl exec` and the wait for pre-pulled images."""
     mirrors.install_plain(prePull=[{"images": [push_data(cluster, "noted")[0]], "copies": 2}])
     commands = re.findall(r"^ +((?:kubectl|helm) .*)", mirrors.notes(), re.MULTILINE)
-    # On a busy machine, the doctor can find a fault for a moment. `status` shows it until `helm test` checks again.
-    said = eventually(lambda: "".join(cluster.run("sh", "-c", f"{each} 2>&1") for each in commands), 90, "all succeed")
+    said = "".join(cluster.run("sh", "-c", f"{each} 2>&1") for each in commands)
     for wanted in (
         'daemon set "rykte" successfully rolled out',
         r"rykte-test\n(.*\n)*Phase: +Succeeded",
@@ -343,6 +330,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
     cluster.run_pod("impostor", "n2", pushed(cluster, "impostor"), volumes=[{"name": "containerd-run", "emptyDir": {}}])
     labels = "app.kubernetes.io/component=mirror", "helm.sh/chart=rykte-0.1.0"
     cluster.run("kubectl", "label", "--namespace=default", "pod/impostor", *labels)
+    eventually(partial(cluster.pod_runs, "impostor"), 60, "the tenant's pod runs")
     for words, wanted in {
         "kubectl rykte status": r"(n[123] +healthy .*\n){3}",
         f"kubectl rykte -n {NAMESPACE} status --node n2": r"^node +n2\n",
@@ -354,7 +342,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "kubectl rykte doctor": "3 nodes checked",
         "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
     }.items():
-        said = eventually(partial(cluster.run, *words.split()), 60, f"{words} succeeds")
+        said = cluster.run(*words.split())
         assert re.search(wanted, said), said
     cluster.run("kubectl", "delete", "--namespace=default", "pod/impostor", "--wait=false")
 
@@ -407,7 +395,7 @@ def test_helm_test_finds_an_unused_mirror(cluster: Cluster, mirrors: Release) ->
     """If a node's containerd does not use the mirror, `helm test` fails. It names the fault, node and fix."""
     mirrors.present()
     assert_helm_test_names_a_fault(cluster, mirrors, "helm")
-    eventually(mirrors.test, 60, "helm test passes")
+    mirrors.test()
 
 
 def test_containerd_restarts_below_the_mirror(cluster: Cluster, mirrors: Release) -> None:
@@ -617,7 +605,7 @@ def test_a_few_nodes_with_the_oldest_helm(cluster: Cluster, mirrors: Release, ce
     (install,) = shell_blocks(START_PAGE, "Start with a few nodes", {"NODE1 NODE2": "n1 n2", **OWN_IMAGE})
     cluster.paste(install, helm=OLDEST_HELM)
     mirrors.kubectl("rollout", "status", "daemonset/rykte")
-    said = eventually(partial(mirrors.test, OLDEST_HELM), 60, "helm test passes")
+    said = mirrors.test(OLDEST_HELM)
     print(said)
     assert "\n2 nodes checked" in said
     assert files(cluster.nodes["n3"].certs) == certs_before["n3"]

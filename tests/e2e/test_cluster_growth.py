@@ -63,10 +63,7 @@ def mirrors(cluster: Cluster) -> Release:
     """The chart, installed and tested as the README says, and then upgraded to the values for autoscaled clusters."""
     release = Release(cluster, build_image(cluster.directory))
     (block,) = shell_blocks("README.md", "Install it", OWN_IMAGE)
-    install, test, options = block.partition("helm test")
-    cluster.paste(install)
-    # On a busy machine, the doctor can find a fault for a moment.
-    said = eventually(partial(cluster.paste, test + options), 60, "helm test passes")
+    said = cluster.paste(block)
     assert f"\n{len(NODES)} nodes checked" in said
     release.install_plain(AUTOSCALED, updateStrategy__maxUnavailable="100%")
     return release
@@ -142,8 +139,7 @@ def test_the_loop_for_config_path_stops_at_a_failure(cluster: Cluster) -> None:
 
 def test_helm_test_in_the_hosts_network(mirrors: Release) -> None:
     """`helm test` checks each node, and pulls an image through a mirror. `--logs` shows both reports."""
-    # On a busy machine, the doctor can find a fault for a moment.
-    said = eventually(mirrors.test, 60, "helm test passes")
+    said = mirrors.test()
     assert re.search(f"^{len(NODES)} nodes checked.*^The mirror delivered", said, re.MULTILINE | re.DOTALL), said
 
 
@@ -188,6 +184,7 @@ def test_first_pods_get_their_images_from_peers(cluster: Cluster, mirrors: Relea
     wait_for_pods(cluster, *(f"{image}-{name}" for image in ("new", "held") for name in nodes))
     assert not timed_out_nodes(cluster) & nodes.keys()
     assert cluster.sent_bytes(held_layer) == before
+    assert "hostPath" not in mirrors.kubectl("get", "events", "--field-selector=reason=FailedMount")
     assert cluster.sent_bytes(new_layer) == len(new_layer.content)
 
 
@@ -234,7 +231,8 @@ def test_a_node_whose_mirror_does_not_start(cluster: Cluster, mirrors: Release) 
     cluster.run("kubectl", "taint", "node", "stuck", "reserved-")
 
     wait_for_pods(cluster, "early")
-    eventually(lambda: "stuck" in timed_out_nodes(cluster), 30, "an Event tells about the timeout")
+    (event,) = cluster.api.items(f"{CORE}/events?fieldSelector=reason=MirrorNotReady,involvedObject.name=stuck")
+    assert "2 pulls of the mirror's image have failed" in event["message"]
 
     hosts.write_text(usual)
     mirrors.kubectl("delete", "pods", "--field-selector=spec.nodeName=stuck")  # ends the kubelet's back-off
@@ -272,7 +270,7 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         eventually(partial(mirrors.alive, "seeded"), 120, "the node's mirror runs")
         written = (node.certs / "_default/hosts.toml").read_text()
         assert not any(seed in written for seed in seeds)
-        said = eventually(partial(cluster.run, "kubectl", "rykte", "doctor"), 60, "the doctor passes")
+        said = cluster.run("kubectl", "rykte", "doctor")
     assert "3 nodes checked" in said
 
 
@@ -285,4 +283,7 @@ def test_turned_off_with_the_taint(cluster: Cluster, mirrors: Release) -> None:
     cluster.run_pod("off", "n2", image)
     wait_for_pods(cluster, "off")
     assert cluster.sent_bytes(layer) == len(layer.content)
-    mirrors.turn_on()
+    with pytest.raises(CommandFailed, match="Rykte is turned off") as failure:
+        cluster.run("kubectl", "rykte", "status")
+    cluster.paste(str(failure.value).partition("To turn it on, run: ")[2])
+    eventually(mirrors.stands, 120, "the plugin's command has turned the mirrors on")

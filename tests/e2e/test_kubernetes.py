@@ -259,7 +259,7 @@ class _Pool:
 
     def __init__(self, server: ApiServer) -> None:
         self._server = server
-        rules = {"nodes": ["list", "watch", "patch"], "events": ["create"], "pods": ["list", "watch"]}
+        rules = {"nodes": ["list", "watch", "patch"], "events": ["create", "list", "watch"], "pods": ["list", "watch"]}
         granted = ({"apiGroups": [""], "resources": [kind], "verbs": verbs} for kind, verbs in rules.items())
         self._account = server.account("pool", "untaint", *granted, cluster=True)
 

@@ -1,0 +1,174 @@
+"""An autoscaled kubeadm cluster in its first week: tenants, a scale-down, bad upgrades, a rollback and a quota.
+
+The tests build on each other, and the last one uninstalls the chart.
+"""
+
+import json
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from lab.built_image import build_image
+from lab.kubernetes.api import CORE
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM
+from lab.kubernetes.helm import CHART
+from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
+from lab.nodes.command import CommandFailed
+from lab.nodes.http import ask
+from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.waiting import eventually
+
+pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
+
+AT_ONCE = {"updateStrategy__maxUnavailable": "100%"}
+OTHER_TAINT = {"key": "gpu", "effect": "NoSchedule"}
+FREE_PORT = 8000
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """A cluster with a user `tenant`, who has the role `edit` in the namespace `default`."""
+    with Cluster(("n1", "n2", "n3"), KUBEADM) as cluster:
+        cluster.run("kubectl", "create", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def mirrors(cluster: Cluster) -> Release:
+    """The chart. Revision 1 has a hostPort on all addresses, and revision 2 the values for autoscaled clusters."""
+    release = Release(cluster, build_image(cluster.directory))
+    release.install_plain(access__hostIP="", **AT_ONCE)
+    release.install_plain(AUTOSCALED, **AT_ONCE)
+    release.kubectl("rollout", "status", "deployment/rykte-untaint")
+    return release
+
+
+def error_of(cluster: Cluster, *words: str) -> str:
+    """Run kubectl. Return its output if it fails, or else an empty text."""
+    try:
+        cluster.run("kubectl", *words)
+    except CommandFailed as error:
+        return str(error)
+    return ""
+
+
+def apply_service(cluster: Cluster, name: str, port: int, **more: Any) -> None:
+    """Create or change a Service of the tenant. Raises `CommandFailed`."""
+    spec = {"selector": {"app": "tenant"}, "ports": [{"port": port, "targetPort": FREE_PORT}], **more}
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
+    cluster.run("kubectl", "--as=tenant", "apply", "--filename=-", text=json.dumps(service))
+
+
+def test_a_scale_down(cluster: Cluster, mirrors: Release) -> None:
+    """After a node was drained and deleted, all checks pass, although the gossip lists a failed member."""
+    cluster.run("kubectl", "drain", "n3", "--ignore-daemonsets")
+    cluster.delete("n3")
+    assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
+    eventually(mirrors.stands, 60, "the gossip has lost n3")
+    assert "n3" in {each["node"] for each in mirrors.ask("n1", "members")["members"] if each["state"] == "failed"}
+    assert [error_of(cluster, "rykte", command) for command in ("status", "doctor")] == ["", ""]
+    mirrors.test()
+
+
+def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, mirrors: Release) -> None:
+    """A tenant's Service gets the connections to any other port of a node, but the API server refuses it ours."""
+    first, second = (node.namespace for node in cluster.nodes.values())
+    cluster.run_pod("tenant", "n2", IMAGE, container={"command": ["python3.11", "-m", "http.server", str(FREE_PORT)]})
+    cluster.run("kubectl", "label", "pod/tenant", "app=tenant")
+    apply_service(cluster, "external", FREE_PORT, externalIPs=[first.address])
+    request = partial(ask, second, method="GET", path="/", host=first.address)
+    eventually(lambda: request(FREE_PORT).status == 200, 60, "the tenant has a port of the node")
+    apply_service(cluster, "internal", REGISTRY_PORT)
+
+    for name in ("new", "external", "internal"):
+        for more in ({"externalIPs": [first.address]}, {"type": "LoadBalancer"}):
+            with pytest.raises(CommandFailed, match=r"Rykte uses the ports \[7950,7951,7946\]"):
+                apply_service(cluster, name, REGISTRY_PORT, **more)
+    assert request(REGISTRY_PORT).status == 401
+    assert "DenyServiceExternalIPs" not in mirrors.notes()
+
+
+def test_the_remover_may_only_remove_its_taint(cluster: Cluster, mirrors: Release) -> None:
+    """With the remover's token, nobody can delete, cordon or label a Node, or change another taint."""
+    taints = [OTHER_TAINT, {"key": TAINT, "effect": "NoSchedule"}]
+    cluster.api.post(
+        f"{CORE}/nodes", {"metadata": {"name": "victim", "labels": {"a": "b"}}, "spec": {"taints": taints}}
+    )
+    # `kubectl patch` reads the object first.
+    account = f"{NAMESPACE}:rykte-untaint"
+    cluster.run("kubectl", "create", "clusterrole", "get-nodes", "--verb=get", "--resource=nodes")
+    mirrors.kubectl(
+        "create", "clusterrolebinding", "get-nodes", "--clusterrole=get-nodes", f"--serviceaccount={account}"
+    )
+
+    def remove_taint(*more: dict[str, Any]) -> str:
+        patch = json.dumps([{"op": "remove", "path": "/spec/taints/1"}, *more])
+        return error_of(
+            cluster, f"--as=system:serviceaccount:{account}", "patch", "node/victim", "--type=json", "-p", patch
+        )
+
+    for path, value in {
+        "/metadata/ownerReferences": [{"apiVersion": "v1", "kind": "Namespace", "name": "none", "uid": "1"}],
+        "/metadata/labels/trusted": "yes",
+        "/metadata/labels": None,
+        "/metadata/finalizers": ["a.test/b"],
+        "/spec/unschedulable": True,
+        "/spec/taints/0/effect": "NoExecute",
+        "/spec/taints": None,
+    }.items():
+        assert "may only remove the taint" in remove_taint({"op": "add", "path": path, "value": value}), path
+    assert remove_taint() == ""
+    cluster.run("kubectl", "delete", "node/victim")
+    mirrors.kubectl("delete", "pods", "--field-selector=status.phase=Pending", "--force")
+
+
+def test_a_remover_without_rights_is_not_rolled_out(cluster: Cluster, mirrors: Release) -> None:
+    """A new replica that can't list the nodes never gets ready, so the old ones stay."""
+    cluster.run("kubectl", "delete", "clusterrolebinding/rykte-rykte-untaint")
+    mirrors.kubectl("rollout", "restart", "deployment/rykte-untaint")
+    with pytest.raises(CommandFailed, match=r"timed out|deadline exceeded"):
+        mirrors.kubectl("rollout", "status", "deployment/rykte-untaint", "--timeout=20s")
+    status = json.loads(mirrors.kubectl("get", "deployment/rykte-untaint", "--output=json"))["status"]
+    assert (status["replicas"], status["updatedReplicas"], status["readyReplicas"]) == (3, 1, 2)
+    assert "nodes is forbidden" in mirrors.kubectl("logs", "--selector=app.kubernetes.io/component=untaint")
+
+
+def test_a_mistake_in_hosts_toml(cluster: Cluster, mirrors: Release) -> None:
+    """If an upgrade can't write hosts.toml, no new mirror gets ready, and the plugin and the pod's status say why."""
+    wrong = 'containerd.hosts.additionalMirrors=["https://cache.test {typo}"]'
+    cluster.helm("upgrade", "rykte", str(CHART), f"--namespace={NAMESPACE}", "--reuse-values", f"--set-json={wrong}")
+    waits = partial(error_of, cluster, "rykte", "status", "--node=n1")
+    eventually(lambda: "hosts.toml is not written" in waits(), 90, "the new mirror runs, and says what it waits for")
+    eventually(lambda: "CrashLoopBackOff" in error_of(cluster, "rykte", "doctor"), 60, "the doctor names the crash")
+    assert "typo" in mirrors.kubectl("get", "pods", "--output=jsonpath={..terminated.message}")
+    assert not any(pod.is_ready for pod in mirrors.pods())
+
+
+def test_a_rollback_that_deletes_the_remover(cluster: Cluster, mirrors: Release) -> None:
+    """A node that keeps the start-up taint fails `status` and the doctor. The old revision's hostPort is protected."""
+    cluster.helm("rollback", "rykte", "1", f"--namespace={NAMESPACE}")
+    eventually(mirrors.stands, 120, "all mirrors are ready and know each other")
+    assert error_of(cluster, "rykte", "doctor") == ""
+    cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}:NoSchedule")
+    eventually(lambda: "blocked: n2" in error_of(cluster, "rykte", "status"), 90, "status fails")
+    print(said := error_of(cluster, "rykte", "doctor"))
+    assert "error: node-blocked: n2" in said
+    cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}-")
+    with pytest.raises(CommandFailed, match=r"Rykte uses the ports \[7950\]"):
+        apply_service(cluster, "new", REGISTRY_PORT, externalIPs=[cluster.nodes["n2"].namespace.address])
+
+
+def test_a_namespace_with_rules(cluster: Cluster, mirrors: Release) -> None:
+    """A LimitRange accepts the mirrors. Under a ResourceQuota, the test passes and the uninstall restores all files."""
+    minimum = {"metadata": {"name": "min"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "10m"}}]}}
+    cluster.api.post(f"{CORE}/namespaces/{NAMESPACE}/limitranges", minimum)
+    mirrors.kubectl("create", "quota", "all", "--hard=requests.cpu=4,requests.memory=8Gi,limits.memory=16Gi")
+    mirrors.restart()
+    mirrors.test()
+    mirrors.uninstall()
+    files = [file for node in cluster.nodes.values() for file in node.certs.glob("*/hosts.toml")]
+    assert [file for file in files if str(REGISTRY_PORT) in file.read_text()] == []
+    assert not cluster.run("kubectl", "get", "validatingadmissionpolicies", "--output=name")
