@@ -1,6 +1,5 @@
 """Turns the record of a pull into its document. Pure."""
 
-from math import inf
 from typing import Literal
 
 from app.admin import documents
@@ -80,7 +79,7 @@ def _is_timed(pull: Pull) -> bool:
 
 def _speed(pull: Pull, seconds: float) -> float:
     """Return the mean speed since the first layer. Before that, the time goes to round trips."""
-    moving_s = seconds if pull.layers_at == inf else pull.began_at + seconds - pull.layers_at
+    moving_s = seconds if pull.layers_at is None else pull.began_at + seconds - pull.layers_at
     return pull.received / max(moving_s, _MIN_DURATION_S) if _is_timed(pull) else 0
 
 

@@ -49,7 +49,7 @@ def rank_of(
     is_among_first = part in needed[:DOWNLOAD_SLOTS]
     if part in searched or is_among_first or not _is_ordered(layers, pull, others):
         return Rank.DUE
-    if not queued.issuperset(layers) and now < pull.layers_at + settings.QUEUE_TIMEOUT_S:
+    if not queued.issuperset(layers) and (pull.layers_at is None or now < pull.layers_at + settings.QUEUE_TIMEOUT_S):
         return Rank.UNKNOWN
     return _rank_by_place(layers.index(part), layers, searched)
 

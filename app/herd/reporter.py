@@ -274,7 +274,7 @@ class Reporter:
         now = self._clock()
         # The node is silent only if none of its pulls receives bytes, including unreported downloads from peers. Those
         # can occupy all download slots, and this download would be given up although it only waits for its turn.
-        is_silent = now - max(self._grew_at, self._pulls.received_at) > timeout_s
+        is_silent = now - max(self._grew_at, self._pulls.counter.received_at) > timeout_s
         has_stalled = download.pending_at is None and now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
         return is_silent or has_stalled
 
@@ -294,7 +294,7 @@ class Reporter:
             offset=offset,
             total=max(offset, total) if total else 0,
             upstream=download.is_upstream,
-            received=self._pulls.received,
+            received=self._pulls.counter.received,
             complete=complete,
             ended=ended,
             parent=download.parent,

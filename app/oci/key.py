@@ -118,6 +118,11 @@ class Key:
         )
 
     @property
+    def repository_name(self) -> str:
+        """The repository with its registry, such as `docker.io/library/nginx`."""
+        return f"{self.registry}/{self.repository}"
+
+    @property
     def image_name(self) -> str:
         """The name as containerd stores it: `host/repo:tag` or `host/repo@digest`."""
         separator = "@" if isinstance(self.reference, Digest) else ":"

@@ -151,7 +151,7 @@ class Attempts:
             attempt.held.remove(held)
             pull.held -= 1
             pull.active_at = attempt.released_at = self.clock()
-            self.pulls.advance(pull, part, position())
+            self.pulls.counter.advance(pull, part, position())
 
     # -- the clock --
 
@@ -164,7 +164,7 @@ class Attempts:
         self._ticked_at = now
         for pull, attempt in self._attempts.items():
             for held in attempt.held:
-                self.pulls.advance(pull, held.part, held.position())
+                self.pulls.counter.advance(pull, held.part, held.position())
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
             if pull.silent_s and attempt.waits_for_containerd:
                 # Count the time in which containerd has read nothing, but at most two intervals for each tick.
@@ -207,7 +207,9 @@ class Attempts:
         # is excluded from sharing (--mirrored-registry, --registry-filter).
         for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
             is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
-            self.exchange.tell(registry, self.pulls.samples.get(registry), self.pulls.received, is_pulling=is_pulling)
+            self.exchange.tell(
+                registry, self.pulls.samples.latest.get(registry), self.pulls.counter.received, is_pulling=is_pulling
+            )
 
     def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
         """Record how the pull has spent the time since the last tick. `received`: each pull's bytes in that time."""

@@ -71,7 +71,7 @@ class Lag:
                 # deadline.
                 rival = self._rivals.setdefault(other, _Rival(self.spent_s))
                 rival.received += more
-                if self.pull.layers_at == inf:
+                if self.pull.layers_at is None:
                     rival.head_start += more
         self.spent_s += seconds
 
@@ -103,12 +103,14 @@ class Lag:
         work_s = own_s = (pull.received + pull.missing) / expected_rate
         done_s = self.received / expected_rate
         max_parts = settings.MAX_RIVAL_PARTS // max(1, pulls * len(self._rivals))
-        queued_at = min(pull.layers_at, pull.began_at + settings.MAX_OVERTAKE_S)
+        queued_at = pull.began_at + settings.MAX_OVERTAKE_S
+        if pull.layers_at is not None:
+            queued_at = min(queued_at, pull.layers_at)
         for other, rival in self._rivals.items():
             # The most time that this rival may add. One that began late would have overlapped with less of the work.
             max_s = max(0.0, min(own_s, work_s - rival.met_s))
             if pull.shares_slots and other.began_at < queued_at:
-                max_s += inf if pull.layers_at == inf else rival.head_start / rate_of(other)
+                max_s += inf if pull.layers_at is None else rival.head_start / rate_of(other)
             parts_to_come = () if other.state.is_over else islice(other.parts.items(), max_parts)
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)

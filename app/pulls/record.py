@@ -107,7 +107,7 @@ class Part:
     from_registry: int = 0
     fallback_reason: FallbackReason | None = None  # None unless the origin is the registry
     requested_at: float | None = None
-    left_at: float = 0.0  # when containerd last requested it, or fell back to the registry for it
+    left_at: float = 0.0  # when containerd last requested it, or fell back for it; valid once it has an `origin`
     first_byte_at: float | None = None
     complete_at: float | None = None
     segments: list[Segment] = field(default_factory=list)
@@ -187,57 +187,90 @@ class Part:
 class Pull:
     """One attempt to pull an image. A retry is a new record.
 
-    `key` names the image's manifest, or its index until containerd has chosen a manifest. If the mirror has not seen
-    that request, for example because it has restarted, `key` names the first blob, and `manifest` is None.
+    What has not happened yet, or is not known yet, is None. Fields that end in `_at` are times, and those that end in
+    `_s` are durations, which begin at 0.
     """
 
+    # -- what is pulled --
+
+    #: Names `manifest`. Without one, it names the first blob, or the image if the pull never got a digest.
     key: Key
     #: The image name that containerd has stored. Until then, the name in the pull's first request, or one made from
     #: `key` if it is unclear which request that was.
     name: str
+    #: The image's manifest, or its index until containerd has chosen a manifest. It stays None if the mirror has not
+    #: seen that request, as after a restart. Invariant: it is None, or a key of `parts`.
     manifest: Digest | None
+    #: When containerd requested the first part.
     began_at: float
-    #: How long it took to resolve the tag: from containerd's request for the tag to `began_at`. 0 if there was none.
-    resolve_s: float = 0.0
-    id: str = ""  # eight random hex digits
-    resolution: TagResolution = field(default_factory=TagResolution)
+    id: str  # eight random hex digits
+    #: Set at most once, to the earlier value of `manifest`.
     index: Digest | None = None
-    #: In the order: index, manifest, config, layers.
-    parts: dict[Digest, Part] = field(default_factory=dict)
-    #: What the manifest lists: config and layers, or manifests if it is an index. None until it has been read.
+    #: What `manifest` lists: config and layers, or manifests if it is an index. It is None again when `index` is set.
     children: Collection[Digest] | None = None
+    #: Invariant: once it is set, `parts` has the config and the layers.
     config: Digest | None = None
-    #: When containerd last requested a part or got bytes, and when it first requested a layer.
-    active_at: float = 0.0
-    layers_at: float = inf
-    #: For how long requests have waited at the mirror since the last byte arrived.
-    silent_s: float = 0.0
-    #: For how long containerd has read nothing, although the mirror had bytes for it.
-    unread_s: float = 0.0
-    #: For how long the mirror itself stood still while the pull needed it, measured by how late its ticks were.
-    starved_s: float = 0.0
-    #: The number of requests that wait for peers, or get a body from them.
-    held: int = 0
-    #: False for other clients. Of their pulls, the mirror sees only the bytes that it sends itself.
+    #: In the order: index, manifest, config, layers. No part is ever removed.
+    parts: dict[Digest, Part] = field(default_factory=dict)
+    #: Who has resolved the tag, and the time from its request to `began_at`. Both belong to `name`, and change with it.
+    resolution: TagResolution = field(default_factory=TagResolution)
+    resolve_s: float = 0.0
+
+    # -- who pulls. The first three are those of the latest request's `Client` --
+
+    #: Of other clients' pulls, the mirror sees only the bytes that it sends itself.
     is_containerd: bool = True
-    is_builder: bool = False  # see `Client.is_builder`
-    shares_slots: bool = False  # see `Client.shares_slots`
+    is_builder: bool = False
+    shares_slots: bool = False
+    #: Whether the manifest is in the containerd namespace that the mirror watches. The mirror sees the leases and
+    #: images of no other namespace. Once true, it stays true.
+    is_in_namespace: bool = False
+
+    # -- how far it is --
+
+    #: Invariant: only a pull that is `RUNNING` is in `Pulls.running`.
+    state: PullState = PullState.RUNNING
+    #: When containerd last requested a part or got bytes. Invariant: `began_at <= active_at`.
+    active_at: float = field(init=False)
+    #: When containerd first requested a layer. Set once.
+    layers_at: float | None = None
+    #: When a lease last listed its manifest. If the mirror can't see its lease: when it last had a download.
+    leased_at: float | None = None
+    #: When containerd named the image, which it does for the kubelet after it has unpacked the last layer. Set once.
+    #: Invariant: with it, the pull ends as `DONE`.
+    ready_at: float | None = None
+    #: Why containerd got no digest, or no manifest. Invariant: with it, the pull is `FAILED`.
+    problem: str | None = None
+
+    # -- its waits, which each tick measures --
+
+    #: The number of requests that wait for peers, or get a body from them. Invariant: it is `len(Attempt.held)`.
+    held: int = 0
     deadline: Deadline = field(default_factory=Deadline)
+    #: For how long requests have been held since the last byte arrived. Each new byte resets it.
+    silent_s: float = 0.0
+    #: For how long containerd has read nothing, although the mirror had bytes for it. It only grows.
+    unread_s: float = 0.0
+    #: For how long the mirror itself stood still while the pull needed it, by how late its ticks were. It only grows.
+    starved_s: float = 0.0
     #: How long the pull can afford to wait for a root whose mirror restarts. It is half the time that the missing bytes
     #: would take from the registry, and less if `--max-slowdown` is below 2.
     spare_s: float = 0.0
     #: Whether this node downloads from the registry much more slowly than expected; see `Lag.downloaded`.
     is_slow: bool = False
-    #: Why containerd got no digest, or no manifest. Without a digest, the pull has no parts, and `key` is its name.
-    problem: str | None = None
-    #: When containerd has given the image its name. For the kubelet, it does so after it has unpacked the last layer.
-    ready_at: float | None = None
-    state: PullState = PullState.RUNNING
-    #: Whether the manifest is in the containerd namespace that the mirror watches. The mirror sees the leases and
-    #: images of no other namespace.
-    is_in_namespace: bool = False
-    #: When a lease last listed its manifest, or 0. If the mirror can't see its lease: when it last had a download.
-    leased_at: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.active_at = self.began_at
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether a lease shows when this pull ends. A build's lease does not: it lasts for the whole build."""
+        return self.is_containerd and not self.is_builder
+
+    @property
+    def awaits_image(self) -> bool:
+        """Whether the pull is running, and containerd has not named its image yet."""
+        return not self.state.is_over and self.ready_at is None
 
     @property
     def registry(self) -> str:
@@ -281,7 +314,7 @@ class Pull:
     @property
     def seen_at(self) -> float:
         """The time of the last sign that containerd works on this pull."""
-        return max(self.active_at, self.leased_at)
+        return self.active_at if self.leased_at is None else max(self.active_at, self.leased_at)
 
     @property
     def marks(self) -> Collection[Digest]:

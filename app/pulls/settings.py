@@ -20,6 +20,12 @@ RESOLVE_TIMEOUT_S = 35.0
 PULL_IDLE_TIMEOUT_S = 2.0
 #: A client that is killed leaves its lease behind for a day. Its pull ends after this time without a byte or a request.
 ABANDONED_TIMEOUT_S = 1800.0
+#: A pull that begins within this time after a failed one is its retry. The kubelet retries after five minutes at most.
+FAILED_PULL_TTL_S = 600.0
+#: If more pulls are running, one of them is ended early.
+MAX_RUNNING = 256
+#: Maximum number of parts of a pull. Real images have at most 127 layers.
+MAX_PARTS = 1_000
 
 #: Each pull may lag by this many seconds on top of `--max-slowdown`. The docs promise 10 s. The other 4 s are needed to
 #: check the registry, and to become a canary.

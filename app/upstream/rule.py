@@ -162,7 +162,7 @@ class TagRule:
     def redirected(self, name: Key, connection: str) -> bool:
         """Record that the first entry sends a pull to the registry. Return whether it is known to be a new one."""
         self._failed.redirected(name, connection, self.clock())
-        return self.watcher.redirected(self.pulls.start_of(name), is_held=self._is_held(name))
+        return self.watcher.redirected(self.pulls.names.start_of(name), is_held=self._is_held(name))
 
     def requested(self, query: Query) -> None:
         """Call this first for each request that has the token."""
@@ -223,7 +223,7 @@ class TagRule:
         while self._failed.may_become_due(tag, failed_at, self.clock()):
             gevent.sleep(_FALLBACK_POLL_INTERVAL_S)
         # After a failed request, containerd asks the registry again. While that pull runs, it has not failed.
-        is_undecided = self.pulls.leases.is_resolving(tag, failed_at - ANSWER_TIMEOUT_S, self.pulls.start_of(tag))
+        is_undecided = self.pulls.leases.is_resolving(tag, failed_at - ANSWER_TIMEOUT_S, self.pulls.names.start_of(tag))
         return self._failed.is_due(tag, failed_at) and not (is_undecided or self.pulls.has_registry_digest(tag))
 
     def _watch(self, query: Query) -> None:
@@ -240,7 +240,7 @@ class TagRule:
         if is_held and isinstance(key.reference, Tag):
             self.registries.proven(key)
         if is_held or not self.is_open:
-            self.watcher.declined(self.pulls.start_of(key), is_held=is_held)
+            self.watcher.declined(self.pulls.names.start_of(key), is_held=is_held)
 
     def _is_of_resolved_image(self, manifest: Key) -> bool:
         """Return whether this is the index or a manifest of an image that the cluster has just resolved a name to.
@@ -252,7 +252,9 @@ class TagRule:
         now = self.clock()
         recent = (key for key, at in self._images.items() if now - at < _RESOLUTION_TTL_S)
         tops = [key.reference for key in recent if replace(key, reference=digest) == manifest]
-        return any(top == digest or (isinstance(top, Digest) and digest in self.pulls.children(top)) for top in tops)
+        return any(
+            top == digest or (isinstance(top, Digest) and digest in self.pulls.manifests.children(top)) for top in tops
+        )
 
     def _matches(self, pattern: re.Pattern[str], tag: Key) -> bool:
         """Return whether `fixed` or `fallback` applies. Neither may take a decision away from a policy registry."""

@@ -126,7 +126,7 @@ class PullWatcher:
         result = watched.result
         has_failed = start.has_left_nothing or (result is not None and result.is_refusal)
         # Only the latest attempt of a name counts. The kubelet tries the next secret after one was refused.
-        if not has_failed or self._pulls.start_of(start.key) is not start:
+        if not has_failed or self._pulls.names.start_of(start.key) is not start:
             return
         # A stranger can attach any number of invented names to a lease. Only its first name is likely to be its own.
         is_first = any(next(iter(each.starts)) == start.key for each in start.leases)

@@ -28,7 +28,7 @@ def test_running_pull() -> None:
     pull.parts[SECOND.digest].senders["node-2"] = 0
     for offset in (1 * MB, 5 * MB):
         scene.wait(1)
-        scene.pulls.advance(pull, pull.parts[SECOND.digest], offset)
+        scene.pulls.counter.advance(pull, pull.parts[SECOND.digest], offset)
 
     document = described(scene)
 

@@ -46,7 +46,7 @@ class PullScene:
         if lease is not None:
             self.store.pulls[lease] = self.clock(), set()
         self.requested(Query(Kind.MANIFEST, name, begins_pull=True))
-        return self.pulls.start_of(name)
+        return self.pulls.names.start_of(name)
 
     def request(self, blob: TestBlob, start: int = 0, kind: Kind = Kind.BLOB) -> Query:
         """Begin a download, and request the blob."""

@@ -1,7 +1,6 @@
 """The formula of the deadline."""
 
 from dataclasses import replace
-from math import inf
 
 import pytest
 from hypothesis import given
@@ -19,7 +18,7 @@ _EXPECTED_RATE = 10 * MB
 def pull_of(size: int, name: str = "app", at_s: float = 0.0) -> Pull:
     """Return a pull of one layer, which it has requested at `at_s`. Pulls with the same name have the same layer."""
     digest = Digest.of(name.encode())
-    pull = Pull(Key("registry.example", name, digest), name, None, at_s, active_at=at_s, layers_at=at_s)
+    pull = Pull(Key("registry.example", name, digest), name, None, at_s, id="1", layers_at=at_s)
     pull.parts[digest] = Part(size=size)
     return pull
 
@@ -84,7 +83,7 @@ def test_rivals(rival: Pull, shares_slots: bool, work_s: float) -> None:
 
 def test_a_rival_that_has_all_slots() -> None:
     """All its bytes may come first. Once the pull has a slot, only those that did so count in full."""
-    lag = Lag(replace(pull_of(100 * MB), shares_slots=True, layers_at=inf))
+    lag = Lag(replace(pull_of(100 * MB), shares_slots=True, layers_at=None))
     wait(lag, 100 + SLACK_S, {replace(pull_of(900 * MB, "large", -1), held=1): 400 * MB})
     assert used(lag) < 1
     lag.pull.layers_at = 100

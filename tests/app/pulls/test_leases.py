@@ -129,7 +129,7 @@ def test_a_flood_shares_its_listings() -> None:
     start = scene.start(TAG, "own")
     flood(scene)
     assert store.listings < 50
-    assert scene.pulls.start_of(TAG) is start
+    assert scene.pulls.names.start_of(TAG) is start
 
 
 @pytest.mark.parametrize("is_first", [True, False])

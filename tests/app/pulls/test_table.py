@@ -8,9 +8,10 @@ from structlog.testing import capture_logs
 from app.content.values import Image
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.pulls.deadline import DeadlineEvent, DeadlineState
+from app.pulls.manifests import MAX_PARSED_BYTES_PER_S
 from app.pulls.record import FallbackReason, Origin, Part, PullState
 from app.pulls.settings import ABANDONED_TIMEOUT_S
-from app.pulls.table import MAX_PARSED_BYTES_PER_S, MAX_TOTAL_PARTS
+from app.pulls.table import MAX_TOTAL_PARTS
 from app.source import PIECE_BYTES, Client, Kind, Query
 from app.telemetry.metrics import total
 from lab.images import TestBlob, TestImage, build_image, build_index, build_manifest
@@ -33,7 +34,7 @@ def test_a_whole_pull(scene: PullScene) -> None:
     for layer in IMAGE.layers:
         scene.request(layer)
     pull.parts[FIRST.digest].origin = Origin.PEERS
-    scene.pulls.advance(pull, pull.parts[FIRST.digest], 3 * MB)
+    scene.pulls.counter.advance(pull, pull.parts[FIRST.digest], 3 * MB)
     scene.request(FIRST, 4 * MB)  # the peer's body has ended, and the rest comes from the registry
     scene.grow(SECOND, 2 * MB)
     scene.wait(1)
@@ -179,7 +180,7 @@ def test_a_layer_without_a_request(scene: PullScene) -> None:
         FallbackReason.UNSEEN,
         10 * MB,
     )
-    assert not scene.pulls.samples
+    assert not scene.pulls.samples.latest
 
 
 def test_another_client_at_the_registry(scene: PullScene) -> None:
@@ -213,7 +214,7 @@ def test_a_remote_snapshotter(scene: PullScene, image: TestImage, stores_layers:
         FallbackReason.SNAPSHOTTER,
     ]
     assert pull.seconds(scene.clock()) == pytest.approx(400, abs=1)
-    assert not scene.pulls.samples  # nothing was measured, so the registry's speed stays unknown
+    assert not scene.pulls.samples.latest  # nothing was measured, so the registry's speed stays unknown
 
 
 def test_a_remote_snapshotter_fails(scene: PullScene) -> None:
@@ -414,12 +415,12 @@ def test_a_run(scene: PullScene) -> None:
     """A run lasts from the first request for a layer to the last byte, and knows what the files may not show yet."""
     scene.begin()
     scene.wait(1)
-    assert not scene.pulls.samples
+    assert not scene.pulls.samples.latest
     for layer in (FIRST, SECOND):
         scene.request(layer)
     scene.grow(FIRST, 5 * MB)
     scene.wait(1)
-    run = scene.pulls.samples[REGISTRY]
+    run = scene.pulls.samples.latest[REGISTRY]
     assert (run.received, run.unseen, run.is_over) == (5 * MB, 2 * PIECE_BYTES, False)
     for layer in (FIRST, SECOND):
         scene.commit(layer)
@@ -546,4 +547,4 @@ def test_a_false_size_is_not_counted(scene: PullScene) -> None:
     scene.name(replace(IMAGE, top=top, manifests=(top,)))
     scene.wait(3)
     assert pull.state is PullState.DONE
-    assert scene.pulls.received == scene.count("rykte_registry_bytes_total") < MB
+    assert scene.pulls.counter.received == scene.count("rykte_registry_bytes_total") < MB
