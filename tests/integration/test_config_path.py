@@ -21,8 +21,10 @@ IMPORTS = 'version = 2\nimports = ["$ETC/conf.d/*.toml"]\n'
 
 #: Runs a command with the node's directory as /etc/containerd. All that containerd writes elsewhere is in memory.
 _ENTER = """
-mount --bind "$1" /etc/containerd
-for directory in /run /var/lib /opt /etc/cni; do [ ! -d $directory ] || mount -t tmpfs none $directory; done
+for directory in /run /var/lib /opt; do mount -t tmpfs none $directory; done
+mkdir /run/upper /run/work
+mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work none /etc
+mount --bind --mkdir "$1" /etc/containerd
 shift
 exec "$@"
 """
