@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from app.admin import overview
 from app.admin.collector import Collector, NodeReport, PostToPeer
 from app.admin.documents import (
+    DiagnosisInfo,
+    DiagnosisList,
     Document,
     Explanation,
     ImageList,
     MemberList,
-    NodeCheckInfo,
-    NodeCheckList,
     NodeList,
     PullInfo,
     PullList,
@@ -34,8 +34,8 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
-#: Time limit for a peer's doctor to check its node. That takes about 10 s if the peer can't reach other nodes.
-_CHECK_TIMEOUT_S = 20.0
+#: Time limit for a peer's doctor to diagnose its node. That takes about 10 s if the peer can't reach other nodes.
+_DIAGNOSIS_TIMEOUT_S = 20.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]
@@ -82,7 +82,7 @@ class Api:
     """The operations raise `Refusal`. The docstring of each is its summary in the OpenAPI document."""
 
     node: NodeStatus
-    check_node: Callable[[], Mapping[str, Any]]
+    diagnose: Callable[[], Mapping[str, Any]]
     own: Reports
     cluster: Engine
     post: PostToPeer
@@ -96,15 +96,15 @@ class Api:
             "state", StateReport, self.own.report, *shared, fresh_s=0.5, is_busy=lambda report: bool(report.running)
         )
         self._holdings = Collector("images", ImagesReport, self.own.holdings, *shared, fresh_s=2.0)
-        self._node_checks = Collector(
+        self._diagnoses = Collector(
             "doctor",
-            NodeCheckInfo,
+            DiagnosisInfo,
             lambda *_: self.doctor(Parameters()),
             *shared,
             fresh_s=2.0,
-            timeout_s=_CHECK_TIMEOUT_S,
+            timeout_s=_DIAGNOSIS_TIMEOUT_S,
         )
-        self._collectors = self._reports, self._holdings, self._node_checks
+        self._collectors = self._reports, self._holdings, self._diagnoses
 
     def status(self, _: Parameters) -> Status:
         """The state and the settings of this node."""
@@ -114,13 +114,13 @@ class Api:
         """The members of the gossip."""
         return self.node.members()
 
-    def doctor(self, _: Parameters) -> NodeCheckInfo:
-        """Check this node now."""
-        return msgspec.convert(msgspec.to_builtins(self.check_node()), NodeCheckInfo)
+    def doctor(self, _: Parameters) -> DiagnosisInfo:
+        """Diagnose this node now."""
+        return msgspec.convert(msgspec.to_builtins(self.diagnose()), DiagnosisInfo)
 
-    def doctors(self, asked: Scope) -> NodeCheckList:
-        """Check the nodes now."""
-        return overview.node_checks_of(_collect(self._node_checks, asked))
+    def doctors(self, asked: Scope) -> DiagnosisList:
+        """Diagnose the nodes now."""
+        return overview.diagnoses_of(_collect(self._diagnoses, asked))
 
     def nodes(self, asked: Scope) -> NodeList:
         """The health and the traffic of the nodes."""

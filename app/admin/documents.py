@@ -82,8 +82,8 @@ class Traffic(Document, frozen=True):
 # -- one node --
 
 
-class Checked(Document, frozen=True):
-    """How many blobs the background check has hashed in its current round."""
+class Verified(Document, frozen=True):
+    """How many blobs the background verification has hashed in its current round."""
 
     done: int
     total: int
@@ -105,7 +105,7 @@ class Store(Document, frozen=True):
     kept_bytes: int
     dropped_layers: int
     incomplete_images: int
-    checked: Checked
+    verified: Verified
     over_budget: tuple[str, ...] = ()
 
 
@@ -120,7 +120,7 @@ class Status(Document, frozen=True):
     """The state of one node.
 
     `reason` says why it is not ready. `from_peers_at` is when containerd last received a body from a peer. `findings`
-    is null before the doctor's first check. `sharing` names the nodes with which it shares running downloads.
+    is null before the doctor's first diagnosis. `sharing` names the nodes with which it shares running downloads.
     `registries` has the state of each, and `members` a count by state. `registry_errors` has the error of the latest
     registry check for those that are down.
     """
@@ -167,12 +167,12 @@ class MemberList(Document, frozen=True):
 
 
 class FindingInfo(Document, frozen=True):
-    """A fault that the doctor has found. `check` is its name, and `what` says what exactly was found.
+    """A fault that the doctor has found. `what` says what exactly was found.
 
     `about` names the other nodes that have the fault. It is empty if the node that has the finding is at fault.
     """
 
-    check: str
+    name: str
     what: str
     topic: str
     severity: str
@@ -181,14 +181,14 @@ class FindingInfo(Document, frozen=True):
     about: list[str] = []
 
 
-class UncheckedTopic(Document, frozen=True):
+class SkippedTopic(Document, frozen=True):
     """A topic that the doctor could not check."""
 
     topic: str
     reason: str
 
 
-class NodeCheckInfo(Document, frozen=True):
+class DiagnosisInfo(Document, frozen=True):
     """What the doctor finds now, errors first. `node` and `member` are null until the gossip has started.
 
     `outages` are the registries that the node finds down. So are the `unreachable` ones, but these are not known to
@@ -196,17 +196,17 @@ class NodeCheckInfo(Document, frozen=True):
     """
 
     findings: list[FindingInfo]
-    unchecked: list[UncheckedTopic]
+    skipped: list[SkippedTopic]
     node: str | None = None
     member: str | None = None
     outages: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
     unreachable: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
 
 
-class NodeCheckList(Document, frozen=True):
+class DiagnosisList(Document, frozen=True):
     """What the doctors of the nodes find now. A node without a response has the finding `node-unreachable`."""
 
-    nodes: list[NodeCheckInfo]
+    nodes: list[DiagnosisInfo]
 
 
 # -- nodes --

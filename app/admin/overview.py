@@ -11,11 +11,11 @@ from app.admin.causes import cause, failure
 from app.admin.collector import NodeReport
 from app.admin.documents import (
     MAX_NUMBER,
+    DiagnosisInfo,
+    DiagnosisList,
     FindingInfo,
     ImageInfo,
     ImageList,
-    NodeCheckInfo,
-    NodeCheckList,
     NodeInfo,
     NodeList,
     NodeState,
@@ -24,8 +24,8 @@ from app.admin.documents import (
     PullList,
     RolloutInfo,
     Sample,
+    SkippedTopic,
     Traffic,
-    UncheckedTopic,
 )
 from app.admin.new_nodes import early_nodes
 from app.admin.pull_history import Totals, counted_since
@@ -151,7 +151,7 @@ def _findings_by_node(collected: Sequence[NodeReport[StateReport]]) -> dict[Node
         if not blamed:
             found[reporter].append(each)
         for entry in blamed:
-            if all(known.check != each.check or known.about for known in found[entry]):
+            if all(known.name != each.name or known.about for known in found[entry]):
                 what = f"{node_name(reporter.member)} reports: {each.what}"
                 found[entry].append(replace(each, what=what, about=[]))
     return found
@@ -196,15 +196,15 @@ def _history(reports: Sequence[StateReport], now: float) -> list[Sample]:
     return [Sample(at, min(peers[at], MAX_NUMBER), min(registries[at], MAX_NUMBER)) for at in sorted(peers)]
 
 
-def node_checks_of(collected: Sequence[NodeReport[NodeCheckInfo]]) -> NodeCheckList:
-    def result(entry: NodeReport[NodeCheckInfo]) -> NodeCheckInfo:
+def diagnoses_of(collected: Sequence[NodeReport[DiagnosisInfo]]) -> DiagnosisList:
+    def result(entry: NodeReport[DiagnosisInfo]) -> DiagnosisInfo:
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
-        found = entry.report or NodeCheckInfo([], [UncheckedTopic(Topic.NODE, reason)])
+        found = entry.report or DiagnosisInfo([], [SkippedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
-            found = NodeCheckInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
+            found = DiagnosisInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
-    return NodeCheckList(sorted(map(result, collected), key=lambda each: each.node or ""))
+    return DiagnosisList(sorted(map(result, collected), key=lambda each: each.node or ""))
 
 
 def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:

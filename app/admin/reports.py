@@ -51,7 +51,7 @@ _FEW = msgspec.Meta(max_length=1000)
 
 
 class StateReport(Document, frozen=True):
-    """The state of a node. `not_ready` is the reason, if any. `NodeCheckInfo` explains the lists of registries.
+    """The state of a node. `not_ready` is the reason, if any. `DiagnosisInfo` explains the lists of registries.
 
     `traffic` is that of this run of the mirror, since `counted_since`. `earlier` has that of ended runs, on any node.
     `history` and `finished` include this node's earlier runs. `found_pull_at` is that of its `PullHistory`.

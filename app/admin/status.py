@@ -9,7 +9,6 @@ import msgspec
 
 from app import __version__
 from app.admin.documents import (
-    Checked,
     FindingInfo,
     Gossip,
     GossipMember,
@@ -17,6 +16,7 @@ from app.admin.documents import (
     Status,
     Store,
     Traffic,
+    Verified,
     cut_digests,
 )
 from app.background import in_turns
@@ -87,7 +87,7 @@ class NodeStatus:
                 kept_bytes=int(total(self.metrics.kept_bytes)),
                 dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
-                checked=Checked(*self.progress()),
+                verified=Verified(*self.progress()),
                 over_budget=self._over_budget(),
             ),
             traffic=self.traffic(),

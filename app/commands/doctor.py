@@ -19,14 +19,14 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import NodeCheckInfo, NodeCheckList, NodeList, NodeState, Outage
+from app.admin.documents import DiagnosisInfo, DiagnosisList, NodeList, NodeState, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
 from app.commands.wording import (
     advice,
     at_fault,
-    by_check,
+    by_name,
     counted,
     early_pull_lines,
     finding,
@@ -42,7 +42,7 @@ from app.net.address import Address, host_port
 from app.registry.probes import DOCTOR_PATH
 
 #: Number of nodes to ask at the same time. If each takes half a second, 5,000 nodes take less than a minute.
-_MAX_PARALLEL_CHECKS = 64
+_MAX_PARALLEL_DIAGNOSES = 64
 #: Maximum number of nodes whose details are shown for one fault.
 _SHOWN = 5
 #: A DNS response has up to 64 KiB. With this many bytes of addresses, it probably has no room for further ones.
@@ -51,7 +51,7 @@ _FULL_BYTES = 65_000
 _RETRY_INTERVAL_S = 2.0
 _CONNECT_TIMEOUT_S = 1.0
 #: The finding for each state that follows from a Node or its pod.
-_POD_CHECKS = {
+_POD_FAULTS = {
     NodeState.BLOCKED: "node-blocked",
     NodeState.MISSING: "mirror-missing",
     NodeState.STARTING: "mirror-in-transition",
@@ -62,7 +62,7 @@ _SEE_PULLS = "; for failed pulls, see `rykte pulls`"
 
 
 def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    # click must not refuse an unreadable file: the check reports it
+    # click must not refuse an unreadable file: the diagnosis reports it
     return serve_option(flag, type=click.Path(path_type=Path, readable=False), default=OPTIONS[flag].default)
 
 
@@ -110,31 +110,31 @@ def doctor(
     if daemonset and nodes is None:
         raise click.UsageError("--daemonset has an effect only with --nodes: add it")
     if nodes is None and not (cluster or api.is_any_node):
-        seen, responds = _check_node(api, places)
+        seen, responds = _diagnose(api, places)
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is not None:
         count_nodes = partial(_node_count, daemonset) if daemonset else None
-        check_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json, gossip_port=gossip_port)
+        diagnose_by_name(nodes, count_nodes, api.timeout_s, key_file, as_json=as_json, gossip_port=gossip_port)
     listed = api.all_nodes()
-    all_seen = _with_pods(api.collect("/api/v1/doctors", NodeCheckList, cluster=True).nodes, listed)
+    all_seen = _with_pods(api.collect("/api/v1/doctors", DiagnosisList, cluster=True).nodes, listed)
     code = _exit_code(all_seen)
     document = {"healthy": code is Exit.OK, "nodes": all_seen, "early_nodes": listed.early_nodes}
     finish(document, [*early_pull_lines(listed), *_text_of_all(all_seen)], code, as_json=as_json)
 
 
-def _with_pods(all_seen: Sequence[NodeCheckInfo], listed: NodeList) -> list[NodeCheckInfo]:
+def _with_pods(all_seen: Sequence[DiagnosisInfo], listed: NodeList) -> list[DiagnosisInfo]:
     """Return the results of the listed nodes. Where Kubernetes has decided a node's state, that takes their place."""
     by_pod = {
-        each.node: NodeCheckInfo([finding(_POD_CHECKS[each.state], each.problem or "")], [], each.node)
+        each.node: DiagnosisInfo([finding(_POD_FAULTS[each.state], each.problem or "")], [], each.node)
         for each in listed.nodes
-        if each.state in _POD_CHECKS
+        if each.state in _POD_FAULTS
     }
     others = {each.node for each in listed.nodes} - by_pod.keys()
     return [*(each for each in all_seen if each.node in others), *by_pod.values()]
 
 
-def check_by_name(
+def diagnose_by_name(
     name: str,
     count_nodes: Callable[[], int] | None,
     timeout_s: float,
@@ -149,11 +149,11 @@ def check_by_name(
     how many there are, the command waits for the others.
     """
     deadline = time.monotonic() + timeout_s
-    responses: dict[Address, NodeCheckInfo] = {}
+    responses: dict[Address, DiagnosisInfo] = {}
     while True:
         is_last = count_nodes is None or time.monotonic() > deadline
         try:
-            responses = _check_all(name, timeout_s, key_file, responses, gossip_port)
+            responses = _diagnose_all(name, timeout_s, key_file, responses, gossip_port)
             wanted = count_nodes() if count_nodes else 0
         except ApiError:
             if is_last:
@@ -173,8 +173,8 @@ def check_by_name(
     finish({"healthy": code is Exit.OK, "nodes": all_seen}, text, code, as_json=as_json)
 
 
-def _has_started(seen: NodeCheckInfo) -> bool:
-    return seen.member is not None and all(each.topic != Topic.NODE for each in seen.unchecked)
+def _has_started(seen: DiagnosisInfo) -> bool:
+    return seen.member is not None and all(each.topic != Topic.NODE for each in seen.skipped)
 
 
 def _node_count(daemonset: str) -> int:
@@ -189,39 +189,39 @@ def _node_count(daemonset: str) -> int:
     return int(found.get("status", {}).get("desiredNumberScheduled", 0))
 
 
-def _exit_code(all_seen: Sequence[NodeCheckInfo]) -> Exit:
+def _exit_code(all_seen: Sequence[DiagnosisInfo]) -> Exit:
     return Exit.of(
         has_fault=any(each.severity != Severity.NOTICE for seen in all_seen for each in seen.findings),
-        is_incomplete=any(seen.unchecked for seen in all_seen),
+        is_incomplete=any(seen.skipped for seen in all_seen),
     )
 
 
-def _check_node(api: ApiClient, places: dict[str, Any]) -> tuple[NodeCheckInfo, bool]:
+def _diagnose(api: ApiClient, places: dict[str, Any]) -> tuple[DiagnosisInfo, bool]:
     """Let the node check itself, and return whether it has. If it does not respond, check containerd from here."""
     try:
-        return api.get("/api/v1/doctor", NodeCheckInfo), True
+        return api.get("/api/v1/doctor", DiagnosisInfo), True
     except ApiError as error:
         if api.tunnel or sys.platform != "linux":
             raise
-        from app.doctor.node_check import NodePaths, check_node  # only now, since it loads gRPC
+        from app.doctor.inspection import NodePaths, diagnose  # only now, since it loads gRPC
 
-        found = check_node(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
+        found = diagnose(NodePaths(**places), Access((), time.time), random.Random())  # noqa: S311 - for test pulls, no secrets
         return _unreachable(error, found), False
 
 
-def _unreachable(error: ApiError, found: Diagnosis) -> NodeCheckInfo:
+def _unreachable(error: ApiError, found: Diagnosis) -> DiagnosisInfo:
     """Return the result for a node that does not respond, with what was found without it."""
-    diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.unchecked)
-    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), NodeCheckInfo)
+    diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.skipped)
+    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), DiagnosisInfo)
 
 
-def _check_all(
+def _diagnose_all(
     name: str,
     timeout_s: float,
     key_file: Path | None,
-    earlier: Mapping[Address, NodeCheckInfo],
+    earlier: Mapping[Address, DiagnosisInfo],
     gossip_port: int | None,
-) -> dict[Address, NodeCheckInfo]:
+) -> dict[Address, DiagnosisInfo]:
     """Ask the nodes behind HOST:PORT, unless `earlier` has their result. A silent node is named by its address."""
     try:
         access = Access(() if key_file is None else read_http_keys(key_file), time.time)
@@ -239,17 +239,17 @@ def _check_all(
         missing = f"nodes may be missing: a DNS response has no room for more than {len(addresses)} addresses"
         click.echo(f"warning: {missing}. The metric rykte_doctor_findings has the faults of all nodes", err=True)
 
-    def ask(address: Address) -> NodeCheckInfo:
+    def ask(address: Address) -> DiagnosisInfo:
         if address in earlier and _has_started(earlier[address]):
             return earlier[address]
         host = host_port(*address)
         signed = {"Authorization": access.sign("GET", host, DOCTOR_PATH, {}), FORWARDED_BY: "rykte-doctor"}
         try:
-            return ApiClient(host, timeout_s).get(DOCTOR_PATH, NodeCheckInfo, signed)
+            return ApiClient(host, timeout_s).get(DOCTOR_PATH, DiagnosisInfo, signed)
         except ApiError as error:
             return replace(_unreachable(error, _taken_port(address[0], gossip_port)), node=address[0])
 
-    with ThreadPoolExecutor(_MAX_PARALLEL_CHECKS) as pool:
+    with ThreadPoolExecutor(_MAX_PARALLEL_DIAGNOSES) as pool:
         return dict(zip(addresses, pool.map(ask, addresses), strict=True))
 
 
@@ -264,7 +264,7 @@ def _taken_port(host: str, port: int | None) -> Diagnosis:
     return Diagnosis((Finding("port-taken", f"a program listens on {host_port(host, port)}"),))
 
 
-def _each_node_once(responses: list[tuple[Address, NodeCheckInfo]]) -> list[NodeCheckInfo]:
+def _each_node_once(responses: list[tuple[Address, DiagnosisInfo]]) -> list[DiagnosisInfo]:
     """Return one result for each mirror, although a pod can have an IPv4 and an IPv6 address.
 
     If mirrors respond only at addresses of one family, unreachable addresses of the other family are ignored.
@@ -278,34 +278,34 @@ def _each_node_once(responses: list[tuple[Address, NodeCheckInfo]]) -> list[Node
     return list(nodes.values())
 
 
-def _outages(nodes: Sequence[NodeCheckInfo]) -> Iterator[Block]:
+def _outages(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
     if outages := Outage.merge((each.outages, each.unreachable) for each in nodes):
         yield from outage_lines(outages)
         yield Paragraph("The affected nodes get its images only from peers, and the tags may be outdated.", indent=2)
         yield Paragraph("Fix: Check the registry, and the network between it and the nodes.", indent=2)
 
 
-def _text(seen: NodeCheckInfo) -> Iterator[Block]:
+def _text(seen: DiagnosisInfo) -> Iterator[Block]:
     yield from (outages := list(_outages([seen])))
     yield from with_advice(seen.findings)
-    yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.unchecked)
+    yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.skipped)
     if not seen.findings:
         healthy = Paragraph(f"the mirror is healthy{_SEE_PULLS}", "green")
-        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.unchecked else healthy
+        yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.skipped else healthy
 
 
-def _text_of_all(nodes: Sequence[NodeCheckInfo]) -> Iterator[Block]:
+def _text_of_all(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
     """Yield the report. It shows each fault once, with the nodes that have it."""
     yield from _outages(nodes)
-    for found in by_check((str(seen.node), each) for seen in nodes for each in seen.findings):
+    for found in by_name((str(seen.node), each) for seen in nodes for each in seen.findings):
         first = found[0][1]
         yield headline(first, at_fault(found))
         yield from (Paragraph(f"{node}: {each.what}", indent=2) for node, each in found[:_SHOWN])
         yield from advice(first)
-    for topic in dict.fromkeys(each.topic for seen in nodes for each in seen.unchecked):
-        blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.unchecked if each.topic == topic]
+    for topic in dict.fromkeys(each.topic for seen in nodes for each in seen.skipped):
+        blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.skipped if each.topic == topic]
         yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
-    is_healthy = not any(seen.findings or seen.unchecked for seen in nodes)
+    is_healthy = not any(seen.findings or seen.skipped for seen in nodes)
     healthy = f", the mirrors are healthy{_SEE_PULLS}"
-    checked = sum(all(each.check not in _POD_CHECKS.values() for each in seen.findings) for seen in nodes)
+    checked = sum(all(each.name not in _POD_FAULTS.values() for each in seen.findings) for seen in nodes)
     yield Paragraph(f"{counted(checked, 'node')} checked{healthy if is_healthy else ''}")

@@ -9,7 +9,7 @@ from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, S
 from app.admin.units import size, span
 from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import at_fault, by_check, counted, early_pull_lines, headline, outage_lines, percent
+from app.commands.wording import at_fault, by_name, counted, early_pull_lines, headline, outage_lines, percent
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
@@ -83,7 +83,7 @@ def _row(node: NodeInfo, now_at: float) -> list[Cell]:
     traffic = node.traffic
     sizes = [*map(size, (traffic.from_peers, traffic.from_registries, traffic.to_peers))] if traffic else [None] * 3
     uptime = None if node.started_at is None else span(now_at - node.started_at)
-    findings = ",".join(dict.fromkeys(each.check for each in node.findings if not each.about))
+    findings = ",".join(dict.fromkeys(each.name for each in node.findings if not each.about))
     return [node.node, _state(node), node.host, node.zone, node.version, uptime, *sizes, findings]
 
 
@@ -115,7 +115,7 @@ def _problems(nodes: NodeList, fix: str) -> Iterator[Block]:
     for node in nodes.nodes:
         if node.problem:
             problems.setdefault((node.state, node.problem), []).append(node.node)
-    findings = by_check((node.node, each) for node in nodes.nodes for each in node.findings)
+    findings = by_name((node.node, each) for node in nodes.nodes for each in node.findings)
     if problems or findings or nodes.outages:
         yield BLANK
     yield from outage_lines(nodes.outages)
@@ -171,7 +171,7 @@ def _store(store: Store) -> Sequence[tuple[str, str | Styled | None]]:
         ("kept", f"{size(kept)} of layers that containerd would discard" if kept else None),
         ("dropped", f"{dropped}, to leave room on the disk: see `rykte doctor`" if store.dropped_layers else None),
         ("incomplete", f"{incomplete} of the images, since containerd has discarded layers" if incomplete else ""),
-        ("checked", f"{store.checked.done} of {store.checked.total} blobs"),
+        ("verified", f"{store.verified.done} of {store.verified.total} blobs"),
     ]
 
 

@@ -10,7 +10,7 @@ from app.doctor.diagnosis import FAULTS, join_names
 PEERS = "bright_blue"  # the style of bytes from peers
 REGISTRY = "yellow"  # the style of bytes from a registry
 _SEVERITY_STYLES = {"error": "bold red", "warning": "bold yellow"}
-_ORDER = {check: number for number, check in enumerate(FAULTS)}
+_ORDER = {name: number for number, name in enumerate(FAULTS)}
 #: What `parse_typed_name` adds to a name. A first folder with a dot stays, since it would look like a registry.
 _DOCKER_HUB = re.compile(r"^docker\.io/(library/(?=[^/]+$)|(?=[^/.]+/))")
 _LONG_DIGEST = re.compile(r"(sha\d+:[0-9a-f]{12})[0-9a-f]+")
@@ -40,17 +40,17 @@ def short_digest(digest: str) -> str:
     return digest.rpartition(":")[2][:12]
 
 
-def finding(check: str, what: str) -> FindingInfo:
+def finding(name: str, what: str) -> FindingInfo:
     """Return a finding that the command has made itself."""
-    fault = FAULTS[check]
-    return FindingInfo(check, what, fault.topic, fault.severity, fault.meaning, fault.fix)
+    fault = FAULTS[name]
+    return FindingInfo(name, what, fault.topic, fault.severity, fault.meaning, fault.fix)
 
 
-def by_check(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
+def by_name(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
     """Group pairs of a node and its finding by the fault, the most serious first, then in the doctor's order."""
     groups: dict[str, list[tuple[str, FindingInfo]]] = {}
     for node, each in sorted(findings, key=lambda pair: _rank(pair[1])):
-        groups.setdefault(each.check, []).append((node, each))
+        groups.setdefault(each.name, []).append((node, each))
     return list(groups.values())
 
 
@@ -60,11 +60,11 @@ def at_fault(found: Iterable[tuple[str, FindingInfo]]) -> str:
 
 
 def _rank(finding: FindingInfo) -> tuple[bool, bool, int]:
-    return finding.severity != "error", finding.severity != "warning", _ORDER.get(finding.check, len(_ORDER))
+    return finding.severity != "error", finding.severity != "warning", _ORDER.get(finding.name, len(_ORDER))
 
 
 def headline(finding: FindingInfo, text: str) -> Paragraph:
-    return Paragraph(f"{finding.severity}: {finding.check}: {text}", _SEVERITY_STYLES.get(finding.severity, "bold"))
+    return Paragraph(f"{finding.severity}: {finding.name}: {text}", _SEVERITY_STYLES.get(finding.severity, "bold"))
 
 
 def advice(finding: FindingInfo) -> Iterator[Block]:

@@ -1,1 +1,1 @@
-"""Finds known faults around a node. Each file checks one topic, and `node_check` runs all checks."""
+"""Finds known faults around a node. Each file inspects one topic, and `inspection` runs them all."""

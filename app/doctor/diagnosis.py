@@ -1,4 +1,4 @@
-"""The faults that the doctor knows, whose texts are in faults.toml, and what a check found.
+"""The faults that the doctor knows, whose texts are in faults.toml, and what it has found.
 
 The API of the node and `rykte doctor --json` give a diagnosis as JSON.
 """
@@ -28,7 +28,7 @@ class Severity(StrEnum):
 
 
 class Topic(StrEnum):
-    """What the doctor checks. Users see the values in the report."""
+    """What the doctor inspects. Users see the values in the report."""
 
     NODE = "node"
     CONTAINERD = "containerd"
@@ -58,35 +58,35 @@ FAULTS = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A fault that was found. `check` is its name in `FAULTS`, and `what` says what exactly was found.
+    """A fault that was found. `name` is its key in `FAULTS`, and `what` says what exactly was found.
 
     `about` names the other nodes that have the fault. It is empty if the checked node has it.
     """
 
-    check: str
+    name: str
     what: str
     about: tuple[str, ...] = ()
 
     @property
     def fault(self) -> Fault:
-        return FAULTS[self.check]
+        return FAULTS[self.name]
 
 
 @dataclass(frozen=True, slots=True)
-class Unchecked:
+class Skipped:
     topic: Topic
     reason: str
 
 
-Result = Finding | Unchecked
+Result = Finding | Skipped
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """All results of one check, errors first."""
+    """All results of one inspection, errors first."""
 
     findings: tuple[Finding, ...] = ()
-    unchecked: tuple[Unchecked, ...] = ()
+    skipped: tuple[Skipped, ...] = ()
 
     @classmethod
     def of(cls, results: Iterable[Result]) -> Self:
@@ -94,12 +94,12 @@ class Diagnosis:
         unique = dict.fromkeys(results)
         findings = [each for each in unique if isinstance(each, Finding)]
         findings.sort(key=lambda finding: finding.fault.severity is not Severity.ERROR)
-        return cls(tuple(findings), tuple(each for each in unique if isinstance(each, Unchecked)))
+        return cls(tuple(findings), tuple(each for each in unique if isinstance(each, Skipped)))
 
     def to_json(self) -> dict[str, Any]:
         return {
             "findings": [{**asdict(each), **asdict(each.fault)} for each in self.findings],
-            "unchecked": [asdict(each) for each in self.unchecked],
+            "skipped": [asdict(each) for each in self.skipped],
         }
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, join_names
+from app.doctor.diagnosis import Finding, Result, Skipped, Topic, join_names
 from app.doctor.network import Identity, Network, attempt
-from app.doctor.node import CheckedNode
+from app.doctor.node import InspectedNode
 from app.hosts.files import HOSTS_FILE, certificate_files, hidden_link, hosts_file
 from app.hosts.layouts import first_entry_problem, resolves
 from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
@@ -20,7 +20,7 @@ from app.net.address import Address
 from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY, canonical, host_of, is_check_registry, is_local
 
-_MAX_ASKED = 8  # one `HostsCheck` sends at most this many requests
+_MAX_ASKED = 8  # one `HostsInspection` sends at most this many requests
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,9 @@ class _File:
     document: Mapping[str, Any] = field(default_factory=dict)
 
 
-class HostsCheck:
-    def __init__(self, certs_dir: Path, node: CheckedNode | None, network: Network, *, in_pod: bool) -> None:
-        """Raises `OSError` if the directory can't be read. For `in_pod`, see `NodeCheck`."""
+class HostsInspection:
+    def __init__(self, certs_dir: Path, node: InspectedNode | None, network: Network, *, in_pod: bool) -> None:
+        """Raises `OSError` if the directory can't be read. For `in_pod`, see `NodeInspection`."""
         self._certs_dir = certs_dir
         self._node = node
         self._network = network
@@ -88,7 +88,7 @@ class HostsCheck:
             yield Finding("credential-refused", join_names(refused))
         unreadable = [f"{file.path}: {file.unreadable}" for file in self._files if file.unreadable is not None]
         if unreadable and not was_asked:
-            yield Unchecked(Topic.HOSTS, join_names(unreadable))
+            yield Skipped(Topic.HOSTS, join_names(unreadable))
         elif mirrors or any(file.written for file in self._files):
             yield from self.judge_registries(registries)
         elif not was_asked:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from app.directory.directory import FILTER_TTL_S
-from app.doctor.diagnosis import Finding, Result, Topic, Unchecked, blamed, join_names
+from app.doctor.diagnosis import Finding, Result, Skipped, Topic, blamed, join_names
 from app.net.address import Address
 from app.peers.tags import latest_starts, node_name, registry_port
 from app.upstream.result import EXPIRED_ERROR
@@ -57,7 +57,7 @@ def failed_nodes(members: Iterable[Member], own: Member) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckedNode:
+class InspectedNode:
     """The node as it describes itself.
 
     `status` is the document of `/api/v1/status`. `address` is the address of the node's registry port. `foreign` is the
@@ -95,7 +95,7 @@ class CheckedNode:
         status = self.status
         if not status["ready"]:
             reason = str(status["reason"])
-            yield Unchecked(Topic.NODE, reason) if self.is_new else Finding("not-ready", reason)
+            yield Skipped(Topic.NODE, reason) if self.is_new else Finding("not-ready", reason)
         if self.search_problem:
             yield Finding("cluster-not-found", self.search_problem)
         if status["open"]:

@@ -1,4 +1,4 @@
-"""The doctor in a running node: checks it soon after the start and regularly, and reports what changed."""
+"""The doctor in a running node: diagnoses it soon after the start and regularly, and reports changes."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -19,11 +19,11 @@ from app.background import BackgroundTask, in_turns
 from app.config.config import Config
 from app.config.values import NO_PATTERN
 from app.content.containerd.api import prepare_grpc
-from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, Unchecked
-from app.doctor.hosts import HostsCheck
+from app.doctor.diagnosis import Diagnosis, Finding, Severity, Skipped, Topic
+from app.doctor.hosts import HostsInspection
+from app.doctor.inspection import CANNOT_CHECK, NodePaths, diagnose
 from app.doctor.network import Network
-from app.doctor.node import CheckedNode, failed_nodes, peer_mirrors
-from app.doctor.node_check import CANNOT_CHECK, NodePaths, check_node
+from app.doctor.node import InspectedNode, failed_nodes, peer_mirrors
 from app.doctor.throttling import Throttling, read_throttled_s
 from app.peers.tags import zone
 from app.registry.probes import Probes
@@ -32,10 +32,10 @@ from gossip.membership import Engine
 
 log = structlog.get_logger()
 
-#: Seconds until the first check. By then the registry port is open, and the first members are known.
-_FIRST_CHECK_DELAY_S = 3.0
-_CHECK_INTERVAL_S = 600.0
-#: After the first check, which is still incomplete, and while there are errors or problems with peers.
+#: Seconds until the first diagnosis. By then the registry port is open, and the first members are known.
+_FIRST_DIAGNOSIS_DELAY_S = 3.0
+_DIAGNOSIS_INTERVAL_S = 600.0
+#: After the first diagnosis, which is still incomplete, and while there are errors or problems with peers.
 _SHORT_INTERVAL_S = 60.0
 _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them last only for seconds
 #: A new fault counts only if it is found again after this pause. On a busy node, any request of the doctor can time out
@@ -43,14 +43,14 @@ _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them las
 _CONFIRMATION_DELAY_S = 3.0
 #: A confirmation can find yet another fault. The last one counts in any case, so that no fault can hide by changing.
 _MAX_CONFIRMATIONS = 2
-#: Maximum number of requests that wait for a check. More could leave no connection for the kubelet's probes.
+#: Maximum number of requests that wait for a diagnosis. More could leave no connection for the kubelet's probes.
 _MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
 _TOPICS_OF_READINESS = (Topic.NODE, Topic.PEERS)
 #: Errors of these topics can keep containerd from its mirror, except those that concern only some registries.
 _TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.PROBE)
 _OF_REGISTRIES = ("registry-not-mirrored", "registry-cut-off", "private-tags-exposed")
-_NOT_YET = Diagnosis(unchecked=(Unchecked(Topic.NODE, "the node has not checked itself yet"),))
+_NOT_YET = Diagnosis(skipped=(Skipped(Topic.NODE, "the node has not checked itself yet"),))
 
 
 class NodeApi(Protocol):
@@ -63,33 +63,33 @@ class NodeApi(Protocol):
 
 @dataclass(eq=False)
 class NodeDoctor:
-    """Checks the node regularly and on request, and reports the result in the log and the metrics."""
+    """Diagnoses the node regularly and on request, and reports the result in the log and the metrics."""
 
     #: Gets the number of recent packets of other clusters, whether it may try a registry check, and the last result.
-    check_node: Callable[[int, bool, Diagnosis], Diagnosis]
+    diagnose: Callable[[int, bool, Diagnosis], Diagnosis]
     refused: Callable[[], Mapping[str, int]]  # counts refused gossip by reason
     metrics: Metrics
     clock: Callable[[], float]
     sleep: Callable[[float], None]
 
     def __post_init__(self) -> None:
-        self._foreign = (0, 0)  # the count of foreign packets at each of the last two checks
-        self._requested_at = -inf  # when the last requested check began, even if it failed
+        self._foreign = (0, 0)  # the count of foreign packets at each of the last two diagnoses
+        self._requested_at = -inf  # when the last requested diagnosis began, even if it failed
         self._due_at = -inf
         self._urgent_since: float | None = None  # since when there are findings that shorten the period
         self._turn = RLock()
         self._waiting = BoundedSemaphore(_MAX_WAITING_REQUESTS)
-        self._task = BackgroundTask("doctor", self._run_if_due, retry_s=_CHECK_INTERVAL_S)
+        self._task = BackgroundTask("doctor", self._run_if_due, retry_s=_DIAGNOSIS_INTERVAL_S)
         self.diagnosis = _NOT_YET
 
     def start(self) -> None:
-        self._task.start(_FIRST_CHECK_DELAY_S)
+        self._task.start(_FIRST_DIAGNOSIS_DELAY_S)
 
     def stop(self) -> None:
         self._task.stop()
 
     def latest(self) -> Diagnosis | None:
-        """Return the last diagnosis; None before the first check."""
+        """Return the last diagnosis; None before the first diagnosis."""
         return None if self.diagnosis is _NOT_YET else self.diagnosis
 
     def explained(self, not_ready: str | None) -> str | None:
@@ -97,7 +97,7 @@ class NodeDoctor:
         if not_ready is None:
             return None
         causes = [
-            f"{each.check}: {each.what}. {each.fault.fix}"
+            f"{each.name}: {each.what}. {each.fault.fix}"
             for each in self.diagnosis.findings
             if each.fault.topic in _TOPICS_OF_READINESS and each.fault.severity is Severity.ERROR
         ]
@@ -111,22 +111,22 @@ class NodeDoctor:
                 if self._requested_at < due:
                     self._requested_at = self.clock()
                     self.run(is_requested=True)
-                    self._task.wake()  # the next check may be due sooner now
+                    self._task.wake()  # the next diagnosis may be due sooner now
         return self.diagnosis
 
     def _run_if_due(self) -> float:
         return self._due_at - self.clock() if self.clock() < self._due_at else self.run()
 
     def run(self, *, is_requested: bool = False) -> float:
-        """Check the node once. Returns the seconds until the next time.
+        """Diagnose the node once. Returns the seconds until the next time.
 
         Each registry check leaves an error in containerd's log. So one is tried only on request, or to see a fault end.
         """
         with self._turn:
             began_at = self.clock()
             before, foreign = self.diagnosis, self.refused().get("foreign", 0)
-            may_try = is_requested or any(each.check == CANNOT_CHECK for each in before.findings)
-            self.diagnosis = self._confirmed(partial(self.check_node, foreign - self._foreign[0], may_try))
+            may_try = is_requested or any(each.name == CANNOT_CHECK for each in before.findings)
+            self.diagnosis = self._confirmed(partial(self.diagnose, foreign - self._foreign[0], may_try))
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
         period_s = self._period_s(began_at, is_first=before is _NOT_YET)
@@ -149,28 +149,28 @@ class NodeDoctor:
     def _period_s(self, began_at: float, *, is_first: bool) -> float:
         if not any(map(_is_urgent, self.diagnosis.findings)):
             self._urgent_since = None
-            return _SHORT_INTERVAL_S if is_first else _CHECK_INTERVAL_S
+            return _SHORT_INTERVAL_S if is_first else _DIAGNOSIS_INTERVAL_S
         if self._urgent_since is None:
             self._urgent_since = began_at
         return min(max((began_at - self._urgent_since) / 2, _URGENT_INTERVAL_S), _SHORT_INTERVAL_S)
 
     def _report(self, before: Diagnosis, now: Diagnosis) -> None:
         """Log each fault once, not each time that it is found again with other values."""
-        known = {each.check for each in before.findings}
+        known = {each.name for each in before.findings}
         self.metrics.doctor_findings.clear()
         for each in now.findings:
-            self.metrics.doctor_findings.labels(each.check).set(1)
-            if each.check not in known:
+            self.metrics.doctor_findings.labels(each.name).set(1)
+            if each.name not in known:
                 write = log.error if each.fault.severity is Severity.ERROR else log.warning
-                write("doctor: found", check=each.check, what=each.what, fix=each.fault.fix)
-        for check in known - {each.check for each in now.findings}:
-            log.info("doctor: resolved", check=check)
-        for unchecked in set(now.unchecked) - set(before.unchecked):
-            log.info("doctor: not checked", topic=unchecked.topic, reason=unchecked.reason)
+                write("doctor: found", name=each.name, what=each.what, fix=each.fault.fix)
+        for name in known - {each.name for each in now.findings}:
+            log.info("doctor: resolved", name=name)
+        for skipped in set(now.skipped) - set(before.skipped):
+            log.info("doctor: not checked", topic=skipped.topic, reason=skipped.reason)
 
 
 def _faults(diagnosis: Diagnosis) -> set[str]:
-    return {each.check for each in diagnosis.findings if each.fault.severity is not Severity.NOTICE}
+    return {each.name for each in diagnosis.findings if each.fault.severity is not Severity.NOTICE}
 
 
 def _is_urgent(finding: Finding) -> bool:
@@ -182,13 +182,13 @@ def _is_urgent(finding: Finding) -> bool:
 def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry: str) -> Diagnosis:
     """Return the faults that can keep containerd from the mirror when it pulls from this registry.
 
-    The hosts.toml files in `certs_dir` are read now, since the last check saw only the registries in use.
+    The hosts.toml files in `certs_dir` are read now, since the last diagnosis saw only the registries in use.
     """
     errors = (each for each in last.findings if each.fault.severity is Severity.ERROR)
-    found = [each for each in errors if each.fault.topic in _TOPICS_OF_PULLS and each.check not in _OF_REGISTRIES]
+    found = [each for each in errors if each.fault.topic in _TOPICS_OF_PULLS and each.name not in _OF_REGISTRIES]
     with suppress(OSError):
         if certs_dir is not None and not found:
-            found += HostsCheck(certs_dir, None, Network(access), in_pod=False).judge_registries([registry])
+            found += HostsInspection(certs_dir, None, Network(access), in_pod=False).judge_registries([registry])
     return Diagnosis.of(found)
 
 
@@ -208,10 +208,10 @@ def node_doctor(
     throttling = Throttling()
     has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
 
-    def check_this_node(foreign: int, may_try: bool, last: Diagnosis) -> Diagnosis:
+    def diagnose_this_node(foreign: int, may_try: bool, last: Diagnosis) -> Diagnosis:
         prepare_grpc()
         members = msgspec.to_builtins(api.members())
-        node = CheckedNode(
+        node = InspectedNode(
             msgspec.to_builtins(api.status()),
             (config.advertise_addr, config.registry_addr[1]),
             list(in_turns(peer_mirrors(members, membership.local().name, membership.by_stream_only))),
@@ -226,6 +226,6 @@ def node_doctor(
             search_problem=search_problem(),
             suspects={name for each in last.findings for name in each.about},
         )
-        return check_node(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
+        return diagnose(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
 
-    return NodeDoctor(check_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep)
+    return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep)

@@ -11,5 +11,5 @@
 | `source.py` | the interface to `app/registry`: turns a request into a `Fetch`, and its result into a response |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
 | `bodies.py` | moves and hashes bytes |
-| `recent.py`, `rechecks.py` | find peers whose unverified bytes containerd has rejected |
+| `recent.py`, `rejections.py` | find peers whose unverified bytes containerd has rejected |
 """

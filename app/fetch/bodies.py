@@ -299,11 +299,11 @@ class SplicedBody:
     def send_to(self, client: socket) -> None:
         fetch = self.fetch
         scheduler = self.bodies.scheduler
-        rechecks = fetch.services.rechecks
+        rejections = fetch.services.rejections
         assert fetch.descriptor is not None
         digest = fetch.descriptor.digest
         reaches_end = fetch.offset + fetch.left == fetch.descriptor.size
-        was_downloading = rechecks.is_downloading(digest)
+        was_downloading = rejections.is_downloading(digest)
         scheduler.bodies += 1
         try:
             if holders := self._splice(client):
@@ -315,7 +315,7 @@ class SplicedBody:
         finally:
             scheduler.bodies -= 1
         if reaches_end:  # the client has all bytes, some perhaps from an earlier response
-            rechecks.watch(digest, fetch.bytes_by_peer, was_downloading=was_downloading)
+            rejections.watch(digest, fetch.bytes_by_peer, was_downloading=was_downloading)
 
     def _splice(self, client: socket) -> Sequence[Member]:
         """Move the bytes through a pipe. It is empty during each wait for the peer, so a failure loses no bytes.

@@ -24,7 +24,7 @@ from app.content.values import Descriptor
 from app.fetch import settings, steps
 from app.fetch.order import Rank, rank_of
 from app.fetch.plan import Plan
-from app.fetch.rechecks import Rechecks
+from app.fetch.rejections import Rejections
 from app.fetch.resolver import Resolver, failure_of
 from app.fetch.steps import Action, Candidate, EmptyResponses, PlanEvent, SourceFailure, WaitEnd
 from app.herd.share import Share
@@ -64,7 +64,7 @@ class FetchServices:
     peers: Peers
     store: ContentStore
     registries: Registries
-    rechecks: Rechecks
+    rejections: Rejections
     metrics: Metrics
     rng: Random
     empties: LimitedDict[tuple[object, int], EmptyResponses] = field(default_factory=lambda: LimitedDict(_MAX_COUNTED))
@@ -497,7 +497,7 @@ class Fetch:
         self.services.metrics.verification_failures.labels("peer").inc()
         for name in names:
             self._health.gave_wrong_bytes(name, self.descriptor.digest)
-        self.services.rechecks.request(self.descriptor.digest, names)
+        self.services.rejections.request(self.descriptor.digest, names)
 
     def _failed(self, source: Candidate, error: PeerError) -> steps.Failed:
         """Record the error in the health table, close the body, and return the event for the plan."""

@@ -458,7 +458,7 @@ class Coordinator:
     def decide(self, ask: ParentRequest) -> Decision:
         """Return what the node must do, by the rules in this module's description.
 
-        If it must wait, call this again when `report` returns True, or after `ROOT_CHECK_INTERVAL_S` at the latest.
+        If it must wait, call this again when `report` returns True, or after `ROOT_QUERY_INTERVAL_S` at the latest.
         """
         now = self._clock()
         herd = self._use(ask.herd, now)
@@ -559,7 +559,7 @@ class Coordinator:
         now = self._clock()
         herd = self._use(digest, now)
         herd.confirmed = root
-        herd.confirmed_until = now + settings.ROOT_CHECK_INTERVAL_S
+        herd.confirmed_until = now + settings.ROOT_QUERY_INTERVAL_S
 
     def departed(self, digest: Digest, node: str) -> None:
         """Forget a node that has left the cluster, if it had the whole content.

@@ -5,7 +5,7 @@
 | `ParentRequest` | the coordinator | `UseRegistry`, `UseParent`, `AskAgain`, `RootLost` |
 | `Report` | the coordinator | `ReportReply` |
 | `ReplaceRoot` | the coordinator | `CurrentRoot` |
-| `RootCheck` | a root | `RootCheckReply` |
+| `RootQuery` | a root | `RootQueryReply` |
 
 An image's *root* is the node that downloads it from the registry for all others. `__init__.py` has the other roles.
 """
@@ -112,7 +112,7 @@ class ReplaceRoot(_AboutDownload, frozen=True):
     lost: Name
 
 
-class RootCheck(_AboutDownload, frozen=True):
+class RootQuery(_AboutDownload, frozen=True):
     """Asks whether the receiver is going to download `digest`."""
 
 
@@ -168,7 +168,7 @@ class ReportReply(PeerMessage, frozen=True):
     pause_ms: Count = 0  # see `Backpressure`
 
 
-class RootCheckReply(PeerMessage, frozen=True):
+class RootQueryReply(PeerMessage, frozen=True):
     """Whether the root is going to download the content. `size` is not None if it has all of it."""
 
     is_pulled: bool

@@ -21,7 +21,7 @@ from app.content.values import Ingest, StoreError
 from app.herd import settings
 from app.herd.client import CoordinatorClient
 from app.herd.members import SharingMembers
-from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
+from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.roots import Roots
 from app.oci.key import Digest
 from app.peers.messages import MAX_PAUSE_S
@@ -40,7 +40,7 @@ _MAX_REPORTED = 512
 class ReportedDownload:
     """A download that this node reports to its coordinator."""
 
-    #: The registry of the download. After a restart of the mirror it is empty, until a `RootCheck` names it.
+    #: The registry of the download. After a restart of the mirror it is empty, until a `RootQuery` names it.
     registry: str
     #: The node that sends the content. Empty for the registry.
     parent: str = ""
@@ -90,27 +90,27 @@ class Reporter:
         #: Runs a function in the background until `stop`.
         self.spawn = self._greenlets.spawn
 
-    def wants(self, request: RootCheck) -> RootCheckReply:
+    def wants(self, request: RootQuery) -> RootQueryReply:
         """Return whether containerd will download this digest, or has done so."""
         digest = request.digest
         registry = request.registry
         if (download := self.downloads.get(digest)) is not None:
             download.registry = download.registry or registry
         if self._store.problem is not None or self._store.is_unshared(digest):
-            return RootCheckReply(False)
+            return RootQueryReply(False)
         pull = self._roots.pull_of(digest, registry)
         if (size := self._size(digest)) is not None:
-            return RootCheckReply(True, size)
+            return RootQueryReply(True, size)
         # If the pull is unknown, still say yes while a download of an unknown image may be running. The mirror may have
         # restarted since containerd requested the manifest, and the digest may belong to that image. After a no,
         # another node would download a second copy.
         if pull is None:
             has_unknown = any(self._roots.pull_of(each, it.registry) is None for each, it in self.downloads.items())
-            return RootCheckReply(has_unknown or self._clock() < self._resuming_until)
+            return RootQueryReply(has_unknown or self._clock() < self._resuming_until)
         # Say no if the download has bytes, but is not reported to the coordinator. This node can't become a parent for
         # it, so other nodes would wait in vain.
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
-        return RootCheckReply(self._roots.is_pulled(pull, digest) and not is_unreported)
+        return RootQueryReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
     def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""

@@ -22,9 +22,9 @@ from app.herd.messages import (
     ReplaceRoot,
     Report,
     ReportReply,
-    RootCheck,
-    RootCheckReply,
     RootLost,
+    RootQuery,
+    RootQueryReply,
     ToCoordinator,
 )
 from app.limited_dict import LimitedDict
@@ -49,14 +49,14 @@ def post(peers: Peers, member: Member, message: PeerMessage, expected: Any, time
 class CoordinatorServer:
     """Responds to the herd's messages. Use it from one hub only.
 
-    `wants` answers a `RootCheck` that asks whether this node will download some content.
+    `wants` answers a `RootQuery` that asks whether this node will download some content.
     """
 
     def __init__(
         self,
         sharers: SharingMembers,
         peers: Peers,
-        wants: Callable[[RootCheck], RootCheckReply],
+        wants: Callable[[RootQuery], RootQueryReply],
         clock: Callable[[], float],
     ) -> None:
         self._sharers = sharers
@@ -76,8 +76,8 @@ class CoordinatorServer:
 
         Raises `BadMessage`, also if the message names a node that has a different address.
         """
-        message: ToCoordinator | RootCheck = parse_message(body, ToCoordinator | RootCheck)
-        if isinstance(message, RootCheck):
+        message: ToCoordinator | RootQuery = parse_message(body, ToCoordinator | RootQuery)
+        if isinstance(message, RootQuery):
             return self._wants(message).to_json()
         member = self._meet(message.node)
         if member is None or member.host != address:
@@ -168,7 +168,7 @@ class CoordinatorServer:
         Case: `test_the_mirror_of_the_root_restarts`.
         """
         sharers = self._sharers
-        wants = RootCheck(ask.digest, registry=ask.registry)
+        wants = RootQuery(ask.digest, registry=ask.registry)
         # Ask the current gossip member of the root's node, since a restarted mirror has a new member name, and the old
         # member would never respond. If the old member is unknown here, take the node's name from the member name,
         # which is the node's name with a suffix.
@@ -184,7 +184,7 @@ class CoordinatorServer:
             if member.name == sharers.own:
                 reply = self._wants(wants)
             else:
-                reply = post(self._peers, member, wants, RootCheckReply, settings.ROOT_CHECK_TIMEOUT_S)
+                reply = post(self._peers, member, wants, RootQueryReply, settings.ROOT_QUERY_TIMEOUT_S)
             self._awaited_until.pop(root, None)
         except PeerError as error:
             spare_s = min(ask.spare_ms / 1000, settings.MAX_RESTART_S) if error.reason == "refused" else 0.0

@@ -73,7 +73,7 @@ MIN_OVERDUE_S = 2.0
 #: links would be overdue, and each would fetch the layer from another zone. Case: `test_a_slow_zone`.
 OVERDUE_FACTOR = 3.0
 #: A root that has agreed to download something is asked again after this long.
-ROOT_CHECK_INTERVAL_S = 1.0
+ROOT_QUERY_INTERVAL_S = 1.0
 #: A node is slow if it receives less than this share of what its parent could send it. The limit can be strict, because
 #: a wrong verdict only takes the node's children away.
 MIN_SPEED_RATIO = 0.75
@@ -100,7 +100,7 @@ MAX_HELD_REQUESTS = 512
 COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that
 #: waits for a frozen root would look dead to the asking node.
-ROOT_CHECK_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
+ROOT_QUERY_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
 #: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
 #: a new connection fails quickly, but a request on an old one fails only after the whole hold.
 #: Case: `test_dead_coordinators`.

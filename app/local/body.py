@@ -13,7 +13,7 @@ import gevent
 from gevent.socket import socket
 
 from app.content.values import Blob, StoreError
-from app.local.verification import Check, Verdict
+from app.local.verification import Verdict, Verification
 from app.source import Interrupted, Span
 from app.transfer.scheduler import FairScheduler
 from app.transfer.sockets import SLICE_BYTES, wait_writable
@@ -37,15 +37,15 @@ _NO_SENDFILE = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ESPIPE)
 class LocalBody:
     """A `Body` with the bytes `span` of an open blob. `close` closes the blob too.
 
-    Without a `check`, the blob was verified before. A `check` runs while the body is sent: when it has hashed half of
-    the blob, at most half of `span` has been sent. So the bytes arrive steadily. If most of them came at once and the
-    rest much later, another mirror would treat the pause as a stall.
+    Without a `verification`, the blob was verified before. A `verification` runs while the body is sent: when it has
+    hashed half of the blob, at most half of `span` has been sent. So the bytes arrive steadily. If most of them came at
+    once and the rest much later, another mirror would treat the pause as a stall.
     """
 
     blob: Blob
     span: Span
     scheduler: FairScheduler  # shared by all bodies from this store
-    check: Check | None
+    verification: Verification | None
     on_read_error: Callable[[str], None]  # gets the reason if the disk has a fault
     sent: int = 0
 
@@ -56,19 +56,19 @@ class LocalBody:
     def _released(self) -> int:
         """Return the end of the bytes that may be sent now. Blocks until there are some. Raises `Interrupted`."""
         span = self.span
-        check = self.check
-        if check is None:
+        verification = self.verification
+        if verification is None:
             return span.stop
-        while check.verdict is None:
-            checked = span.length * check.hashed // check.blob.size
-            stop = min(span.start + checked, span.stop - HELD_BYTES)
+        while verification.verdict is None:
+            verified = span.length * verification.hashed // verification.blob.size
+            stop = min(span.start + verified, span.stop - HELD_BYTES)
             if stop > self._offset:
                 return stop
-            if not check.wait_beyond(check.hashed, _DISK_TIMEOUT_S):
-                raise Interrupted(f"the check of {check.digest} hangs after {check.hashed} bytes")
-        if check.verdict is Verdict.RIGHT:
+            if not verification.wait_beyond(verification.hashed, _DISK_TIMEOUT_S):
+                raise Interrupted(f"the verification of {verification.digest} hangs after {verification.hashed} bytes")
+        if verification.verdict is Verdict.RIGHT:
             return span.stop
-        raise Interrupted(f"{check.digest} can't be trusted, {self.sent} bytes were sent: {check.reason}")
+        raise Interrupted(f"{verification.digest} can't be trusted, {self.sent} bytes were sent: {verification.reason}")
 
     def _unreadable(self, reason: str) -> Interrupted:
         # A blob without a file is read through containerd. If that fails, the disk is not at fault.

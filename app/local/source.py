@@ -9,7 +9,7 @@ import structlog
 from app.content.store import ContentStore
 from app.content.values import Blob, Descriptor, Image, NotFound, StoreError
 from app.local.body import LocalBody
-from app.local.verification import Check, Verdict, Verifier
+from app.local.verification import Verdict, Verification, Verifier
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, canonical
 from app.oci.media_types import MANIFEST_TYPES
@@ -20,8 +20,8 @@ log = structlog.get_logger()
 
 #: Time limit for hashing small content, which normally takes 2 ms. After it, the content counts as absent.
 _SMALL_TIMEOUT_S = 2.0
-#: How long a client waits for the check of large content that is requested for the first time. That is enough to hash
-#: 200 MB from the page cache. Damage that is found before the first byte is sent does not make the pull fail.
+#: How long a client waits for the verification of large content that is requested for the first time. That is enough to
+#: hash 200 MB from the page cache. Damage that is found before the first byte is sent does not make the pull fail.
 FIRST_HASH_TIMEOUT_S = 0.1
 
 
@@ -59,7 +59,7 @@ class LocalSource:
         if not self.may_serve(descriptor.digest):
             return None
         if descriptor.media_type in MANIFEST_TYPES:
-            # Check paths below `blobs/` too: containerd requests a manifest there after a 404 below `manifests/`.
+            # Test paths below `blobs/` too: containerd requests a manifest there after a 404 below `manifests/`.
             if not self._gives_manifest(query.key, descriptor.digest):
                 return None
         elif query.kind is Kind.MANIFEST:
@@ -105,22 +105,24 @@ class LocalSource:
         try:
             if blob.size != descriptor.size:
                 raise SourceGone(f"{digest} has {blob.size} bytes instead of {descriptor.size}")
-            check = None if self.verifier.is_right(digest, blob.state) else self._check(digest, blob)
+            verification = None if self.verifier.is_right(digest, blob.state) else self._verify(digest, blob)
         except BaseException:
             blob.close()
             raise
-        return LocalBody(blob, span, self.scheduler, check, partial(self.verifier.unreadable, digest, blob.state))
+        return LocalBody(
+            blob, span, self.scheduler, verification, partial(self.verifier.unreadable, digest, blob.state)
+        )
 
-    def _check(self, digest: Digest, blob: Blob) -> Check | None:
-        """Return the check if it is still running, or None if the bytes are right. Raises `SourceGone`."""
+    def _verify(self, digest: Digest, blob: Blob) -> Verification | None:
+        """Return the verification if it is still running, or None if the bytes are right. Raises `SourceGone`."""
         try:
-            check = self.verifier.check(digest, blob)
+            verification = self.verifier.verify(digest, blob)
         except StoreError as error:
             raise SourceGone(str(error)) from error
         is_small = blob.size <= VERIFIED_BYTES
-        verdict = check.wait(_SMALL_TIMEOUT_S if is_small else self.head_start_s)
+        verdict = verification.wait(_SMALL_TIMEOUT_S if is_small else self.head_start_s)
         if verdict is None and not is_small:
-            return check
+            return verification
         if verdict is not Verdict.RIGHT:
-            raise SourceGone(f"{digest} can't be trusted: {check.reason or 'its check takes too long'}")
+            raise SourceGone(f"{digest} can't be trusted: {verification.reason or 'its verification takes too long'}")
         return None

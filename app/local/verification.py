@@ -3,8 +3,8 @@
 containerd refuses wrong bytes, but then its pull fails without a request to the next host in hosts.toml. So damaged
 content must look as if it were absent. Content counts as right if this process has hashed it, or has seen containerd
 commit it, because containerd hashes what it commits. This is valid until the file changes, or a peer gets wrong bytes.
-Everything else is hashed when it is first served, or by the background check. File times are not used for this: if the
-clock was wrong, old content could seem to be newer than this process.
+Everything else is hashed when it is first served, or by the background verification. File times are not used for this:
+if the clock was wrong, old content could seem to be newer than this process.
 
 Native threads read and hash: SHA-256 releases the interpreter's lock, and a slow disk blocks a thread, not the hub.
 """
@@ -41,38 +41,39 @@ _READ_BYTES = 1024 * 1024
 _MAX_STEP_S = 0.1
 #: Maximum number of threads for hashing. The hub's pool has ten, and the calls to containerd need the others.
 _THREADS = 2
-#: Time limit for ending the running checks. A step takes longer only on a disk that hangs.
+#: Time limit for ending the running verifications. A step takes longer only on a disk that hangs.
 _HASH_STOP_TIMEOUT_S = 5.0
-#: The rate of checks that no client waits for. It takes 1 % of a core and a fifth of what a small cloud disk can read.
-#: 50 GB take 33 minutes.
+#: The rate of verifications that no client waits for. It takes 1 % of a core and a fifth of what a small cloud disk can
+#: read. 50 GB take 33 minutes.
 _IDLE_BYTES_PER_S = 25_000_000
-#: Time between two background checks. One that finds nothing to hash costs an open(2) and an fstat(2) for each blob.
+#: Time between two background verifications. One that finds nothing to hash costs an open(2) and an fstat(2) for each
+#: blob.
 _SCRUB_INTERVAL_S = 600.0
 _FIRST_SCRUB_DELAY_S = 5.0
 #: Peers can have a blob hashed again, but only once in this time: many nodes may get wrong bytes at once.
-_BLOB_RECHECK_INTERVAL_S = 60.0
+_BLOB_REHASH_INTERVAL_S = 60.0
 #: One peer can do so this often. A failed pull may end with a report for each of its running downloads.
-_RECHECKS_PER_PEER = 8
-_PEER_RECHECKS_TTL_S = 600.0  # then the peer's count begins again
-#: Maximum number of rechecks to remember. The oldest are forgotten first.
-_MAX_RECHECKS = 1024
+_REHASHES_PER_PEER = 8
+_PEER_REHASHES_TTL_S = 600.0  # then the peer's count begins again
+#: Maximum number of rehashes to remember. The oldest are forgotten first.
+_MAX_REHASHES = 1024
 
 
 class Verdict(Enum):
     RIGHT = "right"
     WRONG = "wrong"
     UNREADABLE = "unreadable"
-    UNKNOWN = "unknown"  # the check was ended early, or containerd did not return the bytes
+    UNKNOWN = "unknown"  # the verification was ended early, or containerd did not return the bytes
 
 
 @dataclass(eq=False)
-class Check:
+class Verification:
     """Verifies one blob, for all clients that wait for the result. Closes the blob at the end."""
 
     digest: Digest
     blob: Blob
     hashed: int = 0  # the number of bytes that have been hashed
-    verdict: Verdict | None = None  # None while the check runs
+    verdict: Verdict | None = None  # None while the verification runs
     reason: str = ""  # explains every verdict but `RIGHT`
     hurried: Event = field(default_factory=Event)  # set when a client waits: until then, the rate is limited
     _progress: Event = field(default_factory=Event)
@@ -114,67 +115,69 @@ class Verifier:
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
-        self._running: dict[Digest, Check] = {}
-        self._rechecks: deque[tuple[float, Digest, str]] = deque(maxlen=_MAX_RECHECKS)  # when, what, for which peer
+        self._running: dict[Digest, Verification] = {}
+        self._rehashes: deque[tuple[float, Digest, str]] = deque(maxlen=_MAX_REHASHES)  # when, what, for which peer
         self._threads = BoundedSemaphore(_THREADS)
         self._greenlets = Group()
-        self._background = BackgroundTask("verifier", self.check_all, retry_s=_SCRUB_INTERVAL_S)
+        self._background = BackgroundTask("verifier", self.verify_all, retry_s=_SCRUB_INTERVAL_S)
         self._stopped = False
-        #: How many blobs the last background check has done, and how many there are.
+        #: How many blobs the last background verification has done, and how many there are.
         self.progress = (0, 0)
-        self.metrics.unchecked_blobs.set_function(lambda: self.progress[1] - self.progress[0])
+        self.metrics.unverified_blobs.set_function(lambda: self.progress[1] - self.progress[0])
 
     def start(self) -> None:
-        """Check all content in the background, again and again."""
+        """Verify all content in the background, again and again."""
         self._background.start(_FIRST_SCRUB_DELAY_S)
 
     def stop(self) -> None:
-        """End all checks. Idempotent."""
+        """End all verifications. Idempotent."""
         self._stopped = True
         self._background.stop()
-        for check in self._running.values():
-            check.hurried.set()
+        for verification in self._running.values():
+            verification.hurried.set()
         self._greenlets.join(timeout=_HASH_STOP_TIMEOUT_S)
 
     def is_right(self, digest: Digest, state: tuple[int, ...] | None) -> bool:
         """Return whether the bytes of a blob with this `Blob.state` are known to be right."""
         return state is not None and self.store.inventory.verified.get(digest) == state
 
-    def check(self, digest: Digest, blob: Blob, *, hurry: bool = True) -> Check:
-        """Return the running check of these bytes, or start one; `hurry` if a client waits. Raises `StoreError`."""
-        check = self._running.get(digest)
-        if check is None or check.blob.state != blob.state:
-            check = Check(digest, self.store.open(digest))  # open it again: the caller may close `blob` early
-            if check.blob.state != blob.state:
-                check.settle(Verdict.UNKNOWN)
+    def verify(self, digest: Digest, blob: Blob, *, hurry: bool = True) -> Verification:
+        """Return the running verification, or start one; `hurry` if a client waits. Raises `StoreError`."""
+        verification = self._running.get(digest)
+        if verification is None or verification.blob.state != blob.state:
+            verification = Verification(
+                digest, self.store.open(digest)
+            )  # open it again: the caller may close `blob` early
+            if verification.blob.state != blob.state:
+                verification.settle(Verdict.UNKNOWN)
                 raise NotFound(f"{digest} was replaced just now")
-            self._running[digest] = check
-            self._greenlets.spawn(self._run, check)
+            self._running[digest] = verification
+            self._greenlets.spawn(self._run, verification)
         if hurry:
-            check.hurried.set()
-        return check
+            verification.hurried.set()
+        return verification
 
-    def recheck(self, digest: Digest, peer: str) -> None:
+    def rehash(self, digest: Digest, peer: str) -> None:
         """Stop trusting a blob, and hash it again, because the peer at this address got wrong bytes for it.
 
         Does nothing if the blob is not trusted anyway, or if the blob or the peer has reached its limit.
         """
         now = self.clock()
-        is_recent = any(each == digest and now - at < _BLOB_RECHECK_INTERVAL_S for at, each, _ in self._rechecks)
-        caused = sum(each == peer and now - at < _PEER_RECHECKS_TTL_S for at, _, each in self._rechecks)
-        if is_recent or caused >= _RECHECKS_PER_PEER or self.store.inventory.verified.pop(digest, None) is None:
+        is_recent = any(each == digest and now - at < _BLOB_REHASH_INTERVAL_S for at, each, _ in self._rehashes)
+        caused = sum(each == peer and now - at < _PEER_REHASHES_TTL_S for at, _, each in self._rehashes)
+        if is_recent or caused >= _REHASHES_PER_PEER or self.store.inventory.verified.pop(digest, None) is None:
             return
-        self._rechecks.append((now, digest, peer))
+        self._rehashes.append((now, digest, peer))
         log.warning("a peer got wrong bytes for a blob, verifying it again", digest=str(digest), peer=peer)
         with suppress(StoreError), closing(self.store.open(digest)) as blob:
-            self.check(digest, blob)
+            self.verify(digest, blob)
 
     def unreadable(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
-        """Handle a read error: the blob is not served for some time, and then checked again."""
+        """Handle a read error: the blob is not served for some time, and then verified again."""
         self.metrics.read_errors.inc()
         self.store.quarantine(digest, state, reason, passing=True)
 
-    def check_all(self) -> float:
+    def verify_all(self) -> float:
         """Hash everything that is not known to be right. Returns the seconds until the next time.
 
         The newest content comes first: in a rollout, other nodes request what this one pulled last.
@@ -183,12 +186,12 @@ class Verifier:
         digests = sorted(contents, key=lambda each: contents[each].committed_at or 0.0, reverse=True)
         self.progress = 0, len(digests)
         for done, digest in enumerate(digests, 1):
-            self._check_idly(digest)
+            self._verify_idly(digest)
             self.progress = done, len(digests)
             gevent.sleep(0)
         return _SCRUB_INTERVAL_S
 
-    def _check_idly(self, digest: Digest) -> None:
+    def _verify_idly(self, digest: Digest) -> None:
         try:
             blob = self.store.open(digest)
         except StoreError:
@@ -198,61 +201,61 @@ class Verifier:
             # Without access to the file, containerd would have to send the whole content.
             if descriptor is None or self.is_right(digest, blob.state):
                 return
-            check = self.check(digest, blob, hurry=False)
-            while check.wait(60.0) is None:
+            verification = self.verify(digest, blob, hurry=False)
+            while verification.wait(60.0) is None:
                 pass
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # leave the page cache to others
         except (StoreError, OSError) as error:
-            log.debug("blob not checked", digest=str(digest), reason=str(error))
+            log.debug("blob not verified", digest=str(digest), reason=str(error))
         finally:
             blob.close()
 
-    def _run(self, check: Check) -> None:
-        """Run a check. The store gets the verdict before the waiting clients, so that all see the same state."""
+    def _run(self, verification: Verification) -> None:
+        """Run a verification. The store gets the verdict before the waiting clients, so that all see the same state."""
         verdict = Verdict.UNKNOWN
         try:
-            verdict, check.reason = self._hash(check)
-            self.metrics.verified_bytes.labels("local").inc(check.hashed)
+            verdict, verification.reason = self._hash(verification)
+            self.metrics.verified_bytes.labels("local").inc(verification.hashed)
             match verdict:
                 case Verdict.RIGHT:
-                    self.store.mark_verified(check.digest, check.blob.state)
+                    self.store.mark_verified(verification.digest, verification.blob.state)
                 case Verdict.WRONG:
                     self.metrics.verification_failures.labels("local").inc()
-                    self.store.quarantine(check.digest, check.blob.state, check.reason)
+                    self.store.quarantine(verification.digest, verification.blob.state, verification.reason)
                 case Verdict.UNREADABLE:
-                    self.unreadable(check.digest, check.blob.state, check.reason)
+                    self.unreadable(verification.digest, verification.blob.state, verification.reason)
                 case Verdict.UNKNOWN:
-                    log.info("blob not checked", digest=str(check.digest), reason=check.reason)
+                    log.info("blob not verified", digest=str(verification.digest), reason=verification.reason)
         except Exception:  # a greenlet has no caller that could handle the error
-            log.exception("check of a blob failed", digest=str(check.digest))
+            log.exception("verification of a blob failed", digest=str(verification.digest))
         finally:
-            if self._running.get(check.digest) is check:
-                del self._running[check.digest]
-            check.settle(verdict)
+            if self._running.get(verification.digest) is verification:
+                del self._running[verification.digest]
+            verification.settle(verdict)
 
-    def _hash(self, check: Check) -> tuple[Verdict, str]:
+    def _hash(self, verification: Verification) -> tuple[Verdict, str]:
         """Return the verdict and the reason for it."""
-        state = hashlib.new(check.digest.algorithm)
-        size = check.blob.size
+        state = hashlib.new(verification.digest.algorithm)
+        size = verification.blob.size
         step = _READ_BYTES
-        while check.hashed < size:
+        while verification.hashed < size:
             began = time.monotonic()
             if self._stopped:
                 return Verdict.UNKNOWN, "ended early"
             try:
-                count = self._hash_step(state, check.blob, check.hashed, step)
+                count = self._hash_step(state, verification.blob, verification.hashed, step)
             except StoreError as error:
                 return Verdict.UNKNOWN, str(error)
             except OSError as error:
-                return Verdict.UNREADABLE, f"can't be read after byte {check.hashed}: {error.strerror}"
+                return Verdict.UNREADABLE, f"can't be read after byte {verification.hashed}: {error.strerror}"
             if not count:
-                return Verdict.UNREADABLE, f"ends at byte {check.hashed} of {size}"
+                return Verdict.UNREADABLE, f"ends at byte {verification.hashed} of {size}"
             step = STEP_BYTES if time.monotonic() - began < _MAX_STEP_S else _READ_BYTES
-            check.advance(count)
-            check.hurried.wait(count / self.idle_bytes_per_s)
-        if state.hexdigest() == check.digest.hex:
+            verification.advance(count)
+            verification.hurried.wait(count / self.idle_bytes_per_s)
+        if state.hexdigest() == verification.digest.hex:
             return Verdict.RIGHT, ""
-        return Verdict.WRONG, f"its bytes have {check.digest.algorithm}:{state.hexdigest()}"
+        return Verdict.WRONG, f"its bytes have {verification.digest.algorithm}:{state.hexdigest()}"
 
     def _hash_step(self, state: Any, blob: Blob, offset: int, maximum: int) -> int:
         """Hash the next bytes in a thread, and return their number; 0 at the end. Raises `StoreError` and `OSError`."""

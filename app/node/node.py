@@ -45,7 +45,7 @@ from app.fetch.bodies import Bodies
 from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
 from app.fetch.recent import RecentDownloads
-from app.fetch.rechecks import RECHECK_PREFIX, Rechecks
+from app.fetch.rejections import REJECTIONS_PREFIX, Rejections
 from app.fetch.resolver import Resolver
 from app.fetch.settings import MAX_PARALLEL
 from app.fetch.source import PeerSource
@@ -215,7 +215,7 @@ class Node:
         self._watcher.stop()
         self._registries.stop()
         self._resolver.stop()
-        self._rechecks.stop()
+        self._rejections.stop()
         self._attempts.stop()
         self._herd.stop()
         self.peers.close()
@@ -301,7 +301,7 @@ class Node:
         self.membership = ENGINES[config.engine](config, self._keys, self._rng, log_notice)
         doubts_members = config.key_file is not None and not config.encrypts_gossip
         self.peers = Peers(config.node_name, self._access, doubts_members=doubts_members)
-        self._rechecks = Rechecks(self.store, self._recent, self.membership, self.peers)
+        self._rejections = Rejections(self.store, self._recent, self.membership, self.peers)
         self.directory = DirectoryService(
             self.membership, self._ask_directory, metrics=self.metrics, rng=self._rng, forget=self._member_gone
         )
@@ -398,7 +398,7 @@ class Node:
             peers=self.peers,
             store=self.store,
             registries=self._registries,
-            rechecks=self._rechecks,
+            rejections=self._rejections,
             metrics=self.metrics,
             rng=self._rng,
         )
@@ -441,11 +441,11 @@ class Node:
 
     def _make_access_layer(self, content: ContentHandler) -> AccessLayer:
         config = self._config
-        check_node = partial(self._check_node, MAX_DIAGNOSIS_AGE_S)
-        app = create_app(content, metrics=self.metrics, node_name=config.node_name, check_node=check_node)
+        diagnose = partial(self._diagnose, MAX_DIAGNOSIS_AGE_S)
+        app = create_app(content, metrics=self.metrics, node_name=config.node_name, diagnose=diagnose)
         services: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (lambda what, body, _sender: self.directory.answer(what, body), MAX_REQUEST_BYTES),
-            RECHECK_PREFIX: (self._recheck, MAX_BYTES),
+            REJECTIONS_PREFIX: (self._rehash, MAX_BYTES),
             RATES_PREFIX: (self._rates.answer, MAX_BYTES),
             REPORTS_PREFIX: (self._api.answer_peer, MAX_BYTES),
             pull_history.PREFIX: (self._pull_histories.answer, pull_history.MAX_HISTORY_BYTES),
@@ -483,7 +483,7 @@ class Node:
 
         return Api(
             node=self._status,
-            check_node=self._check_node,
+            diagnose=self._diagnose,
             own=self._reports,
             cluster=self.membership,
             post=self.peers.post,
@@ -504,7 +504,7 @@ class Node:
             api=self._api,
         )
 
-    def _check_node(self, max_age_s: float = 0.0) -> dict[str, Any]:
+    def _diagnose(self, max_age_s: float = 0.0) -> dict[str, Any]:
         """Return what the doctor finds, with the node's name and its name in the gossip."""
         if not self.membership.alive:  # the metrics port is open before the gossip has started
             return self._doctor.diagnosis.to_json()
@@ -539,12 +539,12 @@ class Node:
         self.peers.health.forget(member.name)
         self._bootstrap.wake()  # this node may be alone now
 
-    def _recheck(self, what: str, body: bytes, sender: str) -> bytes:
-        """Respond to the message of `Rechecks`. Raises `BadMessage`."""
+    def _rehash(self, what: str, body: bytes, sender: str) -> bytes:
+        """Respond to the message of `Rejections`. Raises `BadMessage`."""
         digest = Digest.parse_or_none(body.decode("latin-1"))
-        if what != "recheck" or digest is None:
-            raise BadMessage(f"expected `recheck` with a digest, but got {what!r:.50} with {body!r:.100}")
-        self._verifier.recheck(digest, sender)
+        if what != "rehash" or digest is None:
+            raise BadMessage(f"expected `rehash` with a digest, but got {what!r:.50} with {body!r:.100}")
+        self._verifier.rehash(digest, sender)
         return b""
 
     def _ask_directory(self, member: Member, what: str, body: bytes) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from app.oci.key import PROBE_REGISTRY, Key
 
 PROBE_REPOSITORY = "doctor/probe"
-#: A request for this path makes a node check itself, and respond with what it found.
+#: A request for this path makes a node diagnose itself, and respond with what it found.
 DOCTOR_PATH = "/_rykte/v1/doctor"
 #: With this query, the response to `GET /v2/` has 64 KiB. If it does not arrive, the MTU may be wrong.
 LARGE = "large"

@@ -97,9 +97,9 @@ class MessageLayer:
 
 
 def create_app(
-    content: ContentHandler, *, metrics: Metrics, node_name: str, check_node: Callable[[], Mapping[str, Any]]
+    content: ContentHandler, *, metrics: Metrics, node_name: str, diagnose: Callable[[], Mapping[str, Any]]
 ) -> Flask:
-    """Create the Flask app. `check_node` returns the doctor's report about this node."""
+    """Create the Flask app. `diagnose` returns the doctor's report about this node."""
     app = Flask("rykte.registry", static_folder=None)
     app.url_map.strict_slashes = False
     app.url_map.merge_slashes = False
@@ -108,7 +108,7 @@ def create_app(
     read: dict[str, Any] = {"methods": ["GET", "HEAD"], "provide_automatic_options": False}
     app.add_url_rule("/v2/", "version", lambda: _version(node_name), **read)
     app.add_url_rule("/v2/<path:_>", "content", lambda _: _flask(content.respond(request.environ)), **read)
-    app.add_url_rule(DOCTOR_PATH, "doctor", lambda: _check_node(check_node), **read)
+    app.add_url_rule(DOCTOR_PATH, "doctor", lambda: _diagnose(diagnose), **read)
     app.register_error_handler(OciError, lambda error: _flask(error.response()))
     app.register_error_handler(HTTPException, _http_error)
     app.register_error_handler(Exception, _unexpected)
@@ -133,11 +133,11 @@ def _version(node_name: str) -> Response:
     return Response(body, headers=[API_VERSION, *node], content_type="application/json")
 
 
-def _check_node(check_node: Callable[[], Mapping[str, Any]]) -> Response:
-    """Check the node, including a test pull by its containerd. Raises `OciError` unless `rykte doctor` asks."""
+def _diagnose(diagnose: Callable[[], Mapping[str, Any]]) -> Response:
+    """Diagnose the node, including a test pull by its containerd. Raises `OciError` unless `rykte doctor` asks."""
     if FORWARDED_BY not in request.headers:
         raise OciError(OciFault.NO_ENDPOINT, "only `rykte doctor` may check this node")
-    return Response(json.dumps(check_node()), content_type="application/json")
+    return Response(json.dumps(diagnose()), content_type="application/json")
 
 
 def _http_error(error: HTTPException) -> Response:

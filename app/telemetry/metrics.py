@@ -171,7 +171,9 @@ class Metrics:
         )
         self.verified_bytes = counter("verified_bytes", "Bytes that were hashed to verify them.", source=_STORES)
         self.read_errors = counter("read_errors", "Read errors of this node's disk.")
-        self.unchecked_blobs = gauge("unchecked_blobs", "Blobs that the current background check has not hashed yet.")
+        self.unverified_blobs = gauge(
+            "unverified_blobs", "Blobs that the current background verification has not hashed yet."
+        )
         self.damaged_blobs = gauge("damaged_blobs", "Damaged or unreadable blobs, which are not served.")
         self.store_listings = counter("store_listings", "Listings of the content store.", result=("ok", "failed"))
         self.store_skipped_images = gauge(
@@ -195,8 +197,8 @@ class Metrics:
         )
         self.directory_filters = gauge("directory_filters", "Number of peers whose filter this node uses.")
         self.gossip_events = counter("gossip_events", "Changes of the membership.", event=("joined", "left", "failed"))
-        # The values of `check` are the names in app/doctor/faults.toml.
-        self.doctor_findings = gauge("doctor_findings", "1 for each fault that the doctor found last.", check=_ANY)
+        # The values of `name` are the names in app/doctor/faults.toml.
+        self.doctor_findings = gauge("doctor_findings", "1 for each fault that the doctor found last.", name=_ANY)
 
     def node_info(self, labels: Callable[[], tuple[str, str, str]]) -> None:
         """Add the metric that names this node. At each scrape, `labels` returns its name, zone and version."""

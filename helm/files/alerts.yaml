@@ -54,7 +54,7 @@ groups:
             Run `rykte pulls --cluster`: it lists the failed pulls, and what is known about their causes.
       - alert: RykteNotAsked
         # The doctor told containerd to pull an image that does not exist, and the mirror got no request.
-        expr: rykte_doctor_findings{check="mirror-not-asked"} == 1
+        expr: rykte_doctor_findings{name="mirror-not-asked"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -72,7 +72,7 @@ groups:
             unless on (job, instance) increase(rykte_registry_bytes_total[1h]) == 0
             unless on (job, instance) sum by (job, instance) (increase(rykte_resolve_duration_seconds_count[1h])) > 0
           )
-          unless on (job, instance) rykte_doctor_findings{check="mirror-not-asked"}
+          unless on (job, instance) rykte_doctor_findings{name="mirror-not-asked"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -82,15 +82,15 @@ groups:
             `rykte doctor` in this node's pod: it lists the registries whose hosts.toml does not name the mirror.
             Images that a filter excludes look the same.
       - alert: RykteDoctorFinding
-        # Excludes checks with an alert of their own, different versions (normal during an update), and notices (no fault).
-        expr: rykte_doctor_findings{check!~"mirror-not-asked|blobs-damaged|gossip-foreign|versions-differ|mirror-open|mirror-in-transition|pulls-before-mirror|layers-discarded|images-over-budget|peer-failed|snapshotter-remote|docker-outages-unnoticed|hosts-single-entry|registry-certificate-expired"} == 1
+        # Excludes findings with an alert of their own, different versions (normal during an update), and notices (no fault).
+        expr: rykte_doctor_findings{name!~"mirror-not-asked|blobs-damaged|gossip-foreign|versions-differ|mirror-open|mirror-in-transition|pulls-before-mirror|layers-discarded|images-over-budget|peer-failed|snapshotter-remote|docker-outages-unnoticed|hosts-single-entry|registry-certificate-expired"} == 1
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the doctor reports {{ $labels.check }}"
+          summary: "{{ $labels.instance }}: the doctor reports {{ $labels.name }}"
           description: >-
             The doctor found this fault each time it looked. Run `rykte doctor` in this node's pod: it shows the
-            details and the fix. docs/reference/findings.md explains every check.
+            details and the fix. docs/reference/findings.md explains every finding.
       - alert: RykteWithoutPeers
         expr: |
           rykte_members{state="alive"} == 1

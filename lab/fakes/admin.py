@@ -91,10 +91,10 @@ class FakeFleet:
     def api_of(self, mirror: FakeMirror) -> Api:
         predict = make_tag_rule(self.store, fixed="(?!)").predict
         explainer = Explainer(self._status, self, lambda _member, _key: None, predict, lambda _registry: Diagnosis())  # type: ignore[arg-type]
-        check_node, status = Diagnosis().to_json, self._status
+        diagnose, status = Diagnosis().to_json, self._status
         return Api(
             node=status,
-            check_node=check_node,
+            diagnose=diagnose,
             own=mirror,
             cluster=self,
             post=self.post,

@@ -70,7 +70,7 @@ class FakeService:
             Retries(time.monotonic),
             requested=lambda _query: None,
         )
-        app = create_app(content, metrics=metrics, node_name="fake", check_node=dict)
+        app = create_app(content, metrics=metrics, node_name="fake", diagnose=dict)
         self.registry_app = FastLayer(content, app)
         self.admin_app = create_admin(
             registry=metrics.registry,

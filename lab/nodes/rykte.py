@@ -104,7 +104,7 @@ class Rykte:
         if self.agent is not None:
             self.agent.process.kill()
 
-    def check_node(self) -> Any:
+    def diagnose(self) -> Any:
         """Let the mirror check its node, and return the report of `rykte doctor --json`, but without `healthy`.
 
         Use this to wait for a fault: starting the command takes much longer than the check.

@@ -108,19 +108,19 @@ tests:
   - name: findings of the doctor
     interval: 1m
     input_series:
-      - series: rykte_doctor_findings{job="rykte", instance="n1", check="mirror-not-asked"}
+      - series: rykte_doctor_findings{job="rykte", instance="n1", name="mirror-not-asked"}
         values: _x4 1x50
       # the fault was resolved, so the series ends
-      - series: rykte_doctor_findings{job="rykte", instance="n2", check="mirror-not-asked"}
+      - series: rykte_doctor_findings{job="rykte", instance="n2", name="mirror-not-asked"}
         values: 1x2 stale
-      - series: rykte_doctor_findings{job="rykte", instance="n3", check="peer-registry-unreachable"}
+      - series: rykte_doctor_findings{job="rykte", instance="n3", name="peer-registry-unreachable"}
         values: 1x50
       # no RykteDoctorFinding: the first two have their own alerts, and the versions may differ during an update
-      - series: rykte_doctor_findings{job="rykte", instance="n3", check="blobs-damaged"}
+      - series: rykte_doctor_findings{job="rykte", instance="n3", name="blobs-damaged"}
         values: 1x50
-      - series: rykte_doctor_findings{job="rykte", instance="n3", check="gossip-foreign"}
+      - series: rykte_doctor_findings{job="rykte", instance="n3", name="gossip-foreign"}
         values: 1x50
-      - series: rykte_doctor_findings{job="rykte", instance="n3", check="versions-differ"}
+      - series: rykte_doctor_findings{job="rykte", instance="n3", name="versions-differ"}
         values: 1x50
       # n1 also got an image without a request, but one alert for this node is enough
       - series: rykte_advertised_images{job="rykte", instance="n1"}
@@ -131,7 +131,7 @@ tests:
       - alertname: RykteNotAsked
         eval_time: 15m
         exp_alerts:
-          - exp_labels: {severity: warning, job: rykte, instance: n1, check: mirror-not-asked}
+          - exp_labels: {severity: warning, job: rykte, instance: n1, name: mirror-not-asked}
             exp_annotations:
               summary: "n1: containerd does not use the mirror"
               description: >-
@@ -144,12 +144,12 @@ tests:
       - alertname: RykteDoctorFinding
         eval_time: 40m
         exp_alerts:
-          - exp_labels: {severity: warning, job: rykte, instance: n3, check: peer-registry-unreachable}
+          - exp_labels: {severity: warning, job: rykte, instance: n3, name: peer-registry-unreachable}
             exp_annotations:
               summary: "n3: the doctor reports peer-registry-unreachable"
               description: >-
                 The doctor found this fault each time it looked. Run `rykte doctor` in this node's pod: it
-                shows the details and the fix. docs/reference/findings.md explains every check.
+                shows the details and the fix. docs/reference/findings.md explains every finding.
       - alertname: RykteDoctorFinding
         eval_time: 15m
         exp_alerts: []

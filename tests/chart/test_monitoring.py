@@ -69,12 +69,12 @@ def test_queries_use_existing_metrics(name):
     assert unknown(EXPRESSIONS[name]) == []
 
 
-def test_alerts_use_existing_checks():
-    """The alerts use only existing checks of the doctor."""
+def test_alerts_use_existing_findings():
+    """The alerts use only existing findings of the doctor."""
     named = {
         check
         for expression in EXPRESSIONS.values()
-        for checks in re.findall(r'check\s*(?:=~|!~|!=|=)\s*"([^"]+)"', expression)
+        for checks in re.findall(r'name\s*(?:=~|!~|!=|=)\s*"([^"]+)"', expression)
         for check in checks.split("|")
     }
     assert "mirror-not-asked" in named
@@ -151,7 +151,7 @@ def test_notices_are_no_faults():
     """Neither the alert nor the dashboard counts a notice of the doctor as a fault."""
     notices = {name for name, fault in FAULTS.items() if fault.severity is Severity.NOTICE}
     for name in ("RykteDoctorFinding", "Nodes with a finding A", "Nodes by name B"):
-        (excluded,) = re.findall(r'check!~"([^"]+)"', EXPRESSIONS[name])
+        (excluded,) = re.findall(r'name!~"([^"]+)"', EXPRESSIONS[name])
         assert notices <= set(excluded.split("|"))
 
 

@@ -39,9 +39,9 @@ from app.herd.messages import (
     ReplaceRoot,
     Report,
     ReportReply,
-    RootCheck,
-    RootCheckReply,
     RootLost,
+    RootQuery,
+    RootQueryReply,
     ToCoordinator,
     UseParent,
     UseRegistry,
@@ -303,25 +303,25 @@ PEER_MESSAGES = (
     ParentRequest(_LAYER, "n1", 1, "n2", ("n3",), "n4", 10, 2000, registry="docker.io"),
     Report(_LAYER, "n1", 5, 10, upstream=True, received=2, complete=False, ended=False),
     ReplaceRoot(_LAYER, "n1", "n2"),
-    RootCheck(_LAYER),
+    RootQuery(_LAYER),
     UseRegistry(),
     UseParent("n1"),
     AskAgain("n1", 10),
     RootLost("n1"),
     CurrentRoot("n1"),
     ReportReply(waiting=("n1",)),
-    RootCheckReply(is_pulled=True, size=10),
+    RootQueryReply(is_pulled=True, size=10),
     RateReport("n1", "docker.io", 1, 10_000_000, 1000, known=RegistryRate(5, 9)),
     RegistryRate(5, 9, 2, 500),
     ReportRequest("a" * 64, 5),
 )
 _PEER_MESSAGE = (
     ToCoordinator
-    | RootCheck
+    | RootQuery
     | Advice
     | CurrentRoot
     | ReportReply
-    | RootCheckReply
+    | RootQueryReply
     | RateReport
     | RegistryRate
     | ReportRequest

@@ -184,9 +184,9 @@ def test_the_doctor_reports_the_credential_of_a_removed_key(lab: Lab):
     lab.upstream.push(image, "team/removed-key", "v1")
     lab.nodes["n2"].pull("team/removed-key:v1")
     exchange_key(lab, lambda: None)
-    findings = wait_for_faults(node.rykte.check_node, "credential-refused", "mirror-not-asked")["findings"]
-    (refused,) = (each for each in findings if each["check"] == "credential-refused")
+    findings = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")["findings"]
+    (refused,) = (each for each in findings if each["name"] == "credential-refused")
     assert "another key" in refused["what"]
     assert requests_during(lab, lambda: node.pull("team/removed-key:v1")) != []
     node.rykte.add_to_containerd()
-    wait_for_faults(node.rykte.check_node)
+    wait_for_faults(node.rykte.diagnose)

@@ -159,7 +159,7 @@ def test_unused_mirror_raises_an_alert(shared_lab: Lab, prometheus: Prometheus):
 
         def alerts() -> set[tuple[str, str, str]]:
             labels = [alert["labels"] for alert in prometheus.api("alerts")["alerts"]]
-            return {(each["alertname"], each["instance"], each.get("check", "")) for each in labels}
+            return {(each["alertname"], each["instance"], each.get("name", "")) for each in labels}
 
         wanted = {
             ("RykteNotAsked", f"{node.namespace.address}:7951", "mirror-not-asked"),

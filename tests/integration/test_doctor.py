@@ -45,20 +45,20 @@ def node(lab: Lab) -> Node:
     return lab.nodes["n1"]
 
 
-def checks_of(report: Any) -> set[str]:
+def faults_of(report: Any) -> set[str]:
     """Return the names of the faults, and the topics that could not be checked."""
-    return {each["check"] for each in report["findings"]} | {each["topic"] for each in report["unchecked"]}
+    return {each["name"] for each in report["findings"]} | {each["topic"] for each in report["skipped"]}
 
 
-def wait_for_faults(check_node: Callable[[], Any], *checks: str) -> Any:
-    """Wait until `check_node` finds exactly these faults, and return its report.
+def wait_for_faults(diagnose: Callable[[], Any], *checks: str) -> Any:
+    """Wait until `diagnose` finds exactly these faults, and return its report.
 
     On a busy machine, a response can come too late for a check, which then finds another fault.
     """
 
     def report() -> Any:
-        found = check_node()
-        if checks_of(found) != set(checks):
+        found = diagnose()
+        if faults_of(found) != set(checks):
             raise LookupError(f"found {found}")
         return found
 
@@ -158,16 +158,14 @@ def _mirror(lab: Lab, *settings: str) -> str:
 def test_a_mirror_that_is_not_asked_for_tags(lab: Lab, node: Node):
     """The doctor's test pull uses a digest, so it also works if containerd does not ask the mirror for tags."""
     with _hosts(node, _mirror(lab, 'capabilities = ["pull"]')):
-        wait_for_faults(node.rykte.check_node)
+        wait_for_faults(node.rykte.diagnose)
 
 
 def test_the_mirror_is_second(lab: Lab, node: Node):
     """The doctor reports a hosts.toml in which the mirror is not the first host."""
     with _hosts(node, f'[host."http://127.0.0.9:1"]\n{_mirror(lab)}'):
         two = {"mirror-not-first", "mirror-not-asked"}
-        eventually(
-            lambda: two & checks_of(node.rykte.check_node()) == {"mirror-not-first"}, 60, "the order is reported"
-        )
+        eventually(lambda: two & faults_of(node.rykte.diagnose()) == {"mirror-not-first"}, 60, "the order is reported")
 
 
 def test_registry_without_the_mirror(lab: Lab, node: Node):
@@ -179,7 +177,7 @@ def test_registry_without_the_mirror(lab: Lab, node: Node):
     own = file.read_bytes()
     try:
         file.write_text(f'server = "http://{NAME}"\n[host."http://{NAME}"]\n')
-        report = wait_for_faults(node.rykte.check_node, "registry-not-mirrored")
+        report = wait_for_faults(node.rykte.diagnose, "registry-not-mirrored")
     finally:
         file.write_bytes(own)
         node.remove("team/own:v1")
@@ -195,7 +193,7 @@ def test_socket_of_another_user(node: Node):
     socket.chmod(0o600)
     os.chown(socket, 65532, 0)
     try:
-        wait_for_faults(node.rykte.check_node)
+        wait_for_faults(node.rykte.diagnose)
         code, report = node.rykte.doctor(
             *("--api", "http://127.0.0.1:1", "--containerd-socket", socket), before=_WITHOUT_CAPABILITIES
         )
@@ -203,8 +201,8 @@ def test_socket_of_another_user(node: Node):
         os.chown(socket, 0, 0)
         socket.chmod(0o660)
     assert code == 3
-    assert {"socket-refused", "node-unreachable"} <= checks_of(report)
-    (told,) = [each["what"] for each in report["findings"] if each["check"] == "socket-refused"]
+    assert {"socket-refused", "node-unreachable"} <= faults_of(report)
+    (told,) = [each["what"] for each in report["findings"] if each["name"] == "socket-refused"]
     assert "belongs to 65532:0 with mode 0600, this process is user 0" in told
 
 
@@ -214,7 +212,7 @@ def test_hosts_toml_without_a_credential(node: Node):
     closed.mkdir(mode=0o700)
     try:
         node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")
-        wait_for_faults(node.rykte.check_node, "credential-refused", "mirror-not-asked")
+        wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
     finally:
         closed.rmdir()
         node.rykte.add_to_containerd()
@@ -223,8 +221,8 @@ def test_hosts_toml_without_a_credential(node: Node):
 def test_hosts_toml_is_broken(node: Node):
     """containerd ignores an invalid hosts.toml without a message. The doctor names the file."""
     with _hosts(node, '[host."http://127.0.0.1:7950'):
-        report = wait_for_faults(node.rykte.check_node, "hosts-broken", "hosts-missing", "mirror-not-asked")
-    told = [each["what"] for each in report["findings"] if each["check"] == "hosts-broken"]
+        report = wait_for_faults(node.rykte.diagnose, "hosts-broken", "hosts-missing", "mirror-not-asked")
+    told = [each["what"] for each in report["findings"] if each["name"] == "hosts-broken"]
     assert [line.partition(": ")[0] for line in told] == [
         str(node.containerd.certs / name / "hosts.toml") for name in (NAME, "rykte.invalid")
     ]
@@ -233,7 +231,7 @@ def test_hosts_toml_is_broken(node: Node):
 def test_hosts_toml_is_missing(node: Node):
     """The doctor reports that there is no hosts.toml, so that containerd does not use the mirror."""
     with _hosts(node, None):
-        wait_for_faults(node.rykte.check_node, "hosts-missing", "mirror-not-asked")
+        wait_for_faults(node.rykte.diagnose, "hosts-missing", "mirror-not-asked")
 
 
 @pytest.mark.parametrize("text", ['server = "http://127.0.0.1:1"\n[host]\n', ""], ids=["wrong port", "empty"])
@@ -243,17 +241,17 @@ def test_the_node_can_not_check(node: Node, text: str):
     own = file.read_bytes()
     try:
         file.write_text(text)
-        wait_for_faults(node.rykte.check_node, "outages-unnoticed")
+        wait_for_faults(node.rykte.diagnose, "outages-unnoticed")
     finally:
         file.write_bytes(own)
-    wait_for_faults(node.rykte.check_node)
+    wait_for_faults(node.rykte.diagnose)
 
 
 def test_config_path_is_not_set(lab: Lab, node: Node):
     """The doctor reports that `config_path` is not set, or for newer containerds, that its default is a list."""
 
     def is_found() -> bool:
-        found = checks_of(node.rykte.check_node())
+        found = faults_of(node.rykte.diagnose())
         return "mirror-not-asked" in found and not found.isdisjoint(("config-path-unset", "config-path-list"))
 
     with _setting(lab, node, "config_path =", "# config_path ="):
@@ -264,15 +262,13 @@ def test_config_path_is_a_list(lab: Lab, node: Node):
     """`config_path` is a list of directories. containerd 1.x can read it, and for 2.x the doctor reports a fault."""
     certs = str(node.containerd.certs)
     with _setting(lab, node, f'"{certs}"', f'"{certs}:/etc/docker/certs.d"'):
-        wait_for_faults(
-            node.rykte.check_node, *(() if _splits_lists(node) else ("config-path-list", "mirror-not-asked"))
-        )
+        wait_for_faults(node.rykte.diagnose, *(() if _splits_lists(node) else ("config-path-list", "mirror-not-asked")))
 
 
 def test_config_path_is_another_directory(lab: Lab, node: Node):
     """The doctor reports a `config_path` that is not the directory of the hosts.toml files."""
     with _setting(lab, node, "/certs.d", "/other.d"):
-        wait_for_faults(node.rykte.check_node, "config-path-elsewhere", "mirror-not-asked")
+        wait_for_faults(node.rykte.diagnose, "config-path-elsewhere", "mirror-not-asked")
 
 
 def test_containerd_hangs(node: Node):
@@ -280,7 +276,7 @@ def test_containerd_hangs(node: Node):
     pid = node.containerd.process.pid
     os.kill(pid, signal.SIGSTOP)
     try:
-        assert "containerd-silent" in checks_of(node.rykte.check_node())
+        assert "containerd-silent" in faults_of(node.rykte.diagnose())
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -290,7 +286,7 @@ def test_an_mtu_that_is_too_high(lab: Lab):
     node = lab.nodes["n1"]
     node.namespace.swallow_large(lab.nodes["n2"].namespace.address)
     try:
-        (finding,) = wait_for_faults(node.rykte.check_node, "peer-downloads-lost")["findings"]
+        (finding,) = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")["findings"]
     finally:
         node.namespace.mend()
     assert "MTU" in finding["fix"]
@@ -301,24 +297,24 @@ def test_firewall_blocks_udp(lab: Lab):
     node, other = lab.nodes["n1"], lab.nodes["n2"]
     other.namespace.swallow("udp", 7946)
     try:
-        (finding,) = wait_for_faults(node.rykte.check_node, "peer-datagrams-lost")["findings"]
+        (finding,) = wait_for_faults(node.rykte.diagnose, "peer-datagrams-lost")["findings"]
         assert finding["what"].startswith("n2, of 1")
     finally:
         other.namespace.mend()
-    wait_for_faults(node.rykte.check_node)
+    wait_for_faults(node.rykte.diagnose)
 
 
 def test_a_mirror_is_killed(lab: Lab):
     """The doctor names a node whose mirror has failed, until that mirror runs again."""
     node = lab.nodes["n1"]
     lab.nodes["n2"].rykte.kill()
-    (finding,) = wait_for_faults(node.rykte.check_node, "peer-failed")["findings"]
+    (finding,) = wait_for_faults(node.rykte.diagnose, "peer-failed")["findings"]
     assert "n2" in finding["what"]
     lab.start_mirrors()
-    wait_for_faults(node.rykte.check_node)
+    wait_for_faults(node.rykte.diagnose)
 
 
-def test_a_node_checks_itself_when_another_host_asks(lab: Lab):
+def test_a_diagnoses_itself_when_another_host_asks(lab: Lab):
     """Another host can make a node check itself, as `helm test` does, and gets the faults that the node finds."""
 
     node, other = lab.nodes["n1"], lab.nodes["n2"]
@@ -327,7 +323,7 @@ def test_a_node_checks_itself_when_another_host_asks(lab: Lab):
         nodes = f"{node.namespace.address}:{REGISTRY_PORT}"
         (report,) = other.rykte.doctor("--nodes", nodes, "--key-file", lab.key_file)[1]["nodes"]
         assert report["node"] == "n1"
-        return checks_of(report)
+        return faults_of(report)
 
     # the node reuses the result of a recent check
     eventually(lambda: ask() == set(), 30, "the node finds nothing")
@@ -342,7 +338,7 @@ def test_fault_at_the_start(lab: Lab):
         node.rykte.stop()
         node.rykte.start()
         eventually(lambda: node.rykte.is_ready(), 20, "the mirror is ready")
-        eventually(lambda: node.rykte.sample("rykte_doctor_findings", check="hosts-missing") == 1, 40, "it is counted")
+        eventually(lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing") == 1, 40, "it is counted")
         assert node.rykte.api("status")["findings"] >= 2
         assert "rykte mirror add" in node.rykte.process.tail(400)
 
@@ -354,6 +350,6 @@ def test_a_clock_that_is_too_far_behind(lab: Lab):
     try:
         node.rykte.process.start(sys.executable, "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
         eventually(node.rykte.alive_members, 20, "the mirror responds")
-        wait_for_faults(node.rykte.check_node, "clock-differs")
+        wait_for_faults(node.rykte.diagnose, "clock-differs")
     finally:
         node.rykte.stop()

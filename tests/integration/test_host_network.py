@@ -141,4 +141,4 @@ def test_taken_port(hosts: tuple[Host, Host], host: str, port: int, value: str) 
     (error,) = (line for line in new.mirror.log.read_text().splitlines() if "can't start" in line)
     assert f"port {port}" in error
     assert f"chart: {value}" in error
-    assert ("port-taken" in {each["check"] for each in node["findings"]}) == (port == GOSSIP_PORT)
+    assert ("port-taken" in {each["name"] for each in node["findings"]}) == (port == GOSSIP_PORT)

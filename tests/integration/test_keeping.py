@@ -72,7 +72,7 @@ def _wait_for_status(node: Node, **wanted: int) -> None:
 
 
 def _wait_for_faults(node: Node, *checks: str) -> None:
-    eventually(lambda: tuple(each["check"] for each in node.rykte.check_node()["findings"]) == checks, 30, str(checks))
+    eventually(lambda: tuple(each["name"] for each in node.rykte.diagnose()["findings"]) == checks, 30, str(checks))
 
 
 def test_pull_from_a_node_that_discards(lab: Lab):

@@ -206,7 +206,7 @@ class Scene:
         containerd = self.node.containerd
         options = [f"--containerd-socket={containerd.socket}", f"--containerd-config={containerd.config}"]
         with self._contained():
-            return {each["check"] for each in self.node.rykte.doctor(*options)[1]["findings"]}
+            return {each["name"] for each in self.node.rykte.doctor(*options)[1]["findings"]}
 
 
 @pytest.fixture(scope="module")

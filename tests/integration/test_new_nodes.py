@@ -83,6 +83,6 @@ def test_a_blank_node_in_an_outage(shared_lab: Lab) -> None:
         wait_until_known(blank, second, *images["web"].digests)
         blank.pull(f"team/web@{images['web'].digest}")
         assert blank.has_whole(images["web"])
-        assert "mirror-elsewhere" not in {each["check"] for each in blank.rykte.check_node()["findings"]}
+        assert "mirror-elsewhere" not in {each["name"] for each in blank.rykte.diagnose()["findings"]}
     HostsFiles(blank.containerd.certs).remove()
     assert file.read_bytes() == seed

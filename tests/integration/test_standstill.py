@@ -79,7 +79,7 @@ def test_the_doctor_reports_a_cpu_limit(lab: Lab):
     worker = worker_of(node)
 
     def is_reported() -> bool:
-        return "cpu-throttled" in [each["check"] for each in node.rykte.check_node()["findings"]]
+        return "cpu-throttled" in [each["name"] for each in node.rykte.diagnose()["findings"]]
 
     assert not is_reported()
     with limited(lab, node, "cpu", {"cpu.cfs_quota_us": ("2000", "-1"), "cpu.max": ("2000", "max")}):

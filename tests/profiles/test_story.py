@@ -151,8 +151,8 @@ def assert_helm_test(cluster: Installation, expected: Collection[str]) -> None:
     """`helm test` checks all nodes completely, and has only these findings."""
     results = cluster.helm_test()
     nodes = json.loads(results["doctor"].stdout)["nodes"]
-    assert {each["node"]: each["unchecked"] for each in nodes} == {name: [] for name in cluster.nodes}
-    assert {finding["check"] for each in nodes for finding in each["findings"]} == set(expected)
+    assert {each["node"]: each["skipped"] for each in nodes} == {name: [] for name in cluster.nodes}
+    assert {finding["name"] for each in nodes for finding in each["findings"]} == set(expected)
     assert bool(results["doctor"].returncode) == any(FAULTS[name].severity != Severity.NOTICE for name in expected)
     assert results["explain"].returncode == 0
 

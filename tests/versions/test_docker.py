@@ -57,7 +57,7 @@ def held(lab: Lab, hosts: Hosts, use: Use, name: str, mebibytes: int = 5) -> Ima
 
 
 def found(node: Node) -> set[str]:
-    return {each["check"] for each in node.rykte.check_node()["findings"]} - {"docker-outages-unnoticed"}
+    return {each["name"] for each in node.rykte.diagnose()["findings"]} - {"docker-outages-unnoticed"}
 
 
 @pytest.mark.parametrize("use", [pull, build])
@@ -110,7 +110,7 @@ def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
     node = shared_lab.nodes["n1"]
     node.rykte.add_to_containerd("_default")
     eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
-    assert node.rykte.check_node()["findings"] == []  # no notice about outages, since the mirror has fallback tags
+    assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has fallback tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
     eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
     hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})

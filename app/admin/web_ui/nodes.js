@@ -28,7 +28,7 @@ export const nodes = {
   needs: () => ({ nodes: needNodes() }),
   render({ nodes: all }, route) {
     const text = (route.query.get("q") ?? "").trim().toLowerCase();
-    const words = (node) => [node.node, node.host, node.zone, ...node.findings.map((each) => each.check)];
+    const words = (node) => [node.node, node.host, node.zone, ...node.findings.map((each) => each.name)];
     const found = all.nodes.filter((node) => words(node).some((word) => word.toLowerCase().includes(text)));
     const unhealthy = found.filter((node) => node.state !== "healthy");
     const shown = route.query.has("unhealthy") ? unhealthy : found;
@@ -48,7 +48,7 @@ function table(shown, { node: asked, now_at, since_at }, route) {
     const { text, kind } = STATES[node.state];
     const traffic = (name) => (node.traffic ? bytes(node.traffic[name]) : dash);
     const own = node.findings.filter((each) => !each.about.length);
-    const problem = [node.problem && sentence(node.problem), ...new Set(own.map((each) => each.check))].filter(Boolean).join(" · ");
+    const problem = [node.problem && sentence(node.problem), ...new Set(own.map((each) => each.name))].filter(Boolean).join(" · ");
     return html`
       <tr>
         <td class="main">
@@ -85,25 +85,25 @@ function table(shown, { node: asked, now_at, since_at }, route) {
 
 /** Shows each kind of finding once, with the nodes that have it. */
 function findings(shown) {
-  const byCheck = new Map();
+  const byName = new Map();
   for (const node of shown) {
     for (const each of node.findings) {
-      if (!byCheck.has(each.check)) byCheck.set(each.check, { ...each, places: [] });
-      byCheck.get(each.check).places.push([node.node, each.about.length ? `about ${some(each.about)}: ${each.what}` : each.what]);
+      if (!byName.has(each.name)) byName.set(each.name, { ...each, places: [] });
+      byName.get(each.name).places.push([node.node, each.about.length ? `about ${some(each.about)}: ${each.what}` : each.what]);
     }
   }
-  if (!byCheck.size) return nothing;
-  const places = ({ check, places }) => html`
+  if (!byName.size) return nothing;
+  const places = ({ name, places }) => html`
     <ul class="places">
       ${places.slice(0, shown.length > 1 ? MAX_PLACES : Infinity).map(([node, what]) => html`<li>${nodeLink(node)}: ${prose(what)}</li>`)}
       ${shown.length > 1 && places.length > MAX_PLACES
-        ? html`<li><a href="#/nodes?q=${encodeURIComponent(check)}">and ${number(places.length - MAX_PLACES)} more</a></li>`
+        ? html`<li><a href="#/nodes?q=${encodeURIComponent(name)}">and ${number(places.length - MAX_PLACES)} more</a></li>`
         : nothing}
     </ul>
   `;
-  const sorted = [...byCheck.values()].sort((a, b) => SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity));
+  const sorted = [...byName.values()].sort((a, b) => SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity));
   return html`
     <h2 class="hidden">What the doctor has found</h2>
-    <ul class="card findings">${repeat(sorted, (each) => each.check, (each) => finding(each, places(each)))}</ul>
+    <ul class="card findings">${repeat(sorted, (each) => each.name, (each) => finding(each, places(each)))}</ul>
   `;
 }

@@ -115,13 +115,13 @@ export function unknownNodes(nodes, missing) {
 }
 
 /** A fault that the doctor has found. `places` says where. */
-export function finding({ check, severity, meaning, fix }, places) {
+export function finding({ name, severity, meaning, fix }, places) {
   const kind = ["warning", "notice"].includes(severity) ? severity : "error";
   return html`
     <li class="finding">
       <span class=${kind}>${icon(kind)}</span>
       <div>
-        <div><h3>${check} <span class="tag ${kind}">${severity}</span></h3><p>${prose(meaning)}</p>${places}</div>
+        <div><h3>${name} <span class="tag ${kind}">${severity}</span></h3><p>${prose(meaning)}</p>${places}</div>
         <div><h4>Fix</h4><p>${prose(fix)}</p></div>
       </div>
     </li>

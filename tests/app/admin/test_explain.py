@@ -191,7 +191,7 @@ def test_obstacles(bench: Bench) -> None:
     """A fault that keeps containerd from the mirror is part of the answer."""
     bench.obstacles = Diagnosis((Finding("hosts-missing", "no hosts.toml"),))
     explained = bench.explain()
-    assert [each.check for each in explained.obstacles] == ["hosts-missing"]
+    assert [each.name for each in explained.obstacles] == ["hosts-missing"]
     assert explained.summary.endswith("But a fault may keep containerd from the mirror.")
 
 

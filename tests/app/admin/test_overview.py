@@ -100,7 +100,7 @@ def test_a_node_that_blames_all_others(fleet_of: FleetOf) -> None:
     """The response does not repeat each finding for each node. It would be huge, and leave these nodes out."""
     fleet = fleet_of(30)
     (found,) = findings_of(Diagnosis((Finding("clock-differs", "x" * 2000, tuple(f"node-{n}" for n in range(2, 30))),)))
-    change(fleet, 1, findings=[replace(found, check=str(number)) for number in range(300)])
+    change(fleet, 1, findings=[replace(found, name=str(number)) for number in range(300)])
     nodes = get(fleet, "nodes", scope="cluster")["nodes"]
     assert len(nodes) == 30
     assert sum(len(each["findings"]) for each in nodes if each["node"] != "node-1") == 100

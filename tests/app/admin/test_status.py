@@ -47,7 +47,7 @@ def test_status() -> None:
             "dropped_layers": 0,
             "over_budget": (),
             "incomplete_images": 0,
-            "checked": {"done": 3, "total": 7},
+            "verified": {"done": 3, "total": 7},
         },
         "sharing": {"parents": ["node-2"], "children": []},
         "traffic": {

@@ -52,7 +52,7 @@ def test_a_notice_is_not_a_fault(node: NodeApi) -> None:
 
 def test_not_everything_could_be_checked(node: NodeApi) -> None:
     """Without a finding, but with a topic that could not be checked, the exit code is 3."""
-    node.answers(_seen("n1", unchecked="no CRI"))
+    node.answers(_seen("n1", skipped="no CRI"))
     result = _run("--api", node.url)
     assert (result.exit_code, result.stdout.splitlines()) == (
         3,
@@ -64,7 +64,7 @@ def test_a_node_that_does_not_run(tmp_path: Path) -> None:
     """If no node responds, the command checks the containerd that its options or environment variables name."""
     socket = tmp_path / "other.sock"
     result = _run("--json", RYKTE_API="http://127.0.0.1:1", RYKTE_CONTAINERD_SOCKET=str(socket))
-    found = {each["check"]: each["what"] for each in json.loads(result.stdout)["findings"]}
+    found = {each["name"]: each["what"] for each in json.loads(result.stdout)["findings"]}
     assert result.exit_code == 3
     assert "http://127.0.0.1:1" in found["node-unreachable"]
     assert str(socket) in found["socket-missing"]
@@ -75,16 +75,16 @@ def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Pa
     """A node whose response can't be read counts as one that does not respond."""
     node.answers(document)
     result = _run("--api", node.url, "--json", "--containerd-socket", str(tmp_path / "none.sock"))
-    found = {each["check"] for each in json.loads(result.stdout)["findings"]}
+    found = {each["name"] for each in json.loads(result.stdout)["findings"]}
     assert result.exit_code == 3
     assert {"node-unreachable", "socket-missing"} <= found
 
 
-def _seen(node: str, *findings: tuple[str, str], unchecked: str = "") -> dict[str, Any]:
+def _seen(node: str, *findings: tuple[str, str], skipped: str = "") -> dict[str, Any]:
     """Return the response of a node that has checked itself."""
-    blind = [{"topic": "active probe", "reason": unchecked}] if unchecked else []
-    found = [{"check": check, "what": what, **asdict(FAULTS[check])} for check, what in findings]
-    return {"node": node, "member": f"{node}-a", "findings": found, "unchecked": blind}
+    blind = [{"topic": "active probe", "reason": skipped}] if skipped else []
+    found = [{"name": name, "what": what, **asdict(FAULTS[name])} for name, what in findings]
+    return {"node": node, "member": f"{node}-a", "findings": found, "skipped": blind}
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[NodeApi]]:
         node.stop()
 
 
-def test_every_node_checks_itself(cluster: list[NodeApi]) -> None:
+def test_every_diagnoses_itself(cluster: list[NodeApi]) -> None:
     """With `--nodes`, each node is told to check itself. If all are healthy, the output is one line."""
     for number, node in enumerate(cluster, 1):
         node.answers(_seen(f"n{number}"))
@@ -136,7 +136,7 @@ def test_all_nodes_of_the_daemonset(
 
     monkeypatch.setattr(socket, "getaddrinfo", cached)
     with pytest.raises(SystemExit) as ended:
-        doctor.check_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
+        doctor.diagnose_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
     said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes checked"
     assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
     assert [len(node.asked) for node in cluster] == [1] * 3
@@ -174,7 +174,7 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
 def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
     """A fault of several nodes is printed once, with their names and details. A silent node is a fault too."""
     cluster[0].answers(_seen("n1", ("mirror-not-asked", "not found")))
-    cluster[1].answers(_seen("n2", ("mirror-not-asked", "timed out"), unchecked="no CRI"))
+    cluster[1].answers(_seen("n2", ("mirror-not-asked", "timed out"), skipped="no CRI"))
     cluster[2].answers(b"", "404 Not Found")
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
     lines = result.stdout.splitlines()
@@ -194,7 +194,7 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
 def test_node_with_two_addresses(cluster: list[NodeApi]) -> None:
     """A node that responds at several addresses is listed once."""
     for node in cluster:
-        node.answers(_seen("n1", unchecked="no CRI"))
+        node.answers(_seen("n1", skipped="no CRI"))
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}", "--json")
     assert result.exit_code == 3
     report = json.loads(result.stdout)

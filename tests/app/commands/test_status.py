@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from app import __version__
-from app.admin.documents import Checked, FindingInfo, Gossip, NodeInfo, NodeList, NodeState, Status, Store, Traffic
+from app.admin.documents import FindingInfo, Gossip, NodeInfo, NodeList, NodeState, Status, Store, Traffic, Verified
 from lab.fakes.admin import MB, FakeFleet
 from tests.app.commands.node_api import NodeApi, run, without_colours, words
 
-_STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Checked(12, 165))
+_STORE = Store("containerd", 40, 165, None, None, 0, True, 0, 0, 0, Verified(12, 165))
 _STATUS = Status(
     *("n1", "0.1.0", False, True, None, 3725.4, _STORE, Traffic.of(900 * MB, 100 * MB, 30 * MB, 5 * MB), {}, 2, 0),
     *({"quay.io": "down"}, {"alive": 3, "failed": 1}, "swim", Gossip(True, 2), {"registry": "0.0.0.0:5000"}),

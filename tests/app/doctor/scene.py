@@ -12,9 +12,9 @@ import msgspec
 from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import Diagnosis
 from app.doctor.docker import DockerSettings
+from app.doctor.inspection import NodeInspection, NodePaths
 from app.doctor.network import Identity
-from app.doctor.node import CheckedNode, failed_nodes, peer_mirrors
-from app.doctor.node_check import NodeCheck, NodePaths
+from app.doctor.node import InspectedNode, failed_nodes, peer_mirrors
 from app.net.address import Address
 from gossip.membership import Member, MemberState
 
@@ -118,7 +118,7 @@ class FakeNetwork:
 
 
 class Scene:
-    """The node `n1` with two peers and containerd 2.2, all healthy. `check_node` runs the doctor."""
+    """The node `n1` with two peers and containerd 2.2, all healthy. `diagnose` runs the doctor."""
 
     def __init__(self, directory: Path) -> None:
         self.certs = directory / "certs.d"
@@ -174,25 +174,25 @@ class Scene:
         (self.certs / name).mkdir(parents=True, exist_ok=True)
         (self.certs / name / "hosts.toml").write_text(text)
 
-    def check_node(self) -> Diagnosis:
+    def diagnose(self) -> Diagnosis:
         """Run the doctor's checks. If `has_node` is False, the mirror does not run, and only containerd is checked."""
         peers = list(peer_mirrors(self.members, "n1-a", self.by_stream_only))
         members = [_from_row(row) for row in self.members["members"]]
         failed = failed_nodes(members, members[0])
-        return NodeCheck(
+        return NodeInspection(
             places=NodePaths(self.socket, self.namespace, self.config, self.certs, Path("docker.sock")),
             docker=self.docker,
             containerd=self.containerd,
             network=self.network,
             rng=random.Random(7),
-            node=CheckedNode(status=self.status, peers=peers, failed=failed, **self.more) if self.has_node else None,
+            node=InspectedNode(status=self.status, peers=peers, failed=failed, **self.more) if self.has_node else None,
             noted=lambda: self.noted,
             in_pod=self.in_pod,
             try_check=lambda _timeout_s: self.check_works,
         ).run()
 
     def found(self) -> list[str]:
-        return [each.check for each in self.check_node().findings]
+        return [each.name for each in self.diagnose().findings]
 
 
 def _from_row(row: Mapping[str, Any]) -> Member:

@@ -45,7 +45,7 @@ def test_config_path_of_another_type(tmp_path: Path) -> None:
     main = tmp_path / "config.toml"
     main.write_text("[plugins.cri.registry]\nconfig_path = 5")
     found = ContainerdSettings.from_file(main).judge((2, 0), Path("/etc/containerd/certs.d"), was_asked=None)
-    assert [each.check for each in found] == ["config-path-elsewhere"]
+    assert [each.name for each in found] == ["config-path-elsewhere"]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_config_path_that_is_a_list(tmp_path: Path, setting: str, version: tuple
     main = tmp_path / "config.toml"
     main.write_text(f'[plugins."io.containerd.cri.v1.images"]\nregistry.config_path = "/a:/b"\n{setting}')
     found = ContainerdSettings.from_file(main).judge(version, Path("/a"), was_asked=None)
-    assert [each.check for each in found] == ([] if works else ["config-path-list"])
+    assert [each.name for each in found] == ([] if works else ["config-path-list"])
 
 
 @pytest.mark.parametrize(

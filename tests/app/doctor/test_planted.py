@@ -8,7 +8,7 @@ import pytest
 
 from app.content.containerd.api import NotServed
 from app.content.values import StoreUnavailable
-from app.doctor.diagnosis import FAULTS, Diagnosis, Topic, Unchecked
+from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
 from app.hosts.plan import HEAD, INCLUDES
 from app.hosts.routes import check_settings
@@ -527,7 +527,7 @@ def scene(tmp_path: Path) -> Scene:
 def test_fault_is_reported(scene: Scene, plant: Plant, fault: str, said: str, also: tuple[str, ...]) -> None:
     """The doctor finds the fault and its consequences, but nothing else. It names the wrong value and a fix."""
     plant(scene)
-    findings = {each.check: each for each in scene.check_node().findings}
+    findings = {each.name: each for each in scene.diagnose().findings}
     assert set(findings) == {fault, *also}
     assert said in findings[fault].what
     assert findings[fault].fault.fix
@@ -538,7 +538,7 @@ def test_the_finding_is_about_the_odd_node(scene: Scene, name: str) -> None:
     """A fault that only one peer shows is about that peer, which the text names first. Else it is about this node."""
     plant, _, said, _ = PLANTED[name]
     plant(scene)
-    assert [each.about for each in scene.check_node().findings] == [() if said.startswith("n1") else (said[:2],)]
+    assert [each.about for each in scene.diagnose().findings] == [() if said.startswith("n1") else (said[:2],)]
 
 
 @pytest.mark.parametrize(
@@ -550,11 +550,11 @@ def test_peers_that_are_down(scene: Scene, down: tuple[int, ...], found: dict[st
     for number in down:
         del scene.network.identities[f"10.0.0.{number}", 5000]
         scene.network.gossip.remove((f"10.0.0.{number}", 7946))
-    assert {each.check: each.about for each in scene.check_node().findings} == found
+    assert {each.name: each.about for each in scene.diagnose().findings} == found
 
 
 def test_every_fault_is_tested() -> None:
-    """`PLANTED` has every fault in `FAULTS` except those that the command reports, not `NodeCheck`."""
+    """`PLANTED` has every fault in `FAULTS` except those that the command reports, not `NodeInspection`."""
     by_command = {
         "node-unreachable",
         "node-blocked",
@@ -568,8 +568,8 @@ def test_every_fault_is_tested() -> None:
 
 def test_healthy_node(scene: Scene) -> None:
     """On a healthy node, nothing is found, and everything can be checked."""
-    diagnosis = scene.check_node()
-    assert (diagnosis.findings, diagnosis.unchecked) == ((), ())
+    diagnosis = scene.diagnose()
+    assert (diagnosis.findings, diagnosis.skipped) == ((), ())
 
 
 def _healthy_1x(scene: Scene) -> None:
@@ -689,20 +689,20 @@ def _not_to_be_mirrored(scene: Scene) -> None:
 def test_no_false_alarm(scene: Scene, change: Plant) -> None:
     """Unusual but correct setups are no faults."""
     change(scene)
-    diagnosis = scene.check_node()
-    assert (diagnosis.findings, diagnosis.unchecked) == ((), ())
+    diagnosis = scene.diagnose()
+    assert (diagnosis.findings, diagnosis.skipped) == ((), ())
 
 
 def test_a_new_node_that_is_not_ready(scene: Scene) -> None:
     """A node that has just started and still looks for its cluster is not a fault."""
     _status(ready=False, reason="looking for members", uptime_s=4.0)(scene)
-    assert scene.check_node() == Diagnosis((), (Unchecked(Topic.NODE, "looking for members"),))
+    assert scene.diagnose() == Diagnosis((), (Skipped(Topic.NODE, "looking for members"),))
 
 
 def test_without_a_node_only_containerd_is_checked(scene: Scene) -> None:
     """If the mirror does not run, the faults of containerd and its files are found all the same."""
     scene.has_node = False
-    assert scene.check_node() == Diagnosis()
+    assert scene.diagnose() == Diagnosis()
     scene.config.write_text(_OLD.format("/srv/certs"))
     assert scene.found() == ["config-path-elsewhere"]
     _no_socket(scene)
@@ -714,9 +714,9 @@ def test_pod_without_containerds_files(scene: Scene) -> None:
     scene.config.unlink()
     _not_asked(scene)
     scene.certs = scene.certs / "not" / "mounted"
-    diagnosis = scene.check_node()
-    assert [each.check for each in diagnosis.findings] == ["mirror-not-asked"]
-    assert [each.topic for each in diagnosis.unchecked] == ["containerd's configuration", "hosts.toml"]
+    diagnosis = scene.diagnose()
+    assert [each.name for each in diagnosis.findings] == ["mirror-not-asked"]
+    assert [each.topic for each in diagnosis.skipped] == ["containerd's configuration", "hosts.toml"]
 
 
 def test_the_test_pulls_error_is_cut_to_its_cause(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -727,7 +727,7 @@ def test_the_test_pulls_error_is_cut_to_its_cause(scene: Scene, monkeypatch: pyt
         raise StoreUnavailable(f"{steps}: unexpected status [manifests {name.partition('@')[2]}]: 401")
 
     monkeypatch.setattr(type(scene.containerd), "pull", staticmethod(pull))
-    (finding,) = scene.check_node().findings
+    (finding,) = scene.diagnose().findings
     assert finding.what == "the test pull ended without the mirror: unexpected status [manifests sha256:...]: 401"
 
 
@@ -777,12 +777,12 @@ def test_unreachable_address_in_hosts_toml(scene: Scene, above: str) -> None:
 
 
 def test_unreadable_hosts_toml(scene: Scene) -> None:
-    """An unreadable hosts.toml, here a directory, is reported as unchecked, and not as missing."""
+    """An unreadable hosts.toml, here a directory, is reported as skipped, and not as missing."""
     _no_hosts(scene)
     (scene.certs / "_default" / "hosts.toml").mkdir()
-    diagnosis = scene.check_node()
-    assert [each.check for each in diagnosis.findings] == ["mirror-not-asked"]
-    assert [each.topic for each in diagnosis.unchecked] == ["hosts.toml"]
+    diagnosis = scene.diagnose()
+    assert [each.name for each in diagnosis.findings] == ["mirror-not-asked"]
+    assert [each.topic for each in diagnosis.skipped] == ["hosts.toml"]
 
 
 def test_healthy_docker_host(scene: Scene) -> None:
@@ -790,7 +790,7 @@ def test_healthy_docker_host(scene: Scene) -> None:
     _docker(RegistryConfig=_INSECURE | _CACHED, Containerd={"Address": str(scene.socket)})(scene)
     scene.write_hosts("reg.test:5000", f'{HEAD}server = "http://reg.test:5000"\n[host."{MIRROR}"]\n')
     scene.write_hosts("docker.io", f'{HEAD}[host."{MIRROR}"]\n[host."https://cache.test"]\n')
-    assert scene.check_node() == Diagnosis()
+    assert scene.diagnose() == Diagnosis()
     assert (len(scene.docker.pulled), scene.containerd.pulled) == (1, [])
 
 
@@ -798,7 +798,7 @@ def test_docker_is_stopped(scene: Scene) -> None:
     """A Docker that does not respond can't be checked. That is not a fault of the mirror."""
     _docker()(scene)
     scene.docker.error = StoreUnavailable("nobody listens")
-    assert scene.check_node() == Diagnosis(unchecked=(Unchecked(Topic.DOCKER, "nobody listens"),))
+    assert scene.diagnose() == Diagnosis(skipped=(Skipped(Topic.DOCKER, "nobody listens"),))
 
 
 def test_containerd_without_cri(scene: Scene) -> None:
@@ -807,10 +807,10 @@ def test_containerd_without_cri(scene: Scene) -> None:
     _not_asked(scene)
     assert scene.found() == [_UNNOTICED]
     scene.more["needs_check"] = False
-    diagnosis = scene.check_node()
+    diagnosis = scene.diagnose()
     assert diagnosis.findings == ()
-    assert isinstance(diagnosis.unchecked[0], Unchecked)
-    assert "CRI plugin is not loaded" in diagnosis.unchecked[0].reason
+    assert isinstance(diagnosis.skipped[0], Skipped)
+    assert "CRI plugin is not loaded" in diagnosis.skipped[0].reason
 
 
 def test_a_suspect_is_asked_again(scene: Scene) -> None:

@@ -9,7 +9,7 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.access.access import Access
-from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Topic, Unchecked
+from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
 from app.doctor.regular import NodeDoctor, obstacles
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
@@ -29,18 +29,18 @@ class Bench:
         self.refused: Counter[str] = Counter()
         self.metrics = Metrics()
         self.clock = FakeClock()
-        self.doctor = NodeDoctor(self._check_node, lambda: self.refused, self.metrics, self.clock, self.pauses.append)
+        self.doctor = NodeDoctor(self._diagnose, lambda: self.refused, self.metrics, self.clock, self.pauses.append)
 
-    def _check_node(self, foreign: int, may_try: bool, _last: Diagnosis) -> Diagnosis:
+    def _diagnose(self, foreign: int, may_try: bool, _last: Diagnosis) -> Diagnosis:
         self.foreign, self.may_try = foreign, may_try
         return Diagnosis((self.glitches.pop(0),)) if self.glitches else self.found
 
-    def run(self, *found: Finding | Unchecked) -> float:
+    def run(self, *found: Finding | Skipped) -> float:
         self.found = Diagnosis.of(found)
         return self.doctor.run()
 
-    def sample(self, check: str) -> float | None:
-        return self.metrics.registry.get_sample_value("rykte_doctor_findings", {"check": check})
+    def sample(self, name: str) -> float | None:
+        return self.metrics.registry.get_sample_value("rykte_doctor_findings", {"name": name})
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_fault_is_logged_once(bench: Bench) -> None:
     with capture_logs() as lines:
         bench.run(_UNSET, _VERSIONS)
         bench.run(Finding("config-path-unset", "other words"), _VERSIONS)
-    assert [(each["log_level"], each["check"]) for each in lines] == [
+    assert [(each["log_level"], each["name"]) for each in lines] == [
         ("error", "config-path-unset"),
         ("warning", "versions-differ"),
     ]
@@ -61,7 +61,7 @@ def test_fault_is_logged_once(bench: Bench) -> None:
     assert bench.sample("config-path-unset") == 1
     with capture_logs() as lines:
         bench.run(_VERSIONS)
-    assert [(each["event"], each["check"]) for each in lines] == [("doctor: resolved", "config-path-unset")]
+    assert [(each["event"], each["name"]) for each in lines] == [("doctor: resolved", "config-path-unset")]
     assert bench.sample("config-path-unset") is None
     assert bench.sample("versions-differ") == 1
 
@@ -82,11 +82,11 @@ def test_only_new_faults_are_confirmed(bench: Bench) -> None:
         assert len(bench.pauses) == pauses
 
 
-def test_unchecked_topics_are_logged_once(bench: Bench) -> None:
+def test_skipped_topics_are_logged_once(bench: Bench) -> None:
     """A topic that could not be checked is logged once."""
     with capture_logs() as lines:
-        bench.run(Unchecked(Topic.PROBE, "no CRI"))
-        bench.run(Unchecked(Topic.PROBE, "no CRI"))
+        bench.run(Skipped(Topic.PROBE, "no CRI"))
+        bench.run(Skipped(Topic.PROBE, "no CRI"))
     assert [(each["log_level"], each["topic"]) for each in lines] == [("info", "active probe")]
 
 
@@ -151,18 +151,18 @@ def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
     """At most four requests wait for a check. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def check_node(_foreign: int, _may_try: bool, _last: Diagnosis) -> Diagnosis:
+    def diagnose(_foreign: int, _may_try: bool, _last: Diagnosis) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:
             raise OSError("no containerd")
         return Diagnosis()
 
-    doctor = NodeDoctor(check_node, Counter, Metrics(), FakeClock(), gevent.sleep)
+    doctor = NodeDoctor(diagnose, Counter, Metrics(), FakeClock(), gevent.sleep)
     callers = [gevent.spawn(_refresh, doctor) for _ in range(requests)]
     gevent.idle()
     assert sum(not each.ready() for each in callers) == min(requests, 4)
-    assert doctor.diagnosis.unchecked, "a node that was never checked is not reported as healthy"
+    assert doctor.diagnosis.skipped, "a node that was never checked is not reported as healthy"
     end.set()
     gevent.joinall(callers)
     assert len(begun) == 1

@@ -16,7 +16,7 @@ from app.fetch.bodies import Bodies
 from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
 from app.fetch.recent import RecentDownloads
-from app.fetch.rechecks import Rechecks
+from app.fetch.rejections import Rejections
 from app.fetch.resolver import Resolver
 from app.fetch.settings import MAX_PARALLEL
 from app.fetch.source import PeerSource
@@ -82,12 +82,12 @@ class RelayBench(PullScene):
             RecentDownloads(self.clock),
             self.directory.membership,
         )
-        self.rechecks = Rechecks(self.store, self.recent, membership, self.peers)
+        self.rejections = Rejections(self.store, self.recent, membership, self.peers)
         shared = {"peers": self.peers, "metrics": self.metrics, "rng": InOrder()}
         rules = RaceRules(resolve_timeout_s=LONG, deadline_s=LONG, width=1)
         self.resolver = Resolver(directory=self.directory, rules=rules, clock=time.monotonic, **shared)
         services = FetchServices(
-            resolver=self.resolver, store=self.store, registries=self.registries, rechecks=self.rechecks, **shared
+            resolver=self.resolver, store=self.store, registries=self.registries, rejections=self.rejections, **shared
         )
         exchange = RateExchange(membership, self.peers, self.clock)
         self.attempts = Attempts(self.pulls, exchange, self.registries.can_deliver, self.clock, 2.0)
@@ -112,7 +112,7 @@ def relay(*behaviours: Behaviour, kind: type[RelayBench] = RelayBench, **options
         try:
             yield bench
         finally:
-            for stop in bench.resolver.stop, bench.rechecks.stop, bench.attempts.stop, bench.peers.close:
+            for stop in bench.resolver.stop, bench.rejections.stop, bench.attempts.stop, bench.peers.close:
                 stop()
         bodies = bench.bodies
         assert {each.left for each in (bodies.blobs, bodies.stripes, bodies.manifests)} == {bodies.buffers_bytes}

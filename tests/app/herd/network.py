@@ -9,7 +9,7 @@ from app.herd.messages import (
     PREFIX,
     ParentRequest,
     Report,
-    RootCheckReply,
+    RootQueryReply,
     ToCoordinator,
 )
 from app.herd.server import CoordinatorServer
@@ -36,7 +36,7 @@ class Node:
     """A node with its coordinator. `wanted` is its response as a root."""
 
     def __init__(self, membership: Membership, peers: "Client", clock: Callable[[], float]) -> None:
-        self.wanted = RootCheckReply(False)
+        self.wanted = RootQueryReply(False)
         self.sharers = SharingMembers(membership, clock)
         self.server = CoordinatorServer(self.sharers, peers, lambda _wants: self.wanted, clock)
         self._client = CoordinatorClient(self.sharers, peers, self.server, clock)

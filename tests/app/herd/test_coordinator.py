@@ -22,7 +22,7 @@ from app.herd.settings import (
     MAX_SHORT_CHAIN,
     MIN_OVERDUE_S,
     PROGRESS_TTL_S,
-    ROOT_CHECK_INTERVAL_S,
+    ROOT_QUERY_INTERVAL_S,
 )
 from app.oci.key import Digest
 from lab.fakes.clock import FakeClock
@@ -243,7 +243,7 @@ def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
     assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
     bench.coordinator.confirmed(DIGEST, "a")
     assert bench.ask("b", root="a") == KeepWaiting()
-    bench.clock.now += ROOT_CHECK_INTERVAL_S
+    bench.clock.now += ROOT_QUERY_INTERVAL_S
     assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
     bench.coordinator.confirmed(DIGEST, "a")
     bench.end("a")  # the confirmation does not outlive the download

@@ -13,9 +13,9 @@ from app.herd.messages import (
     ReplaceRoot,
     Report,
     ReportReply,
-    RootCheck,
-    RootCheckReply,
     RootLost,
+    RootQuery,
+    RootQueryReply,
     ToCoordinator,
     UseParent,
     UseRegistry,
@@ -29,14 +29,14 @@ MESSAGES = [
     ASK,
     Report(DIGEST, "n1", 5, 10, upstream=True, received=2, complete=False, ended=True),
     ReplaceRoot(DIGEST, "n1", "n2"),
-    RootCheck(DIGEST),
+    RootQuery(DIGEST),
     UseRegistry(),
     UseParent("n1", "n2", 2, may_refuse=True, max_gap_ms=300),
     AskAgain("n1", 10, 300),
     RootLost("n1"),
     CurrentRoot("n1"),
     ReportReply(leave="n3", waiting=("n2",)),
-    RootCheckReply(is_pulled=True, size=0),
+    RootQueryReply(is_pulled=True, size=0),
 ]
 
 
@@ -45,7 +45,7 @@ def test_round_trip(message: PeerMessage) -> None:
     """A message that is encoded and decoded is unchanged."""
     assert (
         parse_message(
-            message.to_json(), ToCoordinator | RootCheck | Advice | CurrentRoot | ReportReply | RootCheckReply
+            message.to_json(), ToCoordinator | RootQuery | Advice | CurrentRoot | ReportReply | RootQueryReply
         )
         == message
     )
@@ -78,5 +78,5 @@ def test_a_wrong_value(field: str, value: object) -> None:
 
 def test_each_registry_has_its_own_herd() -> None:
     """The herds of a digest differ by registry. Without a registry, the herd is the digest."""
-    assert len({RootCheck(DIGEST, registry=name).herd for name in ("a.example", "b.example", "a.example", "")}) == 3
-    assert RootCheck(DIGEST).herd == DIGEST
+    assert len({RootQuery(DIGEST, registry=name).herd for name in ("a.example", "b.example", "a.example", "")}) == 3
+    assert RootQuery(DIGEST).herd == DIGEST

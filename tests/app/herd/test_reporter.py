@@ -11,7 +11,7 @@ from gevent.queue import Queue
 
 from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
-from app.herd.messages import Report, ReportReply, RootCheck, RootCheckReply
+from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.reporter import Reporter
 from app.herd.settings import (
     METADATA_STALL_TIMEOUT_S,
@@ -54,8 +54,8 @@ class Bench(Pulling):
     def follow(self, digest: Digest, parent: str = "") -> None:
         self.reporter.follow(digest, REGISTRY, parent)
 
-    def wants(self, digest: Digest) -> RootCheckReply:
-        return self.reporter.wants(RootCheck(digest, registry=REGISTRY))
+    def wants(self, digest: Digest) -> RootQueryReply:
+        return self.reporter.wants(RootQuery(digest, registry=REGISTRY))
 
     @property
     def pending(self) -> set[Digest]:
@@ -197,7 +197,7 @@ def test_wants(bench: Bench) -> None:
     assert not bench.wants(wanted).is_pulled
     assert bench.wants(other.layers[0].digest).is_pulled
     bench.store.put_blob(b"next layer")
-    assert bench.wants(wanted) == RootCheckReply(True, 10)
+    assert bench.wants(wanted) == RootQueryReply(True, 10)
     bench.store.problem = "containerd does not answer"
     assert not bench.wants(wanted).is_pulled
 

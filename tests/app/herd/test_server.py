@@ -11,8 +11,8 @@ from app.herd.messages import (
     AskAgain,
     CurrentRoot,
     ReplaceRoot,
-    RootCheckReply,
     RootLost,
+    RootQueryReply,
     UseParent,
     UseRegistry,
 )
@@ -62,9 +62,9 @@ def test_waiting_request_ends_with_the_first_bytes() -> None:
 
 @pytest.mark.parametrize(
     ("wanted", "expected"),
-    [(RootCheckReply(True), AskAgain), (RootCheckReply(True, 10 * MIB), UseParent), (RootCheckReply(False), RootLost)],
+    [(RootQueryReply(True), AskAgain), (RootQueryReply(True, 10 * MIB), UseParent), (RootQueryReply(False), RootLost)],
 )
-def test_root_has_to_confirm(network: Network, wanted: RootCheckReply, expected: type) -> None:
+def test_root_has_to_confirm(network: Network, wanted: RootQueryReply, expected: type) -> None:
     """Before other nodes wait for the root, the coordinator asks it whether it will download the content."""
     network.nodes["a"].wanted = wanted
     assert type(network.nodes["b"].send(ask("b", root="a", hold_ms=10))) is expected
@@ -77,7 +77,7 @@ def test_root_is_frozen(hold_ms: int) -> None:
     coordinator, root, node = (member.name for member in network.nodes["a"].sharers.coordinators(DIGEST))
     network.down = {root}
     assert type(network.nodes[node].send(ask(node, root=root, hold_ms=hold_ms))) is AskAgain
-    assert network.sent == [(coordinator, "ParentRequest"), (root, "RootCheck")]
+    assert network.sent == [(coordinator, "ParentRequest"), (root, "RootQuery")]
     assert hold_ms / 1000 + network.timeout_s[1] + 0.1 < network.timeout_s[0]
 
 
@@ -106,7 +106,7 @@ def test_mirror_of_the_root_restarts(failure: Reason, restarts: bool) -> None:
     clock = FakeClock()
     network = Network("a", "b", "new", clock=clock)
     it, address = network.nodes["a"].server, network.members["a"].local().host
-    network.down, network.failure, network.nodes["new"].wanted = {"b"}, failure, RootCheckReply(True)
+    network.down, network.failure, network.nodes["new"].wanted = {"b"}, failure, RootQueryReply(True)
 
     def decide() -> type:
         return type(parse_message(it.answer("ParentRequest", ask("a", root="b").to_json(), address), Advice))
@@ -123,7 +123,7 @@ def test_old_member_of_a_restarted_node() -> None:
     network = Network("a", "b-1", "b-2")
     for start in "12":
         network.members[f"b-{start}"].set_tags({"http": "7950", "node": "b", "herd": start})
-    it, network.nodes["b-2"].wanted = network.nodes["a"], RootCheckReply(True)
+    it, network.nodes["b-2"].wanted = network.nodes["a"], RootQueryReply(True)
     assert {member.name for member in it.sharers.coordinators(DIGEST)} == {"a", "b-2"}
     assert type(it.send(ask("a", root="b-0"))) is AskAgain
 
@@ -132,7 +132,7 @@ def test_restarted_root_does_not_wait_for_itself() -> None:
     """A node that was the root under an earlier name is told that this root is lost."""
     network = Network("a", "b-2")
     network.members["b-2"].set_tags({"http": "7950", "node": "b", "herd": "2"})
-    network.nodes["b-2"].wanted = RootCheckReply(True)
+    network.nodes["b-2"].wanted = RootQueryReply(True)
     assert type(network.nodes["b-2"].send(ask("b-2", root="b-1"))) is RootLost
 
 
@@ -168,7 +168,7 @@ def test_node_has_just_joined(network: Network) -> None:
 
 def test_nodes_that_wait_for_different_roots(network: Network) -> None:
     """Each root is asked a few times at most. The held requests don't wake each other in a loop."""
-    network.nodes["a"].wanted = network.nodes["b"].wanted = RootCheckReply(True)
+    network.nodes["a"].wanted = network.nodes["b"].wanted = RootQueryReply(True)
     asks = ask("c", root="a", hold_ms=100), ask("d", root="b", hold_ms=100)
     gevent.joinall([gevent.spawn(network.nodes[each.node].send, each) for each in asks], raise_error=True)
-    assert sum(what == "RootCheck" for _, what in network.sent) < 10
+    assert sum(what == "RootQuery" for _, what in network.sent) < 10

@@ -39,7 +39,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def file_body(blob: Blob, span: Span) -> LocalBody:
-    return LocalBody(blob, span, FairScheduler(), check=None, on_read_error=lambda _reason: None)
+    return LocalBody(blob, span, FairScheduler(), verification=None, on_read_error=lambda _reason: None)
 
 
 def file_blob(path: Path, content: bytes, size: int | None = None) -> FileBlob:
@@ -99,7 +99,7 @@ def test_single_body_has_larger_slices(
                 file_blob(tmp_path / "blob", content),
                 Span(0, len(content)),
                 scheduler,
-                check=None,
+                verification=None,
                 on_read_error=pytest.fail,
             ),
             pair,
@@ -174,7 +174,11 @@ def test_first_slice_is_small(tmp_path: Path, pair: tuple[socket.socket, socket.
             super().wait(slices)
 
     body = LocalBody(
-        file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)), Watched(), check=None, on_read_error=pytest.fail
+        file_blob(tmp_path / "blob", CONTENT),
+        Span(0, len(CONTENT)),
+        Watched(),
+        verification=None,
+        on_read_error=pytest.fail,
     )
     assert received(body, pair) == CONTENT
     assert sent[0] == 64 * 1024

@@ -1,4 +1,4 @@
-"""Tests for this node's store as a source: what it finds, and what it sends while the content is being checked."""
+"""Tests for this node's store as a source: what it finds, and what it sends while the content is being verified."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from app.content.values import Blob, Descriptor, Image, StoreUnavailable
 from app.local.body import HELD_BYTES, LocalBody
 from app.local.source import LocalSource
-from app.local.verification import STEP_BYTES, Check, Verdict, Verifier
+from app.local.verification import STEP_BYTES, Verdict, Verification, Verifier
 from app.oci.key import Digest, Key
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.source import VERIFIED_BYTES, Interrupted, Kind, Query, SourceGone, Span
@@ -128,7 +128,7 @@ def test_repositories_of_a_manifest(kind: Kind) -> None:
         assert source.find(query(kind, str(manifest))) is None
         assert source.find(Query(kind, Key.parse("private.test:5000", "team/app", str(manifest)))) is not None
     for blob in (image.config, *image.layers):
-        assert source.find(query(Kind.BLOB, str(blob.digest))) is not None, "layers need no check"
+        assert source.find(query(Kind.BLOB, str(blob.digest))) is not None, "layers need no verification"
 
 
 @pytest.mark.parametrize("kind", list(Kind))
@@ -280,7 +280,7 @@ def test_damaged_content_with_a_slow_check_ends_early() -> None:
     assert source.find(query(Kind.BLOB, str(digest))) is None
 
 
-# -- bodies that are checked while they are sent --
+# -- bodies that are verified while they are sent --
 
 CONTENT = bytes(range(256)) * (3 * STEP_BYTES // 256) + b"the end"
 DIGEST = Digest.of(CONTENT)
@@ -289,7 +289,7 @@ SPANS = [Span(0, len(CONTENT)), Span(1000, 2000), Span(len(CONTENT) - 10_000_000
 
 
 class Rest:
-    """A store with one blob. `body` returns a part of the blob, and starts a check of the whole blob if none runs."""
+    """A store with one blob. `body` returns a part of it, and starts a verification of the whole blob if none runs."""
 
     def __init__(self, content: bytes, *, has_files: bool = True) -> None:
         self.store = FakeStore(has_files=has_files)
@@ -301,7 +301,7 @@ class Rest:
 
     def body(self, span: Span) -> LocalBody:
         blob = self.store.open(DIGEST)
-        return LocalBody(blob, span, FairScheduler(), self.verifier.check(DIGEST, blob), self.failures.append)
+        return LocalBody(blob, span, FairScheduler(), self.verifier.verify(DIGEST, blob), self.failures.append)
 
 
 @pytest.fixture(params=[True, False], ids=["file", "daemon"])
@@ -352,16 +352,16 @@ class RecordedBlob(MemoryBlob):
 @pytest.mark.parametrize("span", SPANS[:1] + SPANS[2:3], ids=["whole", "end"])
 def test_a_body_is_never_ahead_of_its_check(span: Span) -> None:
     """When half the content is hashed, at most half of the body has been sent. The last bytes wait for the result."""
-    check, blob = Check(DIGEST, MemoryBlob(CONTENT)), RecordedBlob(CONTENT)
-    sending = gevent.spawn(receive, LocalBody(blob, span, FairScheduler(), check, pytest.fail))
+    verification, blob = Verification(DIGEST, MemoryBlob(CONTENT)), RecordedBlob(CONTENT)
+    sending = gevent.spawn(receive, LocalBody(blob, span, FairScheduler(), verification, pytest.fail))
     for share in (3, 2, 1):
-        check.advance(len(CONTENT) // share - check.hashed)
+        verification.advance(len(CONTENT) // share - verification.hashed)
         most = min(span.length // share, span.length - HELD_BYTES)
         with gevent.Timeout(10):
             while blob.read - span.start < most - 1:
                 gevent.sleep(0.001)
         assert blob.read - span.start <= most
-    check.settle(Verdict.RIGHT)
+    verification.settle(Verdict.RIGHT)
     assert sending.get() == (CONTENT[span.start : span.stop], None)
 
 

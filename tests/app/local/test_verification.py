@@ -41,7 +41,7 @@ class Bench:
 
     def verdict(self, digest: Digest) -> Verdict | None:
         with closing(self.store.open(digest)) as blob:
-            return self.verifier.check(digest, blob).wait(TIMEOUT_S)
+            return self.verifier.verify(digest, blob).wait(TIMEOUT_S)
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0
@@ -70,32 +70,32 @@ def test_empty_content(bench: Bench) -> None:
     assert bench.verdict(bench.store.put_blob(b"")) is Verdict.RIGHT
 
 
-def test_recheck_finds_damage(bench: Bench) -> None:
+def test_rehash_finds_damage(bench: Bench) -> None:
     """If a peer got wrong bytes, a trusted blob is hashed again, although its file does not seem to have changed."""
     digest = bench.store.put_blob(CONTENT)
     bench.store.damage(digest, CONTENT[::-1])
     bench.store.mark_verified(digest, bench.store.reader.state(digest) or ())
-    bench.verifier.recheck(digest, "10.0.0.2")
+    bench.verifier.rehash(digest, "10.0.0.2")
     assert not bench.is_right(digest)
     wait(lambda: bench.store.quarantined() == 1)
 
 
-def test_rechecks_are_limited(bench: Bench) -> None:
-    """A blob is hashed again once a minute at most, and one peer causes eight rechecks in ten minutes at most."""
+def test_rehashes_are_limited(bench: Bench) -> None:
+    """A blob is hashed again once a minute at most, and one peer causes eight rehashes in ten minutes at most."""
     digests = [bench.store.put_blob(bytes([number])) for number in range(10)]
 
-    def is_rechecked(digest: Digest, peer: str) -> bool:
+    def is_rehashed(digest: Digest, peer: str) -> bool:
         assert bench.verdict(digest) is Verdict.RIGHT
-        bench.verifier.recheck(digest, peer)
+        bench.verifier.rehash(digest, peer)
         return not bench.is_right(digest)
 
-    bench.verifier.recheck(Digest.of(b"not here"), "a")
-    assert [is_rechecked(digest, "a") for digest in digests] == [True] * 8 + [False] * 2
-    assert [is_rechecked(digest, "b") for digest in (digests[0], digests[9])] == [False, True]
+    bench.verifier.rehash(Digest.of(b"not here"), "a")
+    assert [is_rehashed(digest, "a") for digest in digests] == [True] * 8 + [False] * 2
+    assert [is_rehashed(digest, "b") for digest in (digests[0], digests[9])] == [False, True]
     bench.clock.now += 61
-    assert [is_rechecked(digests[0], peer) for peer in "ab"] == [False, True]
+    assert [is_rehashed(digests[0], peer) for peer in "ab"] == [False, True]
     bench.clock.now += 600
-    assert is_rechecked(digests[0], "a")
+    assert is_rehashed(digests[0], "a")
 
 
 def test_wrong_bytes(bench: Bench) -> None:
@@ -118,38 +118,38 @@ def test_clients_share_a_running_check(bench: Bench) -> None:
     """Several requests for the same content share one hash."""
     digest = bench.store.put_blob(CONTENT)
     with closing(bench.store.open(digest)) as blob:
-        checks = [bench.verifier.check(digest, blob) for _ in range(5)]
-        checks.append(bench.verifier.check(digest, blob, hurry=False))
-    assert len(set(map(id, checks))) == 1
-    assert {check.wait(TIMEOUT_S) for check in checks} == {Verdict.RIGHT}
+        verifications = [bench.verifier.verify(digest, blob) for _ in range(5)]
+        verifications.append(bench.verifier.verify(digest, blob, hurry=False))
+    assert len(set(map(id, verifications))) == 1
+    assert {verification.wait(TIMEOUT_S) for verification in verifications} == {Verdict.RIGHT}
     assert bench.count("rykte_verified_bytes_total", source="local") == len(CONTENT)
 
 
 def test_a_background_check_needs_no_client(bench: Bench) -> None:
-    """A slow check in the background runs to its end, even if nobody waits for it."""
+    """A slow verification in the background runs to its end, even if nobody waits for it."""
     digest = bench.store.put_blob(bytes(STEP_BYTES + 1))
     with closing(bench.store.open(digest)) as blob:
-        check = bench.verifier.check(digest, blob, hurry=False)
-    assert check.wait(TIMEOUT_S) is Verdict.RIGHT
+        verification = bench.verifier.verify(digest, blob, hurry=False)
+    assert verification.wait(TIMEOUT_S) is Verdict.RIGHT
     assert bench.is_right(digest)
 
 
 def test_a_client_speeds_up_a_background_check() -> None:
-    """If a client requests content that is being checked slowly, the check continues at full speed."""
+    """If a client requests content that is being verified slowly, the verification continues at full speed."""
     bench = Bench(idle_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(3 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        slow = bench.verifier.check(digest, blob, hurry=False)
+        slow = bench.verifier.verify(digest, blob, hurry=False)
         assert slow.wait_beyond(0, TIMEOUT_S)
-        check = bench.verifier.check(digest, blob)
-        assert check is slow
-        assert check.wait(TIMEOUT_S) is Verdict.RIGHT
+        verification = bench.verifier.verify(digest, blob)
+        assert verification is slow
+        assert verification.wait(TIMEOUT_S) is Verdict.RIGHT
     bench.verifier.stop()
 
 
 @pytest.mark.parametrize(("long_s", "steps"), [(0.0, [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1]), (inf, [1, 8, 2])])
 def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[int]) -> None:
-    """If the steps of a check take long, they become smaller, so that all clients of a slow disk get some bytes."""
+    """If the steps of a verification take long, they become smaller, so that all clients of a slow disk get bytes."""
     counts: list[int] = []
 
     def hash_file(state: Any, descriptor: int, offset: int, count: int) -> int:
@@ -165,14 +165,14 @@ def test_slow_disk(monkeypatch: pytest.MonkeyPatch, long_s: float, steps: list[i
 
 
 def test_stop_ends_running_checks() -> None:
-    """`stop` ends all checks, also those that pause at the moment."""
+    """`stop` ends all verifications, also those that pause at the moment."""
     bench = Bench(idle_bytes_per_s=1)
     digest = bench.store.put_blob(bytes(2 * STEP_BYTES))
     with closing(bench.store.open(digest)) as blob:
-        check = bench.verifier.check(digest, blob, hurry=False)
-    assert check.wait_beyond(0, TIMEOUT_S)
+        verification = bench.verifier.verify(digest, blob, hurry=False)
+    assert verification.wait_beyond(0, TIMEOUT_S)
     bench.verifier.stop()
-    assert check.verdict is Verdict.UNKNOWN
+    assert verification.verdict is Verdict.UNKNOWN
 
 
 class OnDisk(FakeStore):
@@ -213,9 +213,9 @@ def test_file_becomes_shorter(disk: Bench) -> None:
     path = on_disk(disk).put(CONTENT)
     digest = Digest.of(CONTENT)
     with closing(disk.store.open(digest)) as blob:
-        check = disk.verifier.check(digest, blob)
+        verification = disk.verifier.verify(digest, blob)
         os.truncate(path, 10)
-        assert check.wait(TIMEOUT_S) is Verdict.UNREADABLE
+        assert verification.wait(TIMEOUT_S) is Verdict.UNREADABLE
     assert disk.count("rykte_read_errors_total") == 1
     with pytest.raises(NotFound):
         disk.store.stat(digest)
@@ -250,13 +250,13 @@ def test_a_replaced_file_is_checked_again(disk: Bench) -> None:
 
 
 def test_a_file_that_is_replaced_before_its_check(disk: Bench) -> None:
-    """If a file is replaced after it was opened, the check of the old one is refused."""
+    """If a file is replaced after it was opened, the verification of the old one is refused."""
     path = on_disk(disk).put(CONTENT)
     digest = Digest.of(CONTENT)
     with closing(disk.store.open(digest)) as blob:
         replace_file(path, CONTENT)
         with pytest.raises(NotFound, match="replaced"):
-            disk.verifier.check(digest, blob)
+            disk.verifier.verify(digest, blob)
 
 
 @pytest.mark.parametrize(
@@ -314,32 +314,32 @@ def opened() -> Iterator[Bench]:
 
 
 def test_all_content_is_hashed_once(opened: Bench) -> None:
-    """The background check hashes all content once, and not again in the next round."""
+    """The background verification hashes all content once, and not again in the next round."""
     contents = [b"%d" % number for number in range(250)]
     for content in contents:
         opened.store.put_blob(content)
     for _ in range(2):
-        opened.verifier.check_all()
+        opened.verifier.verify_all()
         assert hashed(opened) == sum(map(len, contents))
     assert opened.verifier.progress == (250, 250)
-    assert opened.count("rykte_unchecked_blobs") == 0
+    assert opened.count("rykte_unverified_blobs") == 0
 
 
 def test_the_background_check_finds_damage(opened: Bench) -> None:
-    """Damaged content that the background check finds is no longer advertised."""
+    """Damaged content that the background verification finds is no longer advertised."""
     good, bad = opened.store.put_blob(b"good"), opened.store.put_blob(b"right")
     opened.store.damage(bad, b"wrong")
-    opened.verifier.check_all()
+    opened.verifier.verify_all()
     assert list(opened.store.contents) == [good]
     assert opened.count("rykte_verification_failures_total", source="local") == 1
 
 
 def test_the_newest_content_is_checked_first(opened: Bench) -> None:
-    """The background check begins with the newest content. Content without a time comes last."""
+    """The background verification begins with the newest content. Content without a time comes last."""
     old = opened.store.put_blob(b"old", committed_at=10.0)
     unknown = opened.store.put_blob(b"unknown")
     new = opened.store.put_blob(b"new", committed_at=20.0)
-    opened.verifier.check_all()
+    opened.verifier.verify_all()
     assert list(dict.fromkeys(opened.store.opened)) == [new, old, unknown]
 
 
@@ -347,27 +347,27 @@ def test_content_that_can_not_be_opened_is_checked_later(opened: Bench) -> None:
     """Content that can't be opened is skipped, and tried again in the next round."""
     away, here = opened.store.put_blob(b"away"), opened.store.put_blob(b"here")
     opened.store.away = {away}
-    opened.verifier.check_all()
+    opened.verifier.verify_all()
     assert hashed(opened) == 4
     opened.store.away = set()
-    opened.verifier.check_all()
+    opened.verifier.verify_all()
     assert hashed(opened) == 8
     assert opened.is_right(here)
 
 
 def test_content_without_files_is_not_checked() -> None:
-    """Without access to the files, there is no background check, because containerd would have to send all content."""
+    """Without access to the files, there is no background verification: containerd would have to send all content."""
     bench = Bench(OpenedStore(has_files=False))
     bench.store.put_blob(b"content")
-    bench.verifier.check_all()
+    bench.verifier.verify_all()
     assert hashed(bench) == 0
 
 
 def test_stop_ends_the_background_check(opened: Bench) -> None:
-    """`stop` ends the background check. It can be called before the first round, and twice."""
+    """`stop` ends the background verification. It can be called before the first round, and twice."""
     opened.store.put_blob(b"content")
     opened.verifier.start()
     opened.verifier.stop()
     opened.verifier.stop()
-    opened.verifier.check_all()
+    opened.verifier.verify_all()
     assert hashed(opened) == 0

@@ -16,7 +16,7 @@ from app.access.access import FORWARDED_BY, Access, http_key
 from app.admin.collector import PREFIX as REPORTS_PREFIX
 from app.admin.pull_history import PREFIX as HISTORY_PREFIX
 from app.bootstrap.loop import PATIENCE_S
-from app.fetch.rechecks import RECHECK_PREFIX
+from app.fetch.rejections import REJECTIONS_PREFIX
 from app.node.node import MAX_DIAGNOSIS_AGE_S, Node
 from app.peers.errors import PeerError
 from app.rates.exchange import RATES_PREFIX
@@ -86,7 +86,7 @@ def test_background_work_starts(scene: Scene) -> None:
     """Without a request, a node verifies its disk and runs its doctor."""
     outcome = scene.simulate(Scenario([Host()], _SMALL, [Pull(0, "app")], looks_s=[10]))
     status = outcome.inspected[10, "n0"]["status"]
-    assert status["store"]["checked"] == {"done": 3, "total": 3}
+    assert status["store"]["verified"] == {"done": 3, "total": 3}
     assert status["findings"] is not None
 
 
@@ -141,13 +141,13 @@ def test_new_key_needs_no_restart(scene: Scene) -> None:
     assert ask(node, LAYER, f"Authorization: {TOKEN}").status == 200
 
 
-def test_peer_asks_for_a_recheck(scene: Scene) -> None:
+def test_peer_asks_for_a_rehash(scene: Scene) -> None:
     """A node hashes a blob again if a peer has got wrong bytes for it."""
     holder, empty = start_pair(scene, {}, {})
     assert ask(holder, LAYER).status == 200
     digest = IMAGE.layers[0].digest
     with capture_logs() as lines:
-        empty.peers.post(holder.membership.local(), f"{RECHECK_PREFIX}/recheck", str(digest).encode(), 0)
+        empty.peers.post(holder.membership.local(), f"{REJECTIONS_PREFIX}/rehash", str(digest).encode(), 0)
     (line,) = (each for each in lines if "verifying it again" in each["event"])
     assert (line["digest"], line["peer"]) == (str(digest), scene.other)
 
@@ -242,8 +242,8 @@ def test_doctor_says_why_a_node_is_alone(scene: Scene) -> None:
     options = {"bootstrap": "dns", "bootstrap_dns_name": "10.9.9.9", "bootstrap_peers": None}
     outcome = scene.simulate(Scenario([Host(options=options)], _SMALL, [Pull(0, "app")], looks_s=[PATIENCE_S + 5]))
     findings = outcome.inspected[PATIENCE_S + 5, "n0"]["doctor"]["findings"]
-    assert "10.9.9.9" in {each["check"]: each["what"] for each in findings}["cluster-not-found"]
-    assert scraped(outcome.inspected[PATIENCE_S + 5, "n0"], "doctor_findings", check="cluster-not-found") == 1
+    assert "10.9.9.9" in {each["name"]: each["what"] for each in findings}["cluster-not-found"]
+    assert scraped(outcome.inspected[PATIENCE_S + 5, "n0"], "doctor_findings", name="cluster-not-found") == 1
 
 
 def test_pull_ends_when_its_image_has_a_name(scene: Scene) -> None:
@@ -253,7 +253,7 @@ def test_pull_ends_when_its_image_has_a_name(scene: Scene) -> None:
     assert round(pull["unpacking_s"]) == 3
 
 
-@pytest.mark.parametrize("prefix", [DIRECTORY_PREFIX, RECHECK_PREFIX, RATES_PREFIX, REPORTS_PREFIX, HISTORY_PREFIX])
+@pytest.mark.parametrize("prefix", [DIRECTORY_PREFIX, REJECTIONS_PREFIX, RATES_PREFIX, REPORTS_PREFIX, HISTORY_PREFIX])
 def test_each_service_for_peers_responds(scene: Scene, prefix: str) -> None:
     """A service refuses an invalid message with 400, which a path without a service does not."""
     node = scene.start({})
@@ -345,7 +345,7 @@ def test_explanation_names_obstacles(scene: Scene) -> None:
     node = scene.start(_NO_CONTAINERD | {"certs_dir": "{folder}/certs.d", "containerd_config": "{folder}/config.toml"})
 
     def obstacles() -> set[str]:
-        return {each["check"] for each in api(node, f"explain?image={NAME}")["obstacles"]}
+        return {each["name"] for each in api(node, f"explain?image={NAME}")["obstacles"]}
 
     assert obstacles() & {"registry-not-mirrored", "hosts-missing"}
     api(node, "doctor")

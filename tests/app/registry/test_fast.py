@@ -76,7 +76,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
 def make_servers(**more: Any) -> tuple[Server, Server]:
     """Return a server with `FastLayer`, and one without."""
     handler, metrics = make_handler(**more)
-    app = create_app(handler, metrics=metrics, node_name="node-1", check_node=dict)
+    app = create_app(handler, metrics=metrics, node_name="node-1", diagnose=dict)
     return Server(FastLayer(handler, app)), Server(app)
 
 

@@ -126,7 +126,7 @@ class Registry:
         self,
         default_registry: str = "docker.io",
         exclusion: Callable[[Key, bool], str | None] = ADMITTED,
-        check_node: Callable[[], Mapping[str, Any]] = dict,
+        diagnose: Callable[[], Mapping[str, Any]] = dict,
     ) -> FlaskClient:
         self.store.put_image(NAME, self.image, updated_at=1700000000.25)
         recorder = RequestRecorder(self.metrics, ["docker.io"])
@@ -145,7 +145,7 @@ class Registry:
             Retries(FakeClock()),
             requested=lambda _query: None,
         )
-        app = create_app(handler, metrics=self.metrics, node_name="node-1", check_node=check_node)
+        app = create_app(handler, metrics=self.metrics, node_name="node-1", diagnose=diagnose)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app
         app.wsgi_app = iterable(behind)  # type: ignore[method-assign, assignment]
         app.test_client_class = Client
@@ -756,11 +756,11 @@ def test_a_check(registry: Registry) -> None:
     """Only requests of the doctor can start a check. containerd's credential is not enough."""
     checked: list[str] = []
 
-    def check_node() -> Mapping[str, Any]:
+    def diagnose() -> Mapping[str, Any]:
         checked.append("once")
         return {"findings": []}
 
-    client = registry.client(check_node=check_node)
+    client = registry.client(diagnose=diagnose)
     assert client.get(DOCTOR_PATH).status_code == 404
     assert checked == []
     assert client.get(DOCTOR_PATH, headers=FORWARDED).json == {"findings": []}

@@ -29,7 +29,9 @@ PATH = f"/v2/library/nginx/blobs/{Digest.of(LARGE)}"
 
 def body(content: bytes) -> Body:
     """Return a body with all of the content."""
-    return LocalBody(MemoryBlob(content), Span(0, len(content)), FairScheduler(), check=None, on_read_error=pytest.fail)
+    return LocalBody(
+        MemoryBlob(content), Span(0, len(content)), FairScheduler(), verification=None, on_read_error=pytest.fail
+    )
 
 
 def uploads(slots: float = 0, **more: Any) -> Uploads:

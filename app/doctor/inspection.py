@@ -1,4 +1,4 @@
-"""One check of a node: all checks in order. Some of them depend on what earlier ones found."""
+"""Inspects a node, topic by topic, and returns the diagnosis. A topic may depend on earlier ones."""
 
 import os
 import random
@@ -15,11 +15,11 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreError
 from app.doctor import peers
 from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, overriding_drop_in, parse_version
-from app.doctor.diagnosis import Diagnosis, Finding, Result, Topic, Unchecked
+from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
-from app.doctor.hosts import HostsCheck
+from app.doctor.hosts import HostsInspection
 from app.doctor.network import Network, attempt
-from app.doctor.node import CheckedNode
+from app.doctor.node import InspectedNode
 from app.hosts.plan import later_directories
 from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
 from app.registry.probes import PROBE_REPOSITORY
@@ -44,10 +44,10 @@ class NodePaths:
 
 
 @dataclass(slots=True)
-class NodeCheck:
-    """One check of this machine.
+class NodeInspection:
+    """One inspection of this machine.
 
-    `node` is the node's description of itself. Without it, only containerd and its files are checked.
+    `node` is the node's description of itself. Without it, only containerd and its files are inspected.
 
     `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
     process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.works`, or
@@ -59,7 +59,7 @@ class NodeCheck:
     docker: DockerApi
     network: Network
     rng: random.Random
-    node: CheckedNode | None
+    node: InspectedNode | None
     noted: Callable[[], Collection[str]]
     in_pod: bool
     try_check: Callable[[float], bool] | None = None
@@ -69,51 +69,51 @@ class NodeCheck:
     _version: tuple[int, int] = field(default=(0, 0), init=False)
 
     def run(self) -> Diagnosis:
-        """Run all checks. This takes some hundred ms, or seconds if nothing responds."""
-        return Diagnosis.of(self._check_node())
+        """Inspect all topics. This takes some hundred ms, or seconds if nothing responds."""
+        return Diagnosis.of(self._inspect_node())
 
-    def _check_node(self) -> Iterator[Result]:
+    def _inspect_node(self) -> Iterator[Result]:
         if self.node is None:
-            yield from self._check_containerd()
+            yield from self._inspect_containerd()
             return
         yield from self.node.judge()
         agent = self.node.status["addresses"].get("agent")  # only with `--engine serf`
         if agent and (problem := attempt(self.network.connect, peer(agent))):
             yield Finding("agent-silent", f"{agent}: {problem}")
         if self.node.status["store"]["kind"] == "containerd":
-            yield from self._check_containerd()
+            yield from self._inspect_containerd()
         else:
             yield from self.node.judge_store()
-        yield from peers.judge(peers.check(self.node, self.network, self.rng), self.node)
+        yield from peers.judge(peers.inspect(self.node, self.network, self.rng), self.node)
 
-    def _check_containerd(self) -> Iterator[Result]:
+    def _inspect_containerd(self) -> Iterator[Result]:
         try:
             self._version = parse_version(self.containerd.version(_VERSION_TIMEOUT_S))
         except StoreError as error:
             yield self._silence(error)
         else:
-            yield from self._check_snapshotter()
+            yield from self._inspect_snapshotter()
             if self.node is not None:
                 yield from self.node.judge_store()
         is_docker = self.places.containerd_namespace == DOCKER_NAMESPACE
-        yield from self._check_docker() if is_docker else self._check_cri()
+        yield from self._inspect_docker() if is_docker else self._inspect_cri()
 
-    def _check_docker(self) -> Iterator[Result]:
-        """Check Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
+    def _inspect_docker(self) -> Iterator[Result]:
+        """Inspect Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
         certs_dir = self.places.certs_dir or DOCKER_CERTS_DIR
         try:
             settings = self.docker.settings()
         except StoreError as error:
-            yield Unchecked(Topic.DOCKER, str(error))
+            yield Skipped(Topic.DOCKER, str(error))
         else:
             yield from settings.judge(self.places.containerd_socket, certs_dir)
             if self.node is not None:
                 yield from self._pull_test_image(self.node, self.docker.pull)
         if self.node is not None and self.node.needs_check:
             yield Finding("docker-outages-unnoticed", "--fallback-tags is not set")
-        yield from self._check_hosts(certs_dir, ())
+        yield from self._inspect_hosts(certs_dir, ())
 
-    def _check_cri(self) -> Iterator[Result]:
+    def _inspect_cri(self) -> Iterator[Result]:
         if self.node is not None and self._version > (0, 0):
             yield from self._pull_test_image(self.node, self.containerd.pull)
         certs_dir, config_path, discards_layers = self.places.certs_dir or DEFAULT_CERTS_DIR, None, None
@@ -121,7 +121,7 @@ class NodeCheck:
             settings = self._settings()
         except Unreadable as error:
             if not self._was_asked:
-                yield Unchecked(Topic.SETTINGS, str(error))
+                yield Skipped(Topic.SETTINGS, str(error))
         else:
             certs_dir = self.places.certs_dir or settings.certs_dir or DEFAULT_CERTS_DIR
             config_path, discards_layers = settings.config_path, settings.discards_layers
@@ -129,7 +129,7 @@ class NodeCheck:
             yield from settings.judge(self._version, certs_dir, was_asked=self._was_asked, drop_in=drop_in)
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
-        yield from self._check_hosts(certs_dir, later_directories(config_path, certs_dir))
+        yield from self._inspect_hosts(certs_dir, later_directories(config_path, certs_dir))
         if self.node is not None and self.node.needs_check and (problem := self._check_problem(certs_dir)):
             yield Finding(CANNOT_CHECK, problem)
 
@@ -138,7 +138,7 @@ class NodeCheck:
         if not self._was_asked:
             return None
         with suppress(OSError):
-            if problem := HostsCheck(certs_dir, self.node, self.network, in_pod=self.in_pod).check_problem():
+            if problem := HostsInspection(certs_dir, self.node, self.network, in_pod=self.in_pod).check_problem():
                 return problem
         if self.try_check is None or self.try_check(_TEST_PULL_TIMEOUT_S):
             return None
@@ -147,7 +147,7 @@ class NodeCheck:
             f" mirror may not read all of {certs_dir}, and has not received its hosts from `rykte mirror add`"
         )
 
-    def _check_snapshotter(self) -> Iterator[Finding]:
+    def _inspect_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):
             if name := self.containerd.remote_snapshotter():
                 yield Finding("snapshotter-remote", f"containerd uses the snapshotter {name}")
@@ -159,7 +159,7 @@ class NodeCheck:
             return Finding("socket-refused", f"{error} ({_owner(self.places.containerd_socket)})")
         return Finding("containerd-silent", str(error))
 
-    def _pull_test_image(self, node: CheckedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
+    def _pull_test_image(self, node: InspectedNode, pull: Callable[[str, float], None]) -> Iterator[Result]:
         """Let containerd pull an image that does not exist, and check whether it asked this node's mirror.
 
         No other test works with every version and configuration of containerd. The pull is by digest, so that a mirror
@@ -172,7 +172,7 @@ class NodeCheck:
                 pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
             except NotServed as error:
                 hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
-                yield Unchecked(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")
+                yield Skipped(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")
                 if node.needs_check:
                     yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
                 return
@@ -195,12 +195,12 @@ class NodeCheck:
                     return settings
         return ContainerdSettings.from_exports(exports, self.places.containerd_config)
 
-    def _check_hosts(self, certs_dir: Path, later: Sequence[Path]) -> Iterator[Result]:
+    def _inspect_hosts(self, certs_dir: Path, later: Sequence[Path]) -> Iterator[Result]:
         try:
-            files = HostsCheck(certs_dir, self.node, self.network, in_pod=self.in_pod)
+            files = HostsInspection(certs_dir, self.node, self.network, in_pod=self.in_pod)
         except OSError as error:
             if not self._was_asked:
-                yield Unchecked(Topic.HOSTS, f"{certs_dir}: {error.strerror}")
+                yield Skipped(Topic.HOSTS, f"{certs_dir}: {error.strerror}")
             return
         try:
             registries = self.containerd.registries() if self._version > (0, 0) else set()
@@ -212,18 +212,18 @@ class NodeCheck:
         yield from files.judge_layout(later)
 
 
-def check_node(
+def diagnose(
     places: NodePaths,
     access: Access,
     rng: random.Random,
-    node: CheckedNode | None = None,
+    node: InspectedNode | None = None,
     noted: Callable[[], Collection[str]] = tuple,
     try_check: Callable[[float], bool] | None = None,
 ) -> Diagnosis:
-    """Run an `NodeCheck` of this machine. `access` signs the requests to other mirrors."""
+    """Run a `NodeInspection` of this machine. `access` signs the requests to other mirrors."""
     in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)
     with closing(Containerd(places.containerd_socket, places.containerd_namespace)) as containerd:
-        return NodeCheck(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
+        return NodeInspection(places, containerd, docker, Network(access), rng, node, noted, in_pod, try_check).run()
 
 
 def _cause(error: StoreError, digest: str) -> str:

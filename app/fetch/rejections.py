@@ -20,8 +20,8 @@ from gossip.membership import Membership
 
 log = structlog.get_logger()
 
-#: The message is `POST <RECHECK_PREFIX>/recheck`. Its body is the digest, and the response has none.
-RECHECK_PREFIX = "/_rykte/v1/content"
+#: The message is `POST <REJECTIONS_PREFIX>/rehash`. Its body is the digest, and the response has none.
+REJECTIONS_PREFIX = "/_rykte/v1/content"
 #: Seconds between two polls of a download that has all bytes. containerd commits it, or deletes it within a second.
 _COMMIT_POLL_INTERVAL_S = 0.1
 #: Maximum number of polls: a minute, since containerd first writes a large layer to a disk that may be slow.
@@ -31,7 +31,7 @@ _MAX_WATCHED = 256
 
 
 @dataclass(eq=False)
-class Rechecks:
+class Rejections:
     """Finds the relayed layers that containerd rejects, and tells their holders. No method blocks."""
 
     store: ContentStore
@@ -85,6 +85,6 @@ class Rechecks:
     def _send(self, digest: Digest, holders: frozenset[str]) -> None:
         for member in [each for each in self.membership.members() if each.name in holders]:
             try:
-                self.peers.post(member, f"{RECHECK_PREFIX}/recheck", str(digest).encode(), 0)
+                self.peers.post(member, f"{REJECTIONS_PREFIX}/rehash", str(digest).encode(), 0)
             except PeerError as error:
                 log.info("holder not asked to verify a blob", digest=str(digest), reason=str(error))

@@ -29,7 +29,7 @@ def test_the_mirror_finds_wrong_bytes(options: dict[str, object]) -> None:
     with relay(good(b"wrong", digest=digest), **options) as bench:
         with suppress(SourceGone):
             receive(bench.open(b"right"))
-        wait(lambda: told(bench.holders[0]) == [("/_rykte/v1/content/recheck", str(digest).encode())])
+        wait(lambda: told(bench.holders[0]) == [("/_rykte/v1/content/rehash", str(digest).encode())])
 
 
 @pytest.mark.parametrize("start", [0, 100])
@@ -41,7 +41,7 @@ def test_containerd_rejects_a_layer(start: int) -> None:
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", start, len(CONTENT))
         receive(bench.open(CONTENT, span=Span(start, len(CONTENT))))
         del bench.store.downloads[DIGEST]
-        wait(lambda: told(holder) == [("/_rykte/v1/content/recheck", str(DIGEST).encode())])
+        wait(lambda: told(holder) == [("/_rykte/v1/content/rehash", str(DIGEST).encode())])
         assert bench.recent.may_be_corrupt(DIGEST)
 
 
@@ -65,7 +65,7 @@ def test_containerd_is_faster_than_the_mirror() -> None:
         body = bench.open(CONTENT)
         body.fetch.bytes_by_peer = _Deleting(bench.store)
         receive(body)
-        wait(lambda: told(holder) == [("/_rykte/v1/content/recheck", str(DIGEST).encode())])
+        wait(lambda: told(holder) == [("/_rykte/v1/content/rehash", str(DIGEST).encode())])
 
 
 @pytest.mark.parametrize("end", ["committed", "committed and discarded", "still running", "another client"])
@@ -78,7 +78,7 @@ def test_nothing_is_rejected(end: str) -> None:
         if end != "another client":
             bench.store.downloads[DIGEST] = Ingest(DIGEST, "", 0, len(CONTENT))
         for digest in (DIGEST, later):
-            bench.rechecks.watch(digest, [holder.member.name])
+            bench.rejections.watch(digest, [holder.member.name])
         if end == "committed":
             bench.store.put_blob(CONTENT)
         if end == "committed and discarded":
