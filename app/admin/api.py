@@ -10,7 +10,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin import overview
-from app.admin.collector import Collector, NodeReport, PostToPeer
+from app.admin.collector import Collector, NodeReport
 from app.admin.documents import (
     DiagnosisInfo,
     DiagnosisList,
@@ -27,7 +27,9 @@ from app.admin.documents import (
 from app.admin.explain import Explainer
 from app.admin.reports import ImagesReport, Reports, StateReport
 from app.admin.status import NodeStatus
+from app.doctor.regular import NodeDoctor
 from app.oci.key import ALGORITHMS, InvalidName, parse_typed_name
+from app.peers.client import Peers
 from app.peers.messages import BadMessage
 from app.upstream.health import FAILURE_TTL_S
 from gossip.membership import Engine
@@ -82,16 +84,16 @@ class Api:
     """The operations raise `Refusal`. The docstring of each is its summary in the OpenAPI document."""
 
     node: NodeStatus
-    diagnose: Callable[[], Mapping[str, Any]]
+    node_doctor: NodeDoctor
     own: Reports
     cluster: Engine
-    post: PostToPeer
+    peers: Peers
     explainer: Explainer
     clock: Callable[[], float] = time.monotonic
     wall_clock: Callable[[], float] = time.time
 
     def __post_init__(self) -> None:
-        shared = self.cluster, self.post, self.clock
+        shared = self.cluster, self.peers.post, self.clock
         self._reports = Collector(
             "state", StateReport, self.own.report, *shared, fresh_s=0.5, is_busy=lambda report: bool(report.running)
         )
@@ -168,6 +170,15 @@ class Api:
         told = explainer.explain(asked.image)
         failures = overview.failures_of(reports, image, self.wall_clock() - FAILURE_TTL_S)
         return replace(told, summary=" ".join([*failures, told.summary]))
+
+    def diagnose(self, max_age_s: float = 0.0) -> dict[str, Any]:
+        """Return a `DiagnosisInfo` as JSON that is at most this old. The registry port serves it to `helm test`."""
+        if not self.cluster.alive:  # the metrics port is open before the gossip has started
+            return self.node_doctor.diagnosis.to_json()
+        names = {"node": self.node.config.node_name, "member": self.cluster.local().name}
+        found = self.node_doctor.refresh(max_age_s).to_json()
+        registries_in = self.node.registries_in
+        return {**names, **found, "outages": registries_in("down"), "unreachable": registries_in("unreachable")}
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:
         """Respond to another mirror that collects reports. Raises `BadMessage`."""

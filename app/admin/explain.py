@@ -1,7 +1,7 @@
 """Finds out what would happen if this node pulled an image now. It asks peers, but no registry, and pulls nothing."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +14,8 @@ from app.admin.documents import MAX_NUMBER, ExplainedPart, Explanation, Holder, 
 from app.admin.status import NodeStatus, findings_of
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
-from app.doctor.diagnosis import Diagnosis
+from app.doctor.regular import PullObstacles
+from app.fetch.resolver import Resolver
 from app.oci.key import ALGORITHMS, Digest, Key, Tag, parse_typed_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
@@ -22,7 +23,7 @@ from app.peers.errors import PeerError
 from app.peers.probe import Hit, read_answer, request_of
 from app.peers.tags import node_name
 from app.source import Kind, Query
-from app.upstream.rule import TagRoute
+from app.upstream.rule import TagRoute, TagRule
 from gossip.membership import Member
 
 #: Number of requests that run at once. One by one, each dead member would add a second.
@@ -42,17 +43,13 @@ _Parts: TypeAlias = Sequence[tuple[Digest, ExplainedPart]]
 
 @dataclass(eq=False)
 class Explainer:
-    """Predicts where each part of an image would come from.
-
-    For the functions, see `Resolver.confirm`, `TagRule.predict` and `doctor.regular.obstacles`. `obstacles` gets the
-    name of a registry.
-    """
+    """Predicts where each part of an image would come from."""
 
     node: NodeStatus
     peers: Peers
-    confirm: Callable[[Member, Key], Digest | None]
-    predict: Callable[[Key, bool, bool], tuple[TagRoute, str]]
-    obstacles: Callable[[str], Diagnosis]
+    resolver: Resolver
+    tag_rule: TagRule
+    obstacles: PullObstacles
     is_for_new_node: bool = False
     outages: Collection[str] = ()
 
@@ -63,7 +60,7 @@ class Explainer:
 
     def for_new_node(self, outages: Collection[str]) -> "Explainer":
         """Return an explainer for a node without images, which has this node as a peer, and these registries down."""
-        return Explainer(self.node, self.peers, self.confirm, self.predict, self.obstacles, True, outages)
+        return Explainer(self.node, self.peers, self.resolver, self.tag_rule, self.obstacles, True, outages)
 
     def explain(self, text: str) -> Explanation:
         """Explain an image as people type it. For a digest alone, only the holders are found. Raises `InvalidName`."""
@@ -85,7 +82,7 @@ class Explainer:
         told = self._from_answers(key, answers)
         if isinstance(key.reference, Tag):
             has_holder = told.digest is not None and told.hidden is None
-            choice, why = self.predict(key, has_holder, key.registry in self.outages)
+            choice, why = self.tag_rule.predict(key, has_holder, key.registry in self.outages)
             told = replace(told, resolver="registry" if choice is TagRoute.REGISTRY else "cluster", resolver_text=why)
         is_hidden = self.is_for_new_node and told.hidden
         found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
@@ -99,7 +96,7 @@ class Explainer:
         if reason := self._store.inventory.over_budget().get(key):
             not_shared = f"This node has the image, but does not share it: {reason}."
             sentences = [not_shared, *sentences] if found else [not_shared]
-        if obstacles := findings_of(self.obstacles(key.registry)):
+        if obstacles := findings_of(self.obstacles.of(key.registry)):
             where = f" on {told.node}" if self.is_for_new_node else ""
             sentences.append(f"But a fault{where} may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)
@@ -150,7 +147,9 @@ class Explainer:
     def _ask_holders(self, key: Key, is_image: bool) -> _Answers:
         """Return this node if it has the key, and the peers whose filters match, each with the digest that it gives."""
         candidates = self._candidates(key, is_image)[:_MAX_IMAGE_PROBES]
-        answers = Pool(_MAX_PARALLEL_PROBES).map(lambda member: (member, self.confirm(member, key)), candidates)
+        answers = Pool(_MAX_PARALLEL_PROBES).map(
+            lambda member: (member, self.resolver.confirm(member, key)), candidates
+        )
         with suppress(StoreError):
             own = self._store.resolve(key).target if isinstance(key.reference, Tag) else self._store.stat(key.reference)
             if not (self.is_for_new_node and self._exclusion(key)):

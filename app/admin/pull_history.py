@@ -17,8 +17,8 @@ import msgspec
 from gevent.pool import Group
 
 from app.admin.bounds import fit_pulls, read_document
-from app.admin.collector import PostToPeer
 from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
+from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from app.peers.tags import node_name, registry_port
@@ -107,7 +107,7 @@ class PullHistories:
     """The pull histories that this mirror has, and both sides of their exchange. Use it from one hub."""
 
     cluster: Engine
-    post: PostToPeer
+    peers: Peers
     wall_clock: Callable[[], float]
     _own: _Kept | None = field(default=None, init=False)
     _others: dict[str, _Kept] = field(default_factory=dict, init=False)
@@ -190,7 +190,7 @@ class PullHistories:
         for member in members:
             if member.name not in (self.cluster.local().name, kept.history.member, *kept.sent_to):
                 try:
-                    self.post(member, f"{PREFIX}/keep", to_json(kept.history), 0, _SEND_TIMEOUT_S)
+                    self.peers.post(member, f"{PREFIX}/keep", to_json(kept.history), 0, _SEND_TIMEOUT_S)
                 except PeerError:
                     continue
                 kept.sent_to.add(member.name)

@@ -203,7 +203,7 @@ class Reports:
         return StateReport(
             version=__version__,
             started_at=self._started_at,
-            not_ready=self.node.not_ready(),
+            not_ready=self.node.health.not_ready(),
             traffic=Traffic.sum(self._count().values()),
             history=self._whole_history(),
             outages=self.node.registries_in("down"),

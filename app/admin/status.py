@@ -2,12 +2,14 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import astuple, dataclass, field
+from typing import Protocol
 
 import msgspec
 
 from app import __version__
+from app.access.key_file import KeyFile
 from app.admin.documents import (
     FindingInfo,
     Gossip,
@@ -25,43 +27,47 @@ from app.content.store import ContentStore
 from app.directory.directory import MissCause
 from app.directory.service import DirectoryService
 from app.doctor.diagnosis import Diagnosis
+from app.herd.herd import Herd
+from app.local.verification import Verifier
 from app.net.address import host_port
 from app.oci.key import Digest
 from app.peers.tags import latest_starts, node_name, registry_port, zone
 from app.telemetry.metrics import Metrics, total
-from gossip.membership import Member, Membership
+from app.upstream.registries import Registries
+from gossip.membership import Engine, Member
 
 #: Maximum number of names in `Store.over_budget`. The log has all of them.
 _MAX_OVER_BUDGET = 3
 
 
+class Readiness(Protocol):
+    """What the status asks `NodeHealth` in `app/node/health.py`."""
+
+    def not_ready(self) -> str | None: ...
+
+
 @dataclass(frozen=True, kw_only=True)
 class NodeStatus:
-    """Creates the documents on demand, from the snapshots of the node's parts.
-
-    - `progress`: see `Verifier`.
-    - `diagnosis`: returns what the doctor found last, None before its first check.
-    - `sharing`: see `Herd.status`. Its result is empty with `--no-herd`.
-    """
+    """Creates the documents on demand, from the snapshots of the node's parts."""
 
     config: Config
     store: ContentStore
-    membership: Membership
+    membership: Engine
     directory: DirectoryService
     metrics: Metrics
-    not_ready: Callable[[], str | None]
-    progress: Callable[[], tuple[int, int]]
-    keys: Callable[[], int]
+    health: Readiness
+    verifier: Verifier
+    keys: KeyFile
+    registries: Registries
+    herd: Herd
+    #: `NodeDoctor.latest`. The doctor reads this status, so it does not exist yet when the status is built.
     diagnosis: Callable[[], Diagnosis | None]
-    registries: Callable[[], Mapping[str, str]]
-    sharing: Callable[[], Mapping[str, Sequence[str]]]
-    registry_errors: Callable[[], Mapping[str, str]]
     started: float = field(default_factory=time.monotonic)
 
     def status(self) -> Status:
-        reason = self.not_ready()
+        reason = self.health.not_ready()
         config = self.config
-        keys = self.keys()
+        keys = self.keys.count()
         diagnosis = self.diagnosis()
         addresses = {"registry": host_port(*config.registry_addr), "metrics": host_port(*config.metrics_addr)}
         is_serf = config.engine == "serf"  # then only the agent knows the keys and the gossip address
@@ -87,28 +93,40 @@ class NodeStatus:
                 kept_bytes=int(total(self.metrics.kept_bytes)),
                 dropped_layers=int(total(self.metrics.dropped_layers)),
                 incomplete_images=int(total(self.metrics.incomplete_images)),
-                verified=Verified(*self.progress()),
+                verified=Verified(*self.verifier.progress),
                 over_budget=self._over_budget(),
             ),
             traffic=self.traffic(),
             from_peers_at=total(self.metrics.last_success) or None,
-            sharing={role: list(nodes) for role, nodes in self.sharing().items()},
+            sharing={role: list(nodes) for role, nodes in self.herd.status().items()},
             requests_running=int(total(self.metrics.requests_inflight)),
             findings=None if diagnosis is None else len(diagnosis.findings),
-            registries=dict(self.registries()),
-            registry_errors=dict(self.registry_errors()),
+            registries=dict(self.registries.summary()),
+            registry_errors=dict(self.registries.errors()),
             members=dict(self.members_by_state()),
             engine=config.engine,
             gossip=None if is_serf else Gossip(encrypted=keys > 0, keys=keys),
             addresses=addresses,
         )
 
+    def register_metrics(self) -> None:
+        """Register the metrics that are computed from the parts at each scrape."""
+        self.metrics.members(self.members_by_state)
+        self.metrics.registries(self.registries.summary)
+        self.metrics.node_info(self._node_info)
+        self.metrics.gossip_refused(lambda: self.membership.refused)
+        self.metrics.damaged_blobs.set_function(self.store.quarantined)
+
+    def _node_info(self) -> tuple[str, str, str]:
+        # The metrics port is open before the gossip has started.
+        return self.config.node_name, zone(self.membership.local()) if self.membership.alive else "", __version__
+
     def traffic(self) -> Traffic:
         return Traffic.of(*astuple(self.metrics.traffic()))
 
     def registries_in(self, state: str) -> list[str]:
         """Return the registries that have this state; see `Registries.summary`."""
-        return [name for name, its_state in self.registries().items() if its_state == state]
+        return [name for name, its_state in self.registries.summary().items() if its_state == state]
 
     def _over_budget(self) -> tuple[str, ...]:
         """Return some names, tags first. Excluded images are left out, since the doctor passes them on to peers."""

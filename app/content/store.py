@@ -206,6 +206,10 @@ class ContentStore:
         """Return the pods of the node. Raises `StoreError`."""
         return ()
 
+    def try_pull(self, name: str, timeout_s: float) -> str:  # noqa: ARG002 - only containerd can pull
+        """Let containerd pull an image, and return its error; see `ContainerdApi.try_pull`."""
+        return ""
+
     def locked_manifests(self) -> set[Digest]:
         """Return the manifests in download, for which other pulls must wait. Calls containerd; raises `StoreError`."""
         return set()

@@ -17,12 +17,15 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask, in_turns
 from app.directory import DirectoryError
+from app.directory.antientropy import MAX_ANSWER_BYTES
 from app.directory.directory import Directory, FilterRow
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.versions import TOPICS, Delta, encode_delta
 from app.net.address import host_port
+from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.tags import node_name, registry_port, zone
+from app.signals import Signal
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, Membership
 
@@ -37,10 +40,7 @@ _MAX_LOGGED_MEMBERS = 200
 #: Number of filters to compress at a time, which takes about 2 ms. Then other greenlets may run.
 PIECES_A_TURN = 16
 
-Fetcher = Callable[[Member, str, bytes], bytes]
-"""Sends a request (its kind and body) to a member and returns the response of up to `MAX_ANSWER_BYTES`.
-
-Blocks its greenlet. Raises `PeerError`."""
+DIRECTORY_PREFIX = "/_rykte/v1/directory"
 
 
 @dataclass(eq=False)
@@ -52,10 +52,9 @@ class DirectoryService:
     """
 
     membership: Membership
-    fetch: Fetcher
+    peers: Peers
     metrics: Metrics
     rng: random.Random
-    forget: Callable[[Member], None]  # called when a member left or failed, or is not a mirror any more
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
@@ -67,6 +66,8 @@ class DirectoryService:
         self._answers = BoundedSemaphore(_ANSWERS_AT_ONCE)
         #: Set when another node has sent all filters that it has, or after two failed requests.
         self.first_sync = Event()
+        #: A member has left or failed, or is no longer a mirror.
+        self.member_gone: Signal[[Member]] = Signal()
 
     # -- life --
 
@@ -109,6 +110,10 @@ class DirectoryService:
         # Read the zone at each call, because a node may learn it after the start, from its labels in Kubernetes.
         return self._directory.sample(fingerprint, maximum, self.rng, zone(self.membership.local()))
 
+    def has_candidate(self, fingerprint: int) -> bool:
+        """Return whether some peer's filter may contain the key. Filters give some false positives."""
+        return bool(self.sample(fingerprint, 1))
+
     def missed(self, member: Member, fingerprint: int) -> None:
         """Record a candidate's 404 response for a key. A metric later shows if its filter was stale. Never blocks."""
         self._directory.missed(member, fingerprint, self.clock())
@@ -127,7 +132,7 @@ class DirectoryService:
         """
         return not self._directory.present or self.first_sync.wait(timeout_s)
 
-    def answer(self, what: str, body: bytes) -> bytes:
+    def answer(self, what: str, body: bytes, _sender: str = "") -> bytes:
         """Answer another mirror's request. May switch greenlets. Raises `DirectoryError`."""
         if self._protocol is None:
             raise DirectoryError("the directory has not started yet")
@@ -146,17 +151,17 @@ class DirectoryService:
         self._handle(lambda protocol, now: protocol.joined(member, now))
         log.debug("member updated", node=node_name(member), state=member.state.value)
         if registry_port(member) is None:
-            self.forget(member)  # its mirror has stopped, but its Serf agent still runs
+            self.member_gone.send(member)  # its mirror has stopped, but its Serf agent still runs
 
     def left(self, member: Member) -> None:
         self._handle(lambda protocol, _: protocol.left(member))
         self._note("left", member)
-        self.forget(member)
+        self.member_gone.send(member)
 
     def failed(self, member: Member) -> None:
         self._handle(lambda protocol, _: protocol.failed(member))
         self._note("failed", member)
-        self.forget(member)
+        self.member_gone.send(member)
 
     def received(self, topic: str, payload: bytes) -> None:
         if topic in TOPICS:
@@ -201,7 +206,7 @@ class DirectoryService:
         member = fetch.member
         what = fetch.what
         try:
-            answer = self.fetch(member, what, fetch.body)
+            answer = self.peers.post(member, f"{DIRECTORY_PREFIX}/{what}", fetch.body, MAX_ANSWER_BYTES)
             for _ in in_turns(protocol.fetched(member, what, answer, self.clock()), 1):
                 pass
         except Exception as error:  # the protocol must learn about every failure

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
@@ -141,6 +142,14 @@ class ContainerdSettings:
         elif certs_dir not in map(Path, path.split(":")):
             origin = str(drop_in or origin)
             yield Finding("config-path-elsewhere", f"config_path is {path!r} in {origin}, the mirror's {certs_dir}")
+
+
+def find_certs_dir(config: Config) -> Path:
+    """Return the directory of containerd's hosts.toml files, as it is now; see `--certs-dir`."""
+    found = config.certs_dir
+    with suppress(Unreadable):
+        found = found or ContainerdSettings.from_file(config.containerd_config).certs_dir
+    return found or DEFAULT_CERTS_DIR
 
 
 def overriding_drop_in(path: Path, version: tuple[int, int], certs_dir: Path) -> Path | None:

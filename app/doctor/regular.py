@@ -16,9 +16,11 @@ from gevent.lock import BoundedSemaphore, RLock
 
 from app.access.access import Access
 from app.background import BackgroundTask, in_turns
+from app.bootstrap.loop import Bootstrap
 from app.config.config import Config
 from app.config.values import NO_PATTERN
 from app.content.containerd.api import prepare_grpc
+from app.doctor.containerd import find_certs_dir
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Skipped, Topic
 from app.doctor.hosts import HostsInspection
 from app.doctor.inspection import CANNOT_CHECK, NodePaths, diagnose
@@ -28,6 +30,7 @@ from app.doctor.throttling import Throttling, read_throttled_s
 from app.peers.tags import zone
 from app.registry.probes import Probes
 from app.telemetry.metrics import Metrics
+from app.upstream.check import RegistryCheck
 from gossip.membership import Engine
 
 log = structlog.get_logger()
@@ -179,6 +182,19 @@ def _is_urgent(finding: Finding) -> bool:
     return finding.fault.severity is Severity.ERROR or (finding.fault.severity is Severity.WARNING and is_of_peers)
 
 
+@dataclass(frozen=True)
+class PullObstacles:
+    """Finds the `obstacles` of a running node, for `rykte explain`."""
+
+    config: Config
+    doctor: NodeDoctor
+    access: Access
+
+    def of(self, registry: str) -> Diagnosis:
+        certs_dir = find_certs_dir(self.config) if self.config.store == "containerd" else None
+        return obstacles(self.doctor.diagnosis, certs_dir, self.access, registry)
+
+
 def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry: str) -> Diagnosis:
     """Return the faults that can keep containerd from the mirror when it pulls from this registry.
 
@@ -200,8 +216,8 @@ def node_doctor(
     membership: Engine,
     metrics: Metrics,
     rng: Random,
-    try_check: Callable[[float], bool],
-    search_problem: Callable[[], str],
+    check: RegistryCheck,
+    bootstrap: Bootstrap,
 ) -> NodeDoctor:
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
     places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
@@ -223,9 +239,9 @@ def node_doctor(
             failed_nodes(membership.members(), membership.local()),
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
-            search_problem=search_problem(),
+            search_problem=bootstrap.problem(),
             suspects={name for each in last.findings for name in each.about},
         )
-        return diagnose(places, access, rng, node, lambda: probes.noted, try_check if may_try else None)
+        return diagnose(places, access, rng, node, lambda: probes.noted, check.works if may_try else None)
 
     return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep)

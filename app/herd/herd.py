@@ -34,26 +34,23 @@ class Herd:
         membership: Membership,
         store: ContentStore,
         pulls: Pulls,
-        may_serve: Callable[[Digest], bool],
         clock: Callable[[], float],
         metrics: Metrics,
         *,
         is_on: bool,
     ) -> None:
-        """See `LocalSource` for `may_serve`."""
         self._is_on = is_on
         self._roots = roots = Roots(pulls, clock)
         self._membership = membership
         self._store = store
         self._growth = GrowthWatcher()
         self._sharers = sharers = SharingMembers(membership, clock)
-        self._may_serve = may_serve
         server = CoordinatorServer(sharers, peers, lambda wants: self._reporter.wants(wants), clock)
         client = CoordinatorClient(sharers, peers, server, clock)
         self._reporter: Reporter = Reporter(store, pulls, roots, self._growth, sharers, client, clock)
         self._sharing = ShareServices(sharers, client, roots, self._reporter, clock, metrics)
         #: Where other mirrors get content from, besides the store.
-        self.sources = (GrowingSource(store, self._growth, self._reporter, may_serve),) if is_on else ()
+        self.sources = (GrowingSource(store, self._growth, self._reporter, pulls),) if is_on else ()
         #: Responds to other mirrors; see `MessageLayer`.
         self.services = {PREFIX: (server.answer, MAX_BYTES)} if is_on else {}
         self._announcing = BackgroundTask("sharing downloads", self._announce, retry_s=ANNOUNCE_INTERVAL_S)
@@ -62,7 +59,7 @@ class Herd:
         """Call this when the store has listed its content."""
         if self._is_on:
             self._announcing.start(self._announce())
-            self._reporter.resume(self._may_serve)
+            self._reporter.resume()
 
     def stop(self) -> None:
         """End the background work. May be called twice."""

@@ -14,6 +14,7 @@ from app.content.values import Descriptor, StoreError
 from app.herd.reporter import Reporter
 from app.herd.settings import DOWNLOAD_STALL_TIMEOUT_S, ROOT_REPORT_INTERVAL_S
 from app.oci.key import Digest
+from app.pulls.table import Pulls
 from app.source import SMALL_BYTES, Content, Interrupted, Kind, Query, SourceGone, Span
 from app.transfer.sockets import SLICE_BYTES, wait_writable
 
@@ -23,11 +24,9 @@ class GrowingSource:
 
     name = "growing"
 
-    def __init__(
-        self, store: ContentStore, growth: GrowthWatcher, reporter: Reporter, may_serve: Callable[[Digest], bool]
-    ) -> None:
+    def __init__(self, store: ContentStore, growth: GrowthWatcher, reporter: Reporter, pulls: Pulls) -> None:
         self._store = store
-        self._may_serve = may_serve
+        self._pulls = pulls
         self._growth = growth
         self._reporter = reporter
 
@@ -42,7 +41,7 @@ class GrowingSource:
         digest = query.key.reference
         if not query.placed or query.kind is not Kind.BLOB or not isinstance(digest, Digest):
             return None
-        if not self._may_serve(digest):  # content that is not shared must not be named in a message either
+        if not self._pulls.may_serve(digest):  # excluded content must not be named in a message either
             return None
         ingest = self._store.ingest(digest)
         # Serve a download only if it is large and has bytes; small content is served only when it is complete. For

@@ -138,13 +138,13 @@ class Reporter:
         if digest not in self.downloads:
             self._report(digest, ReportedDownload(registry), 0, 0, ended=True)
 
-    def resume(self, may_serve: Callable[[Digest], bool]) -> None:
+    def resume(self) -> None:
         """Report the downloads that began before this process.
 
         containerd goes on downloading while the mirror restarts. Without reports, another node would download the same
         content again. Case: `test_the_mirror_of_the_root_restarts`.
         """
-        for digest in filter(may_serve, self._store.ingests()):
+        for digest in filter(self._pulls.may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
                 self._resuming_until = self._clock() + settings.PROGRESS_TTL_S
                 self._greenlets.spawn(self._follow_if_growing, ingest)

@@ -1,20 +1,21 @@
 """This node's store as a source."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
 import structlog
 
 from app.content.store import ContentStore
-from app.content.values import Blob, Descriptor, Image, NotFound, StoreError
+from app.content.values import Blob, Descriptor, NotFound, StoreError
 from app.local.body import LocalBody
 from app.local.verification import Verdict, Verification, Verifier
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, canonical
 from app.oci.media_types import MANIFEST_TYPES
+from app.pulls.table import Pulls
 from app.source import VERIFIED_BYTES, Content, Kind, Query, SourceGone, Span
 from app.transfer.scheduler import FairScheduler
+from app.upstream.confirmations import Confirmations
 
 log = structlog.get_logger()
 
@@ -27,18 +28,14 @@ FIRST_HASH_TIMEOUT_S = 0.1
 
 @dataclass(eq=False)
 class LocalSource:
-    """The content of this node's store as a source. If the store fails, nothing is found.
-
-    `age_s` returns how many seconds ago the registry confirmed that a tag means this image. `may_serve` returns
-    whether content may leave this node at all, whatever name a request gives it.
-    """
+    """The content of this node's store as a source. If the store fails, nothing is found."""
 
     name = "local"
     store: ContentStore
     verifier: Verifier
-    age_s: Callable[[Key, Image], float | None]
+    confirmations: Confirmations
     admission: Admission
-    may_serve: Callable[[Digest], bool]
+    pulls: Pulls
     head_start_s: float = FIRST_HASH_TIMEOUT_S
     scheduler: FairScheduler = field(default_factory=FairScheduler)
 
@@ -56,7 +53,7 @@ class LocalSource:
         except StoreError as error:
             log.warning("can't read the content store", key=str(query.key), reason=str(error))
             return None
-        if not self.may_serve(descriptor.digest):
+        if not self.pulls.may_serve(descriptor.digest):
             return None
         if descriptor.media_type in MANIFEST_TYPES:
             # Test paths below `blobs/` too: containerd requests a manifest there after a 404 below `manifests/`.
@@ -83,7 +80,7 @@ class LocalSource:
             return self.store.stat(reference), None
         image = self.store.resolve(query.key, query.platform)
         # size and type of the file itself, not those that were recorded with the name
-        return self.store.stat(image.target.digest), self.age_s(query.key, image)
+        return self.store.stat(image.target.digest), self.confirmations.age_s(query.key, image)
 
     def _is_right(self, descriptor: Descriptor) -> bool:
         digest = descriptor.digest

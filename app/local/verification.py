@@ -29,6 +29,7 @@ from app.background import BackgroundTask
 from app.content.store import ContentStore
 from app.content.values import Blob, NotFound, StoreError
 from app.oci.key import Digest
+from app.peers.messages import BadMessage
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
@@ -156,6 +157,14 @@ class Verifier:
         if hurry:
             verification.hurried.set()
         return verification
+
+    def answer(self, what: str, body: bytes, sender: str) -> bytes:
+        """Respond to the message of a peer's `Rejections`. Raises `BadMessage`."""
+        digest = Digest.parse_or_none(body.decode("latin-1"))
+        if what != "rehash" or digest is None:
+            raise BadMessage(f"expected `rehash` with a digest, but got {what!r:.50} with {body!r:.100}")
+        self.rehash(digest, sender)
+        return b""
 
     def rehash(self, digest: Digest, peer: str) -> None:
         """Stop trusting a blob, and hash it again, because the peer at this address got wrong bytes for it.

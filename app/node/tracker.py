@@ -7,7 +7,6 @@ arrive after the content, so each digest is looked at again when its repositorie
 """
 
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from app.content.store import ContentStore
@@ -16,6 +15,7 @@ from app.directory.service import DirectoryService
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import MANIFEST_TYPES
+from app.signals import Signal
 from app.telemetry.metrics import Metrics
 
 
@@ -27,12 +27,11 @@ class Tracker:
     directory: DirectoryService
     admission: Admission
     metrics: Metrics
-    arrived: Callable[[Digest], None]  # called for each blob that the store has or gets
-    relisted: Callable[[Digest], None]  # called with each call of `renamed`
-    named: Callable[[Key, Image], None]  # called for each name of an image
-    recorded: Callable[[Key, Image], None]  # called after each call of `named`
 
     def __post_init__(self) -> None:
+        self.blob_arrived: Signal[[Digest]] = Signal()  # for each blob that the store has or gets
+        self.blob_renamed: Signal[[Digest]] = Signal()  # see `StoreWatcher.renamed`
+        self.image_named: Signal[[Key, Image]] = Signal()  # for each name of an image
         self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
         self._uses: Counter[int] = Counter()  # fingerprint -> number of digests that it is advertised for
         self.metrics.advertised_keys.set_function(lambda: len(self._uses))
@@ -41,21 +40,20 @@ class Tracker:
     # -- StoreWatcher --
 
     def added(self, digest: Digest) -> None:
-        self.arrived(digest)
+        self.blob_arrived.send(digest)
         self._update(digest)
 
     def removed(self, digest: Digest) -> None:
         self._update(digest)
 
     def renamed(self, digest: Digest) -> None:
-        self.relisted(digest)
+        self.blob_renamed.send(digest)
         self._update(digest)
 
     def tagged(self, name: str, image: Image | None) -> None:
         key = parse_image_name(name)
         if image is not None:
-            self.named(key, image)
-            self.recorded(key, image)
+            self.image_named.send(key, image)
 
     def _update(self, digest: Digest) -> None:
         """Advertise a digest and the tags that point to it, or withdraw them."""

@@ -111,6 +111,11 @@ class Peers:
         before = time.monotonic() - idle_s
         self._drop([each for each in self.idle if each.peer == member.name and each.idle_since <= before])
 
+    def member_gone(self, member: Member) -> None:
+        """Forget a member that has left or failed: its connections, and how it has behaved."""
+        self.forget(member)
+        self.health.forget(member.name)
+
     def close(self) -> None:
         """Close all idle connections, and keep none from now on. Idempotent."""
         self._closed = True

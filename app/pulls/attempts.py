@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 import gevent
 import structlog
 
 from app.background import BackgroundTask
 from app.content.values import StoreError
-from app.oci.key import Digest, Key
+from app.oci.key import PROBE_REGISTRY, Digest, Key
 from app.pulls.deadline import DeadlineEvent, DeadlineState
 from app.pulls.lag import Lag
 from app.pulls.record import Origin, Part, Pull
@@ -23,6 +23,7 @@ from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_POLL_SHARE, TICK_INTE
 from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
+from app.signals import Signal
 from app.source import DOWNLOAD_SLOTS, Query
 from gossip.membership import Member
 
@@ -30,6 +31,12 @@ log = structlog.get_logger()
 
 #: Time between two ticks while no pull is running. The first request of a pull wakes the task early.
 _IDLE_INTERVAL_S = 3600.0
+
+
+class UpstreamRegistries(Protocol):
+    """What the deadline asks `Registries` in `app/upstream/registries.py`."""
+
+    def can_deliver(self, key: Key, resolved_at: float, /) -> bool: ...
 
 
 class DeadlineExceeded(BaseException):
@@ -77,12 +84,14 @@ class Attempts:
 
     pulls: Pulls
     exchange: RateExchange
-    can_deliver: Callable[[Key, float], bool]  # whether the registry works; see `Registries.can_deliver`
+    registries: UpstreamRegistries
     clock: Callable[[], float]
     max_slowdown: float  # infinite: there is no deadline
 
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
+        #: A request is in the record of its pull. The response waits for the listeners.
+        self.request_recorded: Signal[[Query]] = Signal()
         self._ticked_at = 0.0
         self._is_polling = False
         self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
@@ -102,6 +111,8 @@ class Attempts:
 
     def requested(self, query: Query) -> None:
         """Call this first for every request, also if another source or none will serve it."""
+        if query.key.registry == PROBE_REGISTRY:  # the doctor's test pull is no pull
+            return
         was_idle = not self.pulls.running and query.is_download
         self.pulls.requested(query)
         if was_idle and self.pulls.running:
@@ -109,6 +120,7 @@ class Attempts:
             self._task.wake()
         if not self._is_polling and self.pulls.needs_poll:
             self._lease_task.wake()
+        self.request_recorded.send(query)
 
     def of(self, query: Query) -> Attempt | None:
         """Return the attempt that a request belongs to. Only downloads by digest have one."""
@@ -269,7 +281,7 @@ class Attempts:
         # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
         # the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
-        can_deliver = self.can_deliver(pull.key, pull.registry_resolved_at)
+        can_deliver = self.registries.can_deliver(pull.key, pull.registry_resolved_at)
         return can_deliver and self.exchange.may_leave(pull.registry, follows_at)
 
     def _expected_rate(self, pull: Pull) -> float:

@@ -6,7 +6,7 @@ Only the first entry redirects, and only to the registry; see `app/oci/entry.py`
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
@@ -20,11 +20,13 @@ from werkzeug.http import parse_etags
 from app.access.access import FORCE, FORWARDED_BY, LOAD, PLACED, PLATFORM, TAG_AGE, variable
 from app.hosts.routes import UpstreamHost
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag, api_host, is_local
+from app.oci.key import PROBE_REGISTRY, Digest, Tag, api_host, is_local
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
+from app.pulls.attempts import Attempts
 from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, redirect_or_404, requested_span, unknown
+from app.registry.probes import Probes
 from app.registry.record import RecordedBody, RequestRecord, RequestRecorder
 from app.source import CLIENT_LEFT, ENTRY, Client, Content, Kind, Query, Source, SourceGone, Span
 from app.transfer.uploads import NoSlot, Uploads
@@ -51,20 +53,19 @@ log = structlog.get_logger()
 class ContentHandler:
     """Responds to GET and HEAD below `/v2/`.
 
-    `sources` are asked in their order. `uploads` limits what is sent to other mirrors. `exclusion` returns why a key
-    may not be served, or None; its second argument says whether this is the key of a manifest. `tag_rule` decides who
-    resolves the tags that this node's containerd requests. `requested` gets every query first, and may delay its
-    response.
+    `attempts` records every query first. `probes` says whether its name may be served, and `tag_rule` who resolves a
+    tag. Then the `sources` are asked in their order: `LocalSource` (app/local/source.py), `GrowingSource`
+    (app/herd/parent.py) and `PeerSource` (app/fetch/source.py). `uploads` limits what is sent to other mirrors.
     """
 
     sources: Sequence[Source]
     recorder: RequestRecorder
     default_registry: str
-    exclusion: Callable[[Key, bool], str | None]
+    probes: Probes
     uploads: Uploads
     tag_rule: TagRule
     retries: Retries
-    requested: Callable[[Query], None]
+    attempts: Attempts
     _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:
@@ -135,7 +136,7 @@ class ContentHandler:
         """Return whether to redirect the first request of a pull, and record that."""
         if self.tag_rule.registries.hangs(query.key):
             return False  # containerd 1.x would wait for ever, and 2.x for 30 s
-        self.requested(query)
+        self.attempts.requested(query)
         if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ.get('REMOTE_PORT')}"):
             record = RequestRecord(self.recorder, query, "HEAD")
             _bypass(query, record)
@@ -164,9 +165,11 @@ class ContentHandler:
 
     def _is_served(self, query: Query) -> bool:
         """Return whether a source would serve this request. If none would, this node may have become its root."""
-        self.requested(query)
+        self.attempts.requested(query)
         is_name = isinstance(query.key.reference, Tag)
-        if self.exclusion(query.key, query.kind is Kind.MANIFEST) or (not is_name and self.tag_rule.withholds(query)):
+        if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or (
+            not is_name and self.tag_rule.withholds(query)
+        ):
             return False
         for _, content in self._found(query):
             with suppress(SourceGone):
@@ -226,9 +229,9 @@ class ContentHandler:
         return Query(kind, key, start=None if rest is None else int(rest[1]), client=client, entry=entry)
 
     def _find(self, query: Query, environ: Environ, record: RequestRecord) -> OciResponse:
-        self.requested(query)
+        self.attempts.requested(query)
         self.tag_rule.requested(query)
-        reason = self.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
+        reason = self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:
             record.refusal = reason
             record.is_left = query.forwarded_by is None

@@ -5,8 +5,8 @@ that name (RFC 6761 §6.4), so the request goes nowhere else.
 """
 
 from collections import deque
-from collections.abc import Callable
 
+from app.oci.admission import Admission
 from app.oci.key import PROBE_REGISTRY, Key
 
 PROBE_REPOSITORY = "doctor/probe"
@@ -19,16 +19,16 @@ _KEPT = 64
 
 
 class Probes:
-    """Wraps the admission check and records the doctor's test requests."""
+    """Wraps the admission, and records the doctor's test requests."""
 
-    def __init__(self, exclusion: Callable[[Key, bool], str | None]) -> None:
-        self._exclusion = exclusion
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
         #: The digests or tags of the latest test requests.
         self.noted: deque[str] = deque(maxlen=_KEPT)
 
     def exclusion(self, key: Key, is_manifest: bool) -> str | None:
-        """See `ContentHandler.exclusion`. A test request is recorded, and always refused."""
+        """See `Admission.exclusion`. A test request is recorded, and always refused."""
         if key.registry != PROBE_REGISTRY:
-            return self._exclusion(key, is_manifest)
+            return self._admission.exclusion(key, is_manifest)
         self.noted.append(str(key.reference))
         return "it is a test request of the doctor"

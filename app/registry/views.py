@@ -29,8 +29,6 @@ _STATUS_FAULTS = {404: OciFault.NO_ENDPOINT, 405: OciFault.READ_ONLY}
 #: Paths for which `FastLayer` skips Flask, because Flask would pass them to the `ContentHandler` unchanged.
 _BY_DIGEST = re.compile(r"/v2/[a-z0-9][a-z0-9/._-]*/(?:manifests|blobs)/[a-z0-9]+:[0-9a-f]+", re.ASCII)
 
-DIRECTORY_PREFIX = "/_rykte/v1/directory"
-
 log = structlog.get_logger()
 
 

@@ -33,6 +33,7 @@ from app.content.containerd.api import ContainerdApi, Links
 from app.content.containerd.store import ContainerdStore
 from app.content.values import Descriptor, NotFound, StoreError
 from app.content.walk import MAX_IMAGE_WEIGHT
+from app.directory.service import DirectoryService
 from app.oci.admission import Admission
 from app.oci.key import Digest
 from app.oci.media_types import MANIFEST_TYPES
@@ -40,6 +41,7 @@ from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.retention import room
 from app.source import Kind, Query
+from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
 
@@ -75,7 +77,6 @@ class LayerRetention:
     """Links the layers of all images that this node may serve, and removes its links from all other images.
 
     Without `is_on`, it removes all its links. If containerd links the layers itself, layer retention writes nothing.
-    `spareness` is `room.spareness` for the present holders of a layer.
     """
 
     api: ContainerdApi
@@ -85,7 +86,8 @@ class LayerRetention:
     clock: Callable[[], float]
     is_on: bool
     min_free_percent: int
-    spareness: Callable[[Digest], tuple[int, int]]
+    directory: DirectoryService
+    metrics: Metrics
 
     def __post_init__(self) -> None:
         # These three have at most one entry for each blob on the disk.
@@ -99,6 +101,9 @@ class LayerRetention:
         self._problem = ""
         self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MAX_LINK_INTERVAL_S)
         self._jobs = Group()
+        self.metrics.dropped_layers.set_function(lambda: self.summary()["dropped_layers"])
+        self.metrics.kept_bytes.set_function(lambda: self.summary()["kept_bytes"])
+        self.metrics.incomplete_images.set_function(lambda: self.summary()["incomplete_images"])
 
     def start(self) -> None:
         self._task.start()
@@ -269,6 +274,10 @@ class LayerRetention:
 
     # -- room --
 
+    def _spareness(self, layer: Digest) -> tuple[int, int]:
+        holders = [each.name for each in self.directory.candidates(layer.fingerprint)]
+        return room.spareness(layer, self.directory.membership.local().name, holders)
+
     def _kept(self) -> dict[Digest, int]:
         """Return the sizes of the linked layers that are on the disk."""
         contents = self.store.contents
@@ -346,7 +355,7 @@ class LayerRetention:
             (idle & latest, expected, inf),
             (kept.keys() & held, measured, inf),
         ):
-            order = {layer: (self.spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
+            order = {layer: (self._spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
             for layer in sorted(order, key=order.__getitem__, reverse=True):
                 if layer not in chosen and freed < shortage and freed + kept[layer] < shortage + max_excess:
                     chosen.add(layer)

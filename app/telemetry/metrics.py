@@ -246,10 +246,10 @@ class Metrics:
 
         self.registry.register(_AtScrape(collect))
 
-    def _counter(self, name: str, text: str, **labels: Sequence[str]) -> Counter:
+    def _counter(self, name: str, text: str, /, **labels: Sequence[str]) -> Counter:
         return _begun(Counter(name, text, labels, "rykte", registry=self.registry), labels)
 
-    def _gauge(self, name: str, text: str, **labels: Sequence[str]) -> Gauge:
+    def _gauge(self, name: str, text: str, /, **labels: Sequence[str]) -> Gauge:
         return _begun(Gauge(name, text, labels, "rykte", registry=self.registry), labels)
 
     def _histogram(self, name: str, text: str, buckets: Sequence[float], **labels: Sequence[str]) -> Histogram:
@@ -280,7 +280,7 @@ class _AtScrape(Collector):
         return self._collect()
 
 
-def _family(kind: type[Collected], name: str, text: str, **label: Iterable[tuple[str, float]]) -> Collected:
+def _family(kind: type[Collected], name: str, text: str, /, **label: Iterable[tuple[str, float]]) -> Collected:
     """Return a metric with one label, and a sample for each of the label's values."""
     ((label_name, values),) = label.items()
     family = kind(f"rykte_{name}", text, labels=[label_name])

@@ -7,6 +7,7 @@ import socket as native
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from typing import Protocol
 
 import structlog
 from gevent.lock import DummySemaphore, Semaphore
@@ -34,6 +35,19 @@ MIN_SHARE_BYTES_PER_S = 1_000_000
 BUSY_BODIES = DOWNLOAD_SLOTS
 
 
+class SharedDownloads(Protocol):
+    """What the uploads ask `Herd` in `app/herd/herd.py`."""
+
+    def can_share(self, node: str, /) -> bool:
+        """Return whether this peer asks coordinators. A busy node refuses such peers, unless they force it.
+
+        The coordinator may know another node that has the content, or that is just downloading it.
+        """
+
+    def caught_up(self) -> int:
+        """Return how many running bodies wait for their file to grow."""
+
+
 class NoSlot(Exception):
     """The peer gets no upload slot now."""
 
@@ -44,11 +58,7 @@ class Uploads:
 
     metrics: Metrics
     bytes_per_s: int  # 0: no limit. Otherwise there is a *slot* for each `MIN_SHARE_BYTES_PER_S`
-    #: Returns whether this peer asks coordinators. A busy node refuses such peers, unless they force it. The
-    #: coordinator may know another node that has the content, or that is just downloading it.
-    can_share: Callable[[str], bool]
-    #: Returns how many running bodies wait for their file to grow.
-    caught_up: Callable[[], int]
+    herd: SharedDownloads
     #: How long a request waits here for a free slot before it is refused. A peer that waits 1 s for a response head
     #: counts this node as slow; one that is refused looks for other holders and asks again.
     wait_s: float = 0.25
@@ -67,7 +77,8 @@ class Uploads:
         """
         if peer is None or size <= SMALL_BYTES:
             return open_body()
-        if not is_forced and self.running >= BUSY_BODIES and self.running > self.caught_up() and self.can_share(peer):
+        is_busy = self.running >= BUSY_BODIES and self.running > self.herd.caught_up()
+        if is_busy and not is_forced and self.herd.can_share(peer):
             raise NoSlot
         has_slot = size > WITHOUT_SLOT_BYTES
         if has_slot and not self._free.acquire(timeout=self.wait_s):

@@ -21,7 +21,8 @@ import gevent
 import structlog
 from gevent.pool import Group
 
-from app.access.access import variable
+from app.access.access import Access, variable
+from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT, Registry
@@ -71,14 +72,11 @@ class _RunningCheck:
 
 @dataclass(eq=False)
 class RegistryCheck:
-    """Lets containerd check registries. The registry port must call `redirect` for the requests of `CHECK_REGISTRY`.
+    """Lets containerd check registries. The registry port passes the requests of `CHECK_REGISTRY` to `redirect`."""
 
-    `pull` gets an image's name and a time limit in seconds, and returns the error; see `ContainerdApi.try_pull`.
-    """
-
-    pull: Callable[[str, float], str]
+    store: ContentStore
     certs_dir: Callable[[], Path]  # containerd may get another `config_path` while the mirror runs
-    is_own_token: Callable[[str], bool]  # whether an `Authorization` header is containerd's credential for a mirror
+    access: Access
     _running: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
 
     def __call__(self, key: Key, timeout_s: float) -> CheckReport:
@@ -159,7 +157,7 @@ class RegistryCheck:
         On some distributions, only root may read these files. The mirror then lets containerd pull `ROUTES_REGISTRY`,
         whose hosts.toml makes containerd send all routes in a header.
         """
-        routes = read_routes(self.certs_dir(), self.is_own_token)
+        routes = read_routes(self.certs_dir(), self.access.is_containerd)
         if all(each is not UNREADABLE for each in routes.values()):
             return routes
         check = _RunningCheck(ROUTES_REGISTRY)
@@ -219,7 +217,7 @@ class RegistryCheck:
         name = f"{check.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
         self._running[digest] = check
         try:
-            error = self.pull(f"{name}@{digest}", timeout_s)
+            error = self.store.try_pull(f"{name}@{digest}", timeout_s)
         except StoreError as problem:
             log.debug("containerd can't check a registry", reason=str(problem))
             return None

@@ -13,8 +13,10 @@ import gevent
 import structlog
 from gevent.pool import Group
 
+from app.content.store import ContentStore
 from app.limited_dict import LimitedDict
 from app.oci.key import Key
+from app.upstream.check import RegistryCheck
 from app.upstream.health import (
     ANSWER_TIMEOUT_S,
     CHECK_INTERVAL_S,
@@ -42,10 +44,10 @@ _MAX_FOLLOWED = 16
 class Registries:
     """Tells for which tags a registry is down, and whether it can deliver an image. Use it from one hub only."""
 
-    check: Callable[[Key, float], CheckReport]  # see `RegistryCheck`
+    check: RegistryCheck
     clock: Callable[[], float]  # monotonic
     rng: Random
-    has_image_from: Callable[[str], bool]
+    store: ContentStore
     _health: LimitedDict[str, RegistryHealth] = field(
         default_factory=lambda: LimitedDict(_MAX_REGISTRIES, lambda each: each.is_proven), init=False
     )
@@ -186,9 +188,12 @@ class Registries:
         if sum(entries.values()) > MAX_TOTAL_ENTRIES:
             del self._health[max(entries, key=entries.__getitem__)]
         health = self._of(key)
-        health.is_proven = health.is_proven or self.has_image_from(key.registry)
+        health.is_proven = health.is_proven or self._has_image_from(key.registry)
         self._health[key.registry] = health
         return health
+
+    def _has_image_from(self, registry: str) -> bool:
+        return any(image.name.startswith(f"{registry}/") for image in self.store.inventory.images())
 
     def _check_after_failure(self, health: RegistryHealth, name: Key, timeout_s: float) -> CheckResult:
         """Check a name whose request has just failed. If the check works, the pull may still succeed."""

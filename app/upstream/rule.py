@@ -29,6 +29,7 @@ import structlog
 
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound
+from app.directory.service import DirectoryService
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.entry import Entry
@@ -81,7 +82,7 @@ class TagRule:
     pulls: Pulls
     confirmations: Confirmations
     store: ContentStore
-    peer_may_have: Callable[[Key], bool]  # looks at the peers' filters in memory, which give some false positives
+    directory: DirectoryService
     metrics: Metrics
     clock: Callable[[], float]  # monotonic
     #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
@@ -269,7 +270,7 @@ class TagRule:
     def _is_held(self, tag: Key) -> bool:
         """Return whether this node or a peer may have the tag or digest."""
         if isinstance(tag.reference, Digest):
-            return tag.reference in self.store.contents or self.peer_may_have(tag)
+            return tag.reference in self.store.contents or self.directory.has_candidate(tag.fingerprint)
         with suppress(NotFound):
             return bool(self.store.resolve(tag))
-        return self.peer_may_have(tag)
+        return self.directory.has_candidate(tag.fingerprint)

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
+from types import SimpleNamespace
 
 from flask import Flask
 from gevent.event import Event
@@ -75,13 +76,12 @@ class FakeFleet:
             membership=self,  # type: ignore[arg-type]
             directory=self,  # type: ignore[arg-type]
             metrics=self.metrics,
-            not_ready=lambda: None,
-            progress=lambda: (0, 0),
-            keys=lambda: 0,
+            health=SimpleNamespace(not_ready=lambda: None),
+            verifier=SimpleNamespace(progress=(0, 0)),
+            keys=SimpleNamespace(count=lambda: 0),
+            registries=SimpleNamespace(summary=dict, errors=dict),
+            herd=SimpleNamespace(status=dict),
             diagnosis=Diagnosis,
-            registries=dict,
-            sharing=dict,
-            registry_errors=dict,
         )
         self.api = self.api_of(self.mirrors[0])
         self.app: Flask = create_admin(
@@ -89,15 +89,15 @@ class FakeFleet:
         )
 
     def api_of(self, mirror: FakeMirror) -> Api:
-        predict = make_tag_rule(self.store, fixed="(?!)").predict
-        explainer = Explainer(self._status, self, lambda _member, _key: None, predict, lambda _registry: Diagnosis())  # type: ignore[arg-type]
-        diagnose, status = Diagnosis().to_json, self._status
+        resolver = SimpleNamespace(confirm=lambda _member, _key: None)
+        obstacles = SimpleNamespace(of=lambda _registry: Diagnosis())
+        explainer = Explainer(self._status, self, resolver, make_tag_rule(self.store, fixed="(?!)"), obstacles)
         return Api(
-            node=status,
-            diagnose=diagnose,
+            node=self._status,
+            node_doctor=SimpleNamespace(refresh=lambda _max_age_s: Diagnosis()),
             own=mirror,
             cluster=self,
-            post=self.post,
+            peers=self,
             explainer=explainer,
             clock=self._clock,
         )

@@ -4,15 +4,23 @@ The product has no such defaults. With them, a forgotten argument would turn a p
 """
 
 import re
-from collections.abc import Collection
+import time
+from collections.abc import Callable, Collection
+from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 from app.content.store import ContentStore
 from app.local.source import LocalSource
 from app.local.verification import Verifier
 from app.oci.admission import Admission
+from app.oci.key import Key
+from app.pulls.table import Pulls
+from app.registry.probes import Probes
+from app.source import Query
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
+from app.upstream.confirmations import Confirmations
 
 
 def make_admission(
@@ -27,12 +35,30 @@ def make_admission(
 
 
 def make_local_source(store: ContentStore, verifier: Verifier, **more: Any) -> LocalSource:
-    """Return a source that serves all content of the store, and knows no tag's age."""
-    defaults = {"age_s": lambda _key, _image: None, "admission": make_admission(), "may_serve": lambda _digest: True}
+    """Return a source that serves all content of the store."""
+    pulls = Pulls(store, time.monotonic, verifier.metrics, make_admission(), Random(0))
+    defaults = {"confirmations": Confirmations(store, time.time), "admission": make_admission(), "pulls": pulls}
     return LocalSource(store, verifier, **defaults | more)
 
 
-def make_uploads(metrics: Metrics, bytes_per_s: int = 0, **more: Any) -> Uploads:
-    """Return the uploads of a node without herds, by default without a limit."""
-    defaults: dict[str, Any] = {"can_share": lambda _peer: False, "caught_up": lambda: 0}
-    return Uploads(metrics, bytes_per_s, **defaults | more)
+def make_uploads(
+    metrics: Metrics,
+    bytes_per_s: int = 0,
+    can_share: Callable[[str], bool] = lambda _peer: False,
+    caught_up: Callable[[], int] = lambda: 0,
+    **more: Any,
+) -> Uploads:
+    """Return the uploads of a node, by default without herds and without a limit."""
+    return Uploads(metrics, bytes_per_s, SimpleNamespace(can_share=can_share, caught_up=caught_up), **more)
+
+
+def make_probes(exclusion: Callable[[Key, bool], str | None] = lambda _key, _is_manifest: None) -> Probes:
+    """Return probes whose admission is this function."""
+    return Probes(SimpleNamespace(exclusion=exclusion))
+
+
+class NoAttempts:
+    """Stands in for `Attempts`, and records nothing."""
+
+    def requested(self, query: Query) -> None:
+        pass

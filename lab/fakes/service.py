@@ -28,7 +28,7 @@ from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
 from app.upstream.hints import Retries
 from lab.fakes.admin import fake_cluster
-from lab.fakes.permissive import make_local_source, make_uploads
+from lab.fakes.permissive import NoAttempts, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_tag_rule
 
@@ -64,11 +64,11 @@ class FakeService:
             [make_local_source(store, Verifier(store, metrics))],
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
-            lambda _key, _is_manifest: None,
+            make_probes(),
             make_uploads(metrics),
             make_tag_rule(store),
             Retries(time.monotonic),
-            requested=lambda _query: None,
+            NoAttempts(),
         )
         app = create_app(content, metrics=metrics, node_name="fake", diagnose=dict)
         self.registry_app = FastLayer(content, app)

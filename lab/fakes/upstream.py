@@ -4,12 +4,15 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 from app.content.store import ContentStore
 from app.oci.key import Key
 from app.pulls.table import Pulls
 from app.telemetry.metrics import Metrics
+from app.upstream.check import RegistryCheck
 from app.upstream.confirmations import Confirmations
 from app.upstream.health import MIN_OUTAGE_S
 from app.upstream.registries import Registries
@@ -18,6 +21,7 @@ from app.upstream.rule import TagRule
 from app.upstream.watch import PullWatcher
 from lab.fakes.clock import FakeClock
 from lab.fakes.permissive import make_admission
+from lab.fakes.store import FakeStore
 
 NO_TAG = "(?!)"
 
@@ -32,7 +36,7 @@ class FakeUpstream:
     checked: list[Key] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.registries = Registries(self._check, self.clock, Random(0), has_image_from=lambda _registry: False)
+        self.registries = Registries(self._check, self.clock, Random(0), FakeStore())
         self.stop = self.registries.stop
 
     def go_down(self, tag: Key) -> None:
@@ -46,6 +50,12 @@ class FakeUpstream:
         return CheckReport(self.result, self.error)
 
 
+def make_registry_check(pull: Callable[[str, float], str], certs_dir: Path, token: str | None = None) -> RegistryCheck:
+    """Return a check whose containerd is the function `pull`. `token` is containerd's `Authorization` header."""
+    access = SimpleNamespace(is_containerd=lambda header: header == token)
+    return RegistryCheck(SimpleNamespace(try_pull=pull), lambda: certs_dir, access)
+
+
 def make_tag_rule(
     store: ContentStore,
     metrics: Metrics | None = None,
@@ -53,7 +63,6 @@ def make_tag_rule(
     fixed: str = ".",
     fallback: str = NO_TAG,
     upstream: FakeUpstream | None = None,
-    peer_may_have: Callable[[Key], bool] = lambda _key: False,
     is_open: bool = False,
     policy: tuple[str, ...] = (),
 ) -> TagRule:
@@ -75,7 +84,7 @@ def make_tag_rule(
         pulls,
         Confirmations(store, clock),
         store,
-        peer_may_have=peer_may_have,
+        directory=SimpleNamespace(has_candidate=lambda _fingerprint: False),
         metrics=metrics,
         clock=clock,
         is_open=is_open,

@@ -24,8 +24,8 @@ from app.registry.entries import EntryLayer
 from app.server.listener import Listener
 from app.server.plain_head import peek_known
 from app.telemetry.metrics import Metrics
-from app.upstream.check import RegistryCheck
 from app.upstream.result import CheckResult
+from lab.fakes.upstream import make_registry_check
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
@@ -114,7 +114,7 @@ class Scene:
     def __init__(self, lab: Lab, ending: ExitStack) -> None:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
-        self.check = RegistryCheck(api.try_pull, lambda: self.node.containerd.certs, lambda _token: False)
+        self.check = make_registry_check(api.try_pull, self.node.containerd.certs)
         gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str, is_open=False)
         layer = EntryLayer(self.check, cast(ContentHandler, None), gate)  # only checks come to this port
         with self.node.namespace.entered():

@@ -154,6 +154,9 @@ class ContainerdStore(ContentStore):
         except NotServed:
             return ()
 
+    def try_pull(self, name: str, timeout_s: float) -> str:
+        return self._api.try_pull(name, timeout_s)
+
     def locked_manifests(self) -> set[Digest]:
         return self._api.ingests("^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$")
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 from app.admin.status import NodeStatus
 from app.config.config import Config
@@ -53,12 +54,11 @@ class Scene:
             store=store or self.store,
             membership=self.node,
             directory=self.directory,  # type: ignore[arg-type]
-            not_ready=lambda: reason,
-            keys=lambda: keys,
-            progress=lambda: (3, 7),
+            health=SimpleNamespace(not_ready=lambda: reason),
+            keys=SimpleNamespace(count=lambda: keys),
+            verifier=SimpleNamespace(progress=(3, 7)),
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,
-            registries=lambda: self.registries,
-            sharing=lambda: {"parents": ["node-2"], "children": []},
-            registry_errors=dict,
+            registries=SimpleNamespace(summary=lambda: self.registries, errors=dict),
+            herd=SimpleNamespace(status=lambda: {"parents": ["node-2"], "children": []}),
         )

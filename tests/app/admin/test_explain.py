@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -42,10 +43,12 @@ class Bench:
 
     def explain(self, text: str = NAME, *, new_node: bool = False) -> Explanation:
         with closing(Peers("node-1", Access((), lambda: 0.0), doubts_members=False)) as peers:
-            explainer = Explainer(self.scene.status, peers, self._confirm, self.rule.predict, lambda _: self.obstacles)
+            explainer = Explainer(
+                self.scene.status, peers, self, self.rule, SimpleNamespace(of=lambda _: self.obstacles)
+            )
             return (explainer.for_new_node(()) if new_node else explainer).explain(text)
 
-    def _confirm(self, member: Member, key: Key) -> Digest | None:
+    def confirm(self, member: Member, key: Key) -> Digest | None:
         self.asked.append(key)
         digest = IMAGE.digest if isinstance(key.reference, Tag) else key.reference
         return digest if member is self.peer.member and str(digest) in self.blobs else None

@@ -22,9 +22,9 @@ class Bench:
     def __init__(self) -> None:
         self.clock, self.sent, self.down = FakeClock(), [], set()
         self.clock.now = _NOON
-        self.books = PullHistories(FakeFleet([fake_mirror(number) for number in range(8)]), self._post, self.clock)
+        self.books = PullHistories(FakeFleet([fake_mirror(number) for number in range(8)]), self, self.clock)
 
-    def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
+    def post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         if member.name in self.down:
             raise PeerError("refused", member.name, "Connection refused")
         self.sent.append((member.name, body))

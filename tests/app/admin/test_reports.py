@@ -1,5 +1,7 @@
 """What a node reports about itself."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from app.admin.bounds import read_document
@@ -21,7 +23,7 @@ class Bench:
         self.store, self.clock = self.pulling.store, self.pulling.clock
         self.scene = Scene(self.store, **options)
         self.clock.now = 10_000.0
-        pull_histories = PullHistories(self.scene.node, lambda *_: b"", self.clock)
+        pull_histories = PullHistories(self.scene.node, SimpleNamespace(post=lambda *_: b""), self.clock)
         self.reports = Reports(self.scene.status, self.pulling.pulls, pull_histories, self.clock, self.clock)
 
     def pull(self) -> None:

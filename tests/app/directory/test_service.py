@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 
 import gevent
 import pytest
@@ -24,9 +25,7 @@ class Node:
     def __init__(self, lab: "Lab", name: str) -> None:
         self.membership: FakeMembership = lab.cluster.node(name, TAGS)
         self.metrics = Metrics()
-        self.service = DirectoryService(
-            self.membership, lab.fetch, self.metrics, random.Random(name), forget=lambda _member: None
-        )
+        self.service = DirectoryService(self.membership, lab, self.metrics, random.Random(name))
 
     @property
     def synchronised(self) -> bool:
@@ -61,6 +60,9 @@ class Lab:
         node.start()
         node.membership.join([other.membership.address for other in self.nodes.values() if other is not node])
         return node
+
+    def post(self, member: Member, path: str, body: bytes, _max_bytes: int) -> bytes:
+        return self.fetch(member, path.rpartition("/")[2], body)
 
     def fetch(self, member: Member, what: str, body: bytes) -> bytes:
         gevent.sleep(0)
@@ -320,11 +322,11 @@ def listener() -> tuple[DirectoryService, Metrics, list[Member]]:
     metrics, forgotten = Metrics(), list[Member]()
     service = DirectoryService(
         FakeCluster().node("a"),
-        lambda _member, _what, _body: b"",
+        SimpleNamespace(post=lambda *_: b""),
         metrics=metrics,
         rng=random.Random(1),
-        forget=forgotten.append,
     )
+    service.member_gone.connect(forgotten.append)
     return service, metrics, forgotten
 
 

@@ -90,9 +90,9 @@ class RelayBench(PullScene):
             resolver=self.resolver, store=self.store, registries=self.registries, rejections=self.rejections, **shared
         )
         exchange = RateExchange(membership, self.peers, self.clock)
-        self.attempts = Attempts(self.pulls, exchange, self.registries.can_deliver, self.clock, 2.0)
+        self.attempts = Attempts(self.pulls, exchange, self.registries, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
-        herd = Herd(*parts, lambda _digest: True, self.clock, self.metrics, is_on=False)
+        herd = Herd(*parts, self.clock, self.metrics, is_on=False)
         self.bodies = Bodies(self.recent, **({"max_parallel": MAX_PARALLEL, "buffering_s": LONG} | options))
         self.source = PeerSource(services, self.attempts, herd, self.bodies, make_admission(private=("private.test/",)))
 

@@ -21,7 +21,7 @@ def without_coordinator(*behaviours: Behaviour) -> Iterator[RelayBench]:
     """Yield a bench that shares downloads, in a cluster where no member can coordinate them."""
     with relay(*behaviours) as bench:
         parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
-        bench.source.herd = Herd(*parts, lambda _digest: True, bench.clock, bench.metrics, is_on=True)
+        bench.source.herd = Herd(*parts, bench.clock, bench.metrics, is_on=True)
         try:
             yield bench
         finally:

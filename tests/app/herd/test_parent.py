@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import gevent
 import pytest
@@ -27,7 +28,7 @@ class Bench:
         self.growth = GrowthWatcher()
         self.store = FakeStore()
         self.children: list[tuple[str, Digest]] = []
-        self.source = GrowingSource(self.store, self.growth, self, may_serve=lambda _digest: True)
+        self.source = GrowingSource(self.store, self.growth, self, SimpleNamespace(may_serve=lambda _digest: True))
         self.file = GrowingFile(self.store, directory, CONTENT)
         self.query = replace(query_for(CONTENT), forwarded_by="n2", placed=True)
 

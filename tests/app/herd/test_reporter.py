@@ -176,7 +176,7 @@ def test_requested_again_during_the_last_report(bench: Bench) -> None:
 def test_resumed(bench: Bench) -> None:
     """A mirror that starts during a download reports this download."""
     bench.file.grow(1_000_000)
-    bench.reporter.resume(lambda _digest: True)
+    bench.reporter.resume()
     let_reporter_run()
     assert bench.wants(Digest.of(b"next layer")).is_pulled
     assert bench.reports.empty()  # only growth shows that the download was not cancelled

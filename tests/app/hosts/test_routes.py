@@ -10,7 +10,7 @@ from app.hosts.plan import Mirrors, Registry
 from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, decode_routes, parse_route
 from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, parse_image_name
-from app.upstream.check import RegistryCheck
+from lab.fakes.upstream import make_registry_check
 
 OURS, TOKEN = "http://127.0.0.1:7950", "Bearer ours"
 
@@ -29,7 +29,7 @@ def apis(registry: str, certs: Path) -> list[str]:
         urls.append(check.redirect(environ, Entry.PLAIN) or "")
         return "status: 502 Bad Gateway"
 
-    check = RegistryCheck(pull, lambda: certs, TOKEN.__eq__)
+    check = make_registry_check(pull, certs, TOKEN)
     check(parse_image_name(f"{registry}/app:v1"), 1.0)
     return [url.partition("/app/")[0] for url in urls if "/app/" in url]
 

@@ -3,6 +3,7 @@
 import json
 import os
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import gevent
@@ -63,7 +64,8 @@ def test_age_of_a_tag() -> None:
     """A tag is resolved to its manifest, with the time since the registry confirmed it."""
     store, image = FakeStore(), build_image()
     store.put_image("docker.io/library/nginx:1.27", image, updated_at=12.5)
-    content = source_of(store, age_s=lambda _key, found: found.updated_at + 1).find(query(Kind.MANIFEST, "1.27"))
+    confirmations = SimpleNamespace(age_s=lambda _key, found: found.updated_at + 1)
+    content = source_of(store, confirmations=confirmations).find(query(Kind.MANIFEST, "1.27"))
     assert content is not None
     assert content.descriptor == Descriptor(image.digest, len(image.manifest.content), OCI_MANIFEST)
     assert content.age_s == 13.5

@@ -265,14 +265,14 @@ def test_directory_of_hosts_files(tmp_path: Path) -> None:
         config.write_text("version = 2")
         node = make_node(tmp_path, 1, containerd_config=str(file), **more)
         config.write_text('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\nconfig_path = "/srv/hosts"\n')
-        found.append(node._registries.check.certs_dir())  # type: ignore[attr-defined]  # it is an `HttpCheck`
+        found.append(node._registries.check.certs_dir())
         node.stop()
     assert found == [Path("/etc/containerd/certs.d"), Path("/srv/hosts"), Path("/given")]
 
 
 def test_sharing_needs_containerds_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node tells the others that it shares downloads only while it can read containerd's files."""
-    monkeypatch.setattr("app.node.node._LISTING_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("app.node.health._LISTING_TIMEOUT_S", 0.0)
     monkeypatch.setattr("app.herd.herd.ANNOUNCE_INTERVAL_S", 0.01)
     options = {
         "open": "true",

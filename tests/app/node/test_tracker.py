@@ -46,10 +46,6 @@ class Bench:
             self.told,
             admission=admission or make_admission(),
             metrics=self.metrics,
-            arrived=lambda _digest: None,
-            relisted=lambda _digest: None,
-            named=lambda _key, _image: None,
-            recorded=lambda _key, _image: None,
         )
 
     def start(self) -> "Bench":

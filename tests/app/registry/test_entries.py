@@ -19,12 +19,11 @@ from app.registry.entries import EntryLayer
 from app.registry.record import RequestRecorder
 from app.source import ADMITTED
 from app.telemetry.metrics import Metrics
-from app.upstream.check import RegistryCheck
 from app.upstream.hints import NEXT_ATTEMPT_HINT, NEXT_HOST_HINT, Retries
 from app.upstream.result import CheckResult
-from lab.fakes.permissive import make_admission, make_local_source, make_uploads
+from lab.fakes.permissive import make_admission, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_registry_check, make_tag_rule
 from lab.images import build_image
 from tests.app.registry.test_views import FakePeers
 
@@ -53,14 +52,14 @@ class Port:
             [make_local_source(self.store, Verifier(self.store, metrics)), self.peers],
             RequestRecorder(metrics, []),
             "docker.io",
-            make_admission().exclusion,
+            make_probes(make_admission().exclusion),
             make_uploads(metrics),
             self.rule,
             Retries(self.clock),
-            self.rule.pulls.requested,
+            self.rule.pulls,
         )
         gate = AccessLayer(Access([b"key"], self.clock), self._respond, metrics, self.clock, str, is_open=False)
-        self.layer = EntryLayer(RegistryCheck(lambda *_: "", lambda: certs, bool), self.content, gate)
+        self.layer = EntryLayer(make_registry_check(lambda *_: "", certs), self.content, gate)
 
     def fail_pulls(self) -> None:
         """Let the kubelet's pause pass, in which the running pulls end without an image."""
@@ -125,7 +124,7 @@ def test_only_a_running_check_is_redirected(port: Port, tmp_path: Path) -> None:
         request(name.partition("@")[2], "a.test")
         return ""
 
-    layer = EntryLayer(RegistryCheck(pull, lambda: tmp_path, bool), port.content, port.layer.access_layer)
+    layer = EntryLayer(make_registry_check(pull, tmp_path), port.content, port.layer.access_layer)
     layer.check(parse_image_name("a.test/app:v1"), 1.0)
     assert seen[:2] == [(True, False, "307", "https://a.test/v2/app/manifests/v1"), (False, False, "404", None)]
     assert seen[2][1:] == (False, "401", None)

@@ -17,7 +17,7 @@ from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.upstream.hints import Retries
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import make_local_source, make_uploads
+from lab.fakes.permissive import NoAttempts, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
@@ -63,9 +63,9 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
     recorder = RequestRecorder(metrics, ["docker.io"])
     settings = {
         "default_registry": "docker.io",
-        "exclusion": lambda key, _: "private" if key.registry == "private.io" else None,
+        "probes": make_probes(lambda key, _: "private" if key.registry == "private.io" else None),
         "uploads": make_uploads(metrics),
-        "requested": lambda _query: None,
+        "attempts": NoAttempts(),
         "tag_rule": make_tag_rule(store),
         "retries": Retries(FakeClock()),
         **more,
@@ -100,7 +100,7 @@ def test_a_bug_looks_the_same_both_ways() -> None:
     def broken(_key: Key, _is_manifest: bool) -> str | None:
         raise RuntimeError("a bug")
 
-    fast, flask = make_servers(exclusion=broken)
+    fast, flask = make_servers(probes=make_probes(broken))
     path = f"/v2/a/blobs/{Digest.of(b'layer one')}"
     assert fast.ask("GET", path, {}) == flask.ask("GET", path, {})
     assert fast.heard["status"] == "500 INTERNAL SERVER ERROR"

@@ -27,7 +27,7 @@ from app.transfer.uploads import Uploads
 from app.upstream.hints import Retries
 from app.upstream.rule import TagRule
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import make_admission, make_local_source, make_uploads
+from lab.fakes.permissive import NoAttempts, make_admission, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -134,16 +134,16 @@ class Registry:
         verifier = Verifier(self.store, self.metrics)
         handler = ContentHandler(
             [
-                make_local_source(self.store, verifier, age_s=rule.confirmations.age_s, admission=self.admission),
+                make_local_source(self.store, verifier, confirmations=rule.confirmations, admission=self.admission),
                 self.peers,
             ],
             recorder,
             default_registry,
-            exclusion,
+            make_probes(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
             Retries(FakeClock()),
-            requested=lambda _query: None,
+            NoAttempts(),
         )
         app = create_app(handler, metrics=self.metrics, node_name="node-1", diagnose=diagnose)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import gevent
 import pytest
@@ -22,6 +23,7 @@ from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.images import TestImage, build_image, build_index
 
+_MEMBER = SimpleNamespace(name="node")
 SOURCE = ("registry.test", "team/app")
 IMAGE = build_image([b"one", b"three"])
 LAYERS = frozenset(layer.digest for layer in IMAGE.layers)
@@ -106,11 +108,16 @@ class Scene:
             *(self.api, self.store, self.pulls, admission, self.clock),
             is_on=is_on,
             min_free_percent=25,
-            spareness=lambda layer: (self.holders.get(layer, 0), 0),
+            directory=SimpleNamespace(candidates=self._candidates, membership=SimpleNamespace(local=lambda: _MEMBER)),
+            metrics=Metrics(),
         )
         for digest in self.store.contents:
             self.retention.arrived(digest)
         self.retention.catch_up()
+
+    def _candidates(self, fingerprint: int) -> list[SimpleNamespace]:
+        """Return the holders. All have this node's name, so that only their number counts."""
+        return [_MEMBER] * sum(count for layer, count in self.holders.items() if layer.fingerprint == fingerprint)
 
     def request(self, kind: Kind, digest: Digest) -> None:
         query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))

@@ -8,8 +8,9 @@ import pytest
 from app.content.values import StoreUnavailable
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
-from app.upstream.check import RESOLVED, RegistryCheck
+from app.upstream.check import RESOLVED
 from app.upstream.result import CheckResult
+from lab.fakes.upstream import make_registry_check
 
 TAG = parse_image_name("a.test/team/app:v1")
 LATE, REFUSED = "context deadline exceeded", 'Head "http://a.test/v2": dial tcp 10.0.0.1:80: connection refused'
@@ -27,7 +28,7 @@ class Containerd:
     """Sends a HEAD request with `headers` to the mirror, and ends with the error that `respond` makes of the URL."""
 
     def __init__(self, certs: Path, respond: Callable[[str], str], headers: Mapping[str, str] = {}) -> None:
-        self.check = RegistryCheck(self._pull, lambda: certs, lambda _token: False)
+        self.check = make_registry_check(self._pull, certs)
         self.targets: list[str | None] = []
         self.environ: dict[str, str] = {}
         self._respond, self._headers = respond, headers
@@ -127,7 +128,7 @@ def test_without_cri(tmp_path: Path) -> None:
     def refuse(_name: str, _timeout_s: float) -> str:
         raise StoreUnavailable("UNIMPLEMENTED")
 
-    check = RegistryCheck(refuse, lambda: tmp_path, lambda _token: False)
+    check = make_registry_check(refuse, tmp_path)
     assert check(TAG, 1.0).result is CheckResult.UNKNOWN
     assert not check.works()
 
@@ -189,5 +190,5 @@ def test_a_long_name_can_be_checked(tmp_path: Path) -> None:
         names.append(image.partition("@")[0])
         return ""
 
-    RegistryCheck(pull, lambda: tmp_path, lambda _token: False)(Key.parse("r.io", "a" * 234 + "/service", "v1"), 1.0)
+    make_registry_check(pull, tmp_path)(Key.parse("r.io", "a" * 234 + "/service", "v1"), 1.0)
     assert names == ["check.rykte.invalid/" + "a" * 234]

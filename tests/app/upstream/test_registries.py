@@ -11,6 +11,7 @@ from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, FAILURE_TTL_
 from app.upstream.registries import MAX_TOTAL_ENTRIES
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import FakeUpstream
+from lab.images import build_image
 
 TAG = parse_image_name("a.test/app:v1")
 DIGEST = Digest.of(b"manifest")
@@ -135,7 +136,7 @@ def test_the_largest_registry_is_evicted(upstream: FakeUpstream) -> None:
 
 def test_only_a_registry_that_has_worked_is_down(upstream: FakeUpstream) -> None:
     """The node's images show that after a restart. Any other name may be invented."""
-    upstream.registries.has_image_from = lambda registry: registry == "a.test"
+    upstream.registries.store.put_image("a.test/other:v1", build_image([b"layer"]))
     for registry, state in ("a.test", "down"), ("invented.test", "unreachable"):
         upstream.go_down(parse_image_name(f"{registry}/app:v1"))
         assert upstream.registries.summary()[registry] == state
