@@ -52,8 +52,8 @@ def fit_entries(entries: Sequence[T], max_bytes: int, shorten: Callable[[T], T])
     The largest entries are shortened first. If that is not enough, the largest are left out. Of equal ones, the last
     goes first.
     """
-    # One budget enforces both limits: each value counts as at least this many bytes. The list may use four fifths of
-    # the values, so that the rest of the document fits too.
+    # The list is limited in bytes and in JSON values. To enforce both with one number, charge each value a minimum
+    # size. The list may use four fifths of the values, so that the rest of the document fits too.
     value_bytes = max_bytes / (0.8 * MAX_VALUES)
 
     def size(entry: T) -> float:

@@ -97,6 +97,11 @@ def failure(pull: PullInfo) -> Cause | None:
     if any(each.state == "failed" and 0 < each.size == each.received for each in pull.parts):
         hint = "The bytes may be wrong, or the node's disk may be full."
         return _failed("containerd received all bytes of a blob, but did not store it.", hint)
+    return _registry_failure(pull)
+
+
+def _registry_failure(pull: PullInfo) -> Cause | None:
+    """Return the cause of a failed pull if the registry has sent nothing of a blob that containerd asked it for."""
     blobs = [each for each in pull.parts if each.kind != "manifest" and each.source == "registry"]
     missing = [each for each in blobs if each.state == "failed" and not each.from_registry and _was_asked(pull, each)]
     # If all download slots were taken, containerd has not asked the registry for the missing blobs yet.

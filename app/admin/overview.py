@@ -124,7 +124,8 @@ def _incomplete(collected: Sequence[NodeReport[StateReport]], ended: Iterable[To
         runs[run.node].append(run)
         if run.was_pulling or (run.is_listed and run.node not in reports):
             found.add(run.node)
-    # If a run found a pull that is newer than the last history of the run before it, no mirror has seen that pull.
+    # A restarted mirror may find a pull that came after its predecessor last saved its history. Nobody counted that
+    # pull, so the node's totals are incomplete.
     for node, its_runs in runs.items():
         next_runs = [*its_runs[1:], reports.get(node)]
         if any(after and after.found_pull_at > run.saved_at for run, after in zip(its_runs, next_runs, strict=True)):

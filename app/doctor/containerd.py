@@ -124,16 +124,18 @@ class ContainerdSettings:
             if 0 < seconds(self.progress_timeout) < _MIN_PROGRESS_TIMEOUT_S:
                 what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
                 yield Finding("progress-timeout-short", what)
-        if was_asked:
-            return
-        path, origin = self.config_path, self.origin if self.discards_layers is None else _REPORTED
-        if path is None and version >= _DEFAULT_LIST_SINCE:
-            path = DEFAULT_CONFIG_PATH
-        is_ignored_list = (
-            ":" in (path or "") and version >= _TRANSFER_SINCE and not (self.pulls_locally or self.discards_layers)
-        )
+        if not was_asked:
+            yield from self._judge_path(version, certs_dir, drop_in)
+
+    def _judge_path(self, version: tuple[int, int], certs_dir: Path, drop_in: Path | None) -> Iterator[Finding]:
+        """Yield the reason why `config_path` does not lead containerd to `certs_dir`, if there is one."""
+        origin = self.origin if self.discards_layers is None else _REPORTED
+        default = DEFAULT_CONFIG_PATH if version >= _DEFAULT_LIST_SINCE else ""
+        path = default if self.config_path is None else self.config_path
+        splits_lists = version < _TRANSFER_SINCE or self.pulls_locally or self.discards_layers
+        is_ignored_list = ":" in path and not splits_lists
         if drop_in is not None and (not path or is_ignored_list):
-            yield Finding("config-path-overridden", f"{drop_in} resets config_path to {path or ''!r}")
+            yield Finding("config-path-overridden", f"{drop_in} resets config_path to {path!r}")
         elif not path:
             yield Finding("config-path-unset", f"{origin} has no config_path")
         elif is_ignored_list:

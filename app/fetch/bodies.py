@@ -218,7 +218,7 @@ def _interrupted(fetch: Fetch, problem: str) -> Interrupted:
     fetch.services.metrics.relay_interrupted.inc()
     digest = str(fetch.query.key.reference)
     peers = dict(fetch.bytes_by_peer)
-    log.warning("body ends early", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
+    log.warning("response truncated", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
     return Interrupted(f"{digest}: {problem}")
 
 

@@ -120,30 +120,38 @@ class Plan:
         return None
 
     def _next_action(self) -> Action:
-        request = self._request
+        """Return the first action that applies, if the last event has not decided one."""
+        return self._early_head() or self.rounds.next_turn() or self._action_of_stage() or self._end_round()
+
+    def _early_head(self) -> Action | None:
+        """Send the headers if a layer still has no source after `EARLY_HEAD_DELAY_S`, before containerd times out."""
         context = self._context
+        needs_head = self._request.is_layer and not (context.has_head or self.rounds.source)
+        if not needs_head or context.now <= self._began_at + settings.EARLY_HEAD_DELAY_S:
+            return None
+        # This response may never get a body, so it counts towards the limit of empty ones. That is higher at offset 0.
+        if not context.track_empty().take(settings.MAX_EMPTY + 1 if context.offset == 0 else settings.MAX_EMPTY):
+            return None
+        self._is_head_early = True
+        return steps.SendHead(self._request.size)
+
+    def _action_of_stage(self) -> Action | None:
+        """Search for holders, or wait for a parent, if the round has come to that."""
         rounds = self.rounds
-        # If a layer still has no source after `EARLY_HEAD_DELAY_S`, send the response headers now. Otherwise containerd
-        # would time out on them. This response may never get a body, so it counts towards the limit of empty responses,
-        # which is one higher at offset 0.
-        needs_head = request.is_layer and not (context.has_head or rounds.source)
-        is_head_due = needs_head and context.now > self._began_at + settings.EARLY_HEAD_DELAY_S
-        max_empty = settings.MAX_EMPTY + 1 if context.offset == 0 else settings.MAX_EMPTY
-        if is_head_due and context.track_empty().take(max_empty):
-            self._is_head_early = True
-            return steps.SendHead(request.size)
-        if turn := rounds.next_turn():
-            return turn
         if rounds.stage is RoundStage.SEARCH:
             return steps.Search(rounds.known)
-        if rounds.stage is RoundStage.WAIT and request.may_share:
-            if self._wait is None:
-                self._wait = ParentWait(
-                    request, context, self._health, rounds, lambda: self._is_head_early, context.now
-                )
-            if action := self._enter(self._wait, WaitState.READY):
-                return action
-        if not (rounds.queue and context.check_client()):
+        if rounds.stage is not RoundStage.WAIT or not self._request.may_share:
+            return None
+        if self._wait is None:
+            self._wait = ParentWait(
+                self._request, self._context, self._health, rounds, lambda: self._is_head_early, self._context.now
+            )
+        return self._enter(self._wait, WaitState.READY)
+
+    def _end_round(self) -> Action:
+        """Begin the next round, or fall back to the registry if no holder or no client is left."""
+        rounds = self.rounds
+        if not (rounds.queue and self._context.check_client()):
             return steps.Leave(rounds.fallback_reason or FallbackReason.NO_HOLDER)
         return rounds.next_round(self._rng) or self._next_action()
 

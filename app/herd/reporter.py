@@ -25,6 +25,7 @@ from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.roots import Roots
 from app.oci.key import Digest
 from app.peers.messages import MAX_PAUSE_S
+from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.source import SMALL_BYTES
 
@@ -237,8 +238,7 @@ class Reporter:
         total = ingest.total or 0
         is_small = total <= SMALL_BYTES  # others copy small content only when it is complete, so its reports can wait
         pull = self._pulls.find(ingest.digest, download.registry)
-        is_layer = not is_small or (pull is not None and pull.parts[ingest.digest].is_layer)
-        timeout_s = settings.NODE_STALL_TIMEOUT_S if is_layer else settings.METADATA_STALL_TIMEOUT_S
+        timeout_s = _stall_timeout_s(ingest, pull)
         reported = 0
         reported_at = self._clock() if is_small else -inf
         size = -1
@@ -255,10 +255,7 @@ class Reporter:
                 size = offset
                 grew_at = self._grew_at = now
             download.grown_to(offset)
-            # Stop reporting when the pull has ended, and no other pull needs the blob. containerd may keep the file of
-            # a failed pull, so other nodes would otherwise go on waiting for bytes that never come.
-            has_ended = pull is not None and pull.state.is_over and not any(self._pulls.with_part(ingest.digest))
-            if has_ended or self._is_stuck(download, grew_at, timeout_s):
+            if self._has_ended(pull, ingest.digest) or self._is_stuck(download, grew_at, timeout_s):
                 return
             self._hand_over_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:
@@ -268,6 +265,13 @@ class Reporter:
             needs_next_byte = download.pending_at is not None or (is_awaited and not is_urgent)
             file.ignores_growth = not needs_next_byte  # waking up for each write would cost CPU time
             file.wait(settings.ROOT_REPORT_INTERVAL_S)
+
+    def _has_ended(self, pull: Pull | None, digest: Digest) -> bool:
+        """Return whether the pull has ended, and no other pull needs the blob.
+
+        containerd may keep the file of a failed pull. If the reports went on, other nodes would wait for it in vain.
+        """
+        return pull is not None and pull.state.is_over and not any(self._pulls.with_part(digest))
 
     def _is_stuck(self, download: ReportedDownload, grew_at: float, timeout_s: float) -> bool:
         """Return whether the node has received nothing for `timeout_s`, or this download has begun and stalled."""
@@ -327,3 +331,9 @@ class Reporter:
             file = self._growth.watch(ingest.path)
             self._growth.keep_private(ingest.path)
             self._greenlets.spawn(gevent.sleep, settings.PROGRESS_TTL_S).rawlink(lambda _greenlet: file.close())
+
+
+def _stall_timeout_s(ingest: Ingest, pull: Pull | None) -> float:
+    """Return how long a download may get no byte before it counts as stuck."""
+    is_layer = (ingest.total or 0) > SMALL_BYTES or (pull is not None and pull.parts[ingest.digest].is_layer)
+    return settings.NODE_STALL_TIMEOUT_S if is_layer else settings.METADATA_STALL_TIMEOUT_S

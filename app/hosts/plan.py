@@ -272,9 +272,14 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     was_dotted &= not mirrors.is_surely_2
     if not was_dotted and (mirrors.containerd > 1 or not any("[" in url for url in ours)):
         return tomli_w.dumps({**document, "host": hosts})
+    return _with_dotted_keys(document, hosts, hosts.keys() if was_dotted else hosts.keys() - behind.keys())
+
+
+def _with_dotted_keys(document: dict[str, Any], hosts: Hosts, dotted: Collection[str]) -> str:
+    """Return the document with its hosts. Those in `dotted` get the only form in which containerd 1.x reads IPv6."""
     # Dotted keys can't follow a table. Later hosts stay tables, so that containerd still reads them after an upgrade.
     urls = list(hosts)
-    last_dotted = max(number for number, url in enumerate(urls) if was_dotted or url not in behind)
+    last_dotted = max(map(urls.index, dotted))
     parts = [tomli_w.dumps(document), "\n[host]\n"]
     # A host without options would have no dotted key, and get lost. So it gets containerd's default.
     parts += [

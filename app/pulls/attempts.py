@@ -212,7 +212,8 @@ class Attempts:
             # Keep the highest number of pulling nodes, on which the allowed lag depends. The current number would be
             # too low: nodes that have finished thanks to the peers would still be pulling without the mirror.
             attempt.nodes = max(attempt.nodes, self.exchange.rate(pull.registry).nodes)
-            self._measure(pull, attempt, now, passed_s, received)
+            self._measure_wait(pull, attempt, now, passed_s, received)
+            self._measure_download(pull, attempt, passed_s, received)
             self._judge(pull, attempt)
         busy = [pull for pull in self._attempts if pull.held or _is_downloading(pull)]
         # Report only the registries for which a pull has asked the peers. Other nodes must learn nothing about one that
@@ -223,8 +224,10 @@ class Attempts:
                 registry, self.pulls.samples.latest.get(registry), self.pulls.counter.received, is_pulling=is_pulling
             )
 
-    def _measure(self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]) -> None:
-        """Record how the pull has spent the time since the last tick. `received`: each pull's bytes in that time."""
+    def _measure_wait(
+        self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]
+    ) -> None:
+        """Record the pull's wait for peers since the last tick. `received`: each pull's bytes in that time."""
         are_slots_taken = pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS
         if are_slots_taken and not attempt.held:
             # From containerd 2.1 on, all pulls share the download slots. If other pulls use all slots to wait for
@@ -236,6 +239,9 @@ class Attempts:
             held_until = now if attempt.held else attempt.released_at
             attempt.lag.waited(held_until - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
+
+    def _measure_download(self, pull: Pull, attempt: Attempt, passed_s: float, received: dict[Pull, int]) -> None:
+        """Record whether the pull's download from the registry is slow."""
         # Judge the speed of the download from the registry only while a part still lacks bytes. A layer that has all
         # its bytes can wait long for fsync on a slow disk. If that wait counted as a slow download, this node would be
         # replaced as the root (the node that downloads the image for all others), and the next root would download a

@@ -131,6 +131,15 @@ class Listener:
             self._greenlets.spawn(self._handle, client, address)
             gevent.sleep(0)  # let other greenlets run
 
+    def _replaces_stranger(self, head: bytes, client: socket, address: tuple[Any, ...]) -> bool:
+        """Return whether a client at its limit may keep a new connection, because the app admits its request."""
+        if not head or not self.admits(head, environ_of(address, client.getsockname())):
+            return False
+        # The request may need no credential, so it takes the place of another such connection of its client.
+        # Otherwise the client could open any number of them.
+        self._close_one([each for each in self._strangers(_client_of(address[0])) if not each.is_new])
+        return True
+
     def _has_many_strangers(self, origin: str) -> bool:
         """Return whether this client has as many connections without a credential as it may have."""
         if len(self._connections) < self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
@@ -149,11 +158,7 @@ class Listener:
                 decline_tls(client)
                 end(client)
                 return
-            may_stay = bool(head) and self.admits(head, environ_of(address, client.getsockname()))
-            if may_stay:
-                # The request may need no credential, so it takes the place of another such connection of its client.
-                # Otherwise the client could open any number of them.
-                self._close_one([each for each in self._strangers(origin) if not each.is_new])
+            may_stay = self._replaces_stranger(head, client, address)
         has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
         if not has_room:
             self.refused("connections", address[0])
