@@ -54,7 +54,8 @@ class BuiltImage:
         raise KeyError(path)
 
     def _layers(self) -> list[tarfile.TarFile]:
-        return [tarfile.open(fileobj=io.BytesIO(self._blob(each["digest"]))) for each in self.manifest["layers"]]
+        blobs = (self._blob(each["digest"]) for each in self.manifest["layers"])
+        return [tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["unzstd"], input=each))) for each in blobs]
 
     def _json(self, path: str) -> Any:
         return json.loads(self._read(path))

@@ -6,7 +6,7 @@
 # RYKTE_TEST_CONTAINERD2    a containerd 2.x binary to use instead of the downloaded one
 set -euo pipefail
 
-packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus runc serf skopeo systemd umoci util-linux "$@")
+packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus runc serf skopeo systemd umoci util-linux zstd "$@")
 containerd2=${RYKTE_TEST_CONTAINERD2:-${RYKTE_CACHE:-$HOME/.cache/rykte}/programs/containerd-2/bin/containerd}
 export DEBIAN_FRONTEND=noninteractive
 apt=(apt-get -o DPkg::Lock::Timeout=120 -o Acquire::Retries=6 -qq)
