@@ -50,7 +50,7 @@ def test_a_node_that_is_healthy(node: NodeApi) -> None:
         "requests 2 running",
         "upstream quay.io is down",
         "store containerd, 40 images, 165 blobs",
-        "checked 12 of 165 blobs",
+        "verified 12 of 165 blobs",
         "access by credential",
         "engine swim",
         "encryption on, 2 keys",

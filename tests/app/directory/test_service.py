@@ -278,13 +278,13 @@ def test_an_unexpected_error_of_a_request_is_logged(lab: Lab) -> None:
     seed.service.announce(KEY)
     faults = iter([ZeroDivisionError("bug")])
 
-    def fetch(member: Member, what: str, body: bytes) -> bytes:
+    def post(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
         for fault in faults:
             raise fault
-        return lab.fetch(member, what, body)
+        return lab.post(member, path, body, max_bytes)
 
     joiner = lab.node("joiner")
-    joiner.service.fetch = fetch
+    joiner.service.peers = SimpleNamespace(post=post)
     with capture_logs() as logs:
         joiner.start()
         joiner.membership.join([seed.membership.address])
@@ -297,13 +297,13 @@ def test_stop_ends_running_requests(lab: Lab) -> None:
     seed = lab.started("seed")
     asked = []
 
-    def hang(member: Member, what: str, body: bytes) -> bytes:
-        asked.append(what)
+    def hang(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
+        asked.append(path)
         Event().wait()
         return b""
 
     joiner = lab.node("joiner")
-    joiner.service.fetch = hang
+    joiner.service.peers = SimpleNamespace(post=hang)
     joiner.start()
     joiner.membership.join([seed.membership.address])
     until(lambda: asked)

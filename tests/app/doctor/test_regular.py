@@ -53,7 +53,7 @@ def test_fault_is_logged_once(bench: Bench) -> None:
     with capture_logs() as lines:
         bench.run(_UNSET, _VERSIONS)
         bench.run(Finding("config-path-unset", "other words"), _VERSIONS)
-    assert [(each["log_level"], each["name"]) for each in lines] == [
+    assert [(each["log_level"], each["name"]) for each in lines if each["log_level"] != "debug"] == [
         ("error", "config-path-unset"),
         ("warning", "versions-differ"),
     ]
@@ -185,5 +185,5 @@ def test_obstacles(tmp_path: Path) -> None:
     last, access = Diagnosis((_KEYS, Finding("registry-not-mirrored", "c.test"))), Access((), FakeClock())
     assert obstacles(last, tmp_path, access, "a.test").findings == ()
     (found,) = obstacles(last, tmp_path, access, "b.test").findings
-    assert (found.check, found.what.split()[0]) == ("registry-not-mirrored", "b.test")
+    assert (found.name, found.what.split()[0]) == ("registry-not-mirrored", "b.test")
     assert obstacles(Diagnosis((_KEYS, _UNSET)), tmp_path, access, "a.test").findings == (_UNSET,)

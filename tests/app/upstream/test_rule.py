@@ -250,7 +250,7 @@ def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
     assert bench.attempt() is TagRoute.FIXED
 
 
-@pytest.mark.parametrize(("is_open", "verified"), [(False, [TAG, UNHELD]), (True, [TAG])])
+@pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
 def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
     """A stranger can't make containerd send requests for a name that no node has."""
     bench = make(is_open=is_open)
