@@ -101,7 +101,8 @@ class Body(Protocol):
         """Free files, sockets and pipes. Idempotent; also called if nothing was sent."""
 
 
-#: The server iterates over a response's bytes (PEP 3333), or lets the `Body` send itself.
+#: The server (`Connection._run` in app/server/connection.py) iterates over a response's bytes (PEP 3333), or lets the
+#: `Body` send itself.
 ResponseBody: TypeAlias = Iterable[bytes] | Body
 WsgiApp: TypeAlias = Callable[[dict[str, Any], Any], ResponseBody]
 #: The app sets this key in the environment of a request that the client is allowed to send.
@@ -117,7 +118,7 @@ class Content:
     """Content that a source has found."""
 
     descriptor: Descriptor
-    #: Returns a `Body` with this span of the content, or raises `SourceGone`.
+    #: Returns a `Body` with this span of the content, or raises `SourceGone`. For peers, it is `Relay._open`.
     open: Callable[[Span], Body]
     #: How many seconds ago the registry confirmed the tag. None for a digest, or if nobody knows.
     age_s: float | None = None

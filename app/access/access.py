@@ -175,7 +175,7 @@ class Access:
 
 @dataclass(eq=False)
 class AccessLayer:
-    """The outermost layer of the registry port. Refuses every request without a valid credential.
+    """The registry port's layer behind `EntryLayer`. Refuses every request without a valid credential.
 
     The 401 has no body. With `--open`, the access layer refuses nothing, but its responses to signed requests still
     carry a proof.

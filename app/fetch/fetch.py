@@ -249,7 +249,7 @@ class Fetch:
         began = time.monotonic()
         try:
             member = source.member or self._parent(source.name, began)
-            path, headers = self._request(action)
+            path, headers = self._path_and_headers(action)
             connect_s = action.limit_s if action.is_awaited else None
             if self.span is None and not (self.is_manifest or self.query.is_download):
                 self._accept(source, member, self.services.peers.head(member, path, headers, action.limit_s, connect_s))
@@ -274,7 +274,7 @@ class Fetch:
             raise NoConnection("refused", name, "is no live member")
         return member
 
-    def _request(self, action: steps.Open) -> tuple[str, dict[str, str]]:
+    def _path_and_headers(self, action: steps.Open) -> tuple[str, dict[str, str]]:
         path, headers = request_of(self.query)
         if self.span is not None and self.descriptor is not None:
             headers |= range_header(self.offset, self.span.stop, self.descriptor.size)

@@ -86,7 +86,7 @@ class Relay:
             self._leave(reason, tells_herd=True)
             return None
         try:
-            with self._held():
+            with self._under_deadline():
                 self._descriptor = descriptor = self._describe()
         except DeadlineExceeded:
             self._leave(FallbackReason.DEADLINE, tells_herd=True)
@@ -103,7 +103,11 @@ class Relay:
         return Content(descriptor, self._open, self.fetch.age_s, self._peers, self._manifest)
 
     def _describe(self) -> Descriptor | None:
-        """Return the descriptor for the response headers. A manifest is fetched and verified first, even for HEAD."""
+        """Return the descriptor for the response headers. A manifest is fetched and verified first, even for HEAD.
+
+        If the plan needs no HEAD requests, as for a single candidate, this already sends the GET. Otherwise `_open`
+        does.
+        """
         fetch = self.fetch
         key = self.query.key
         if fetch.advance() and not fetch.is_manifest:
@@ -131,7 +135,7 @@ class Relay:
         """See `Content.open`."""
         self._span = span
         try:
-            with self._held():
+            with self._under_deadline():
                 self._begin()
         except DeadlineExceeded:
             self._leave(FallbackReason.DEADLINE, tells_herd=True)
@@ -163,7 +167,7 @@ class Relay:
         fetch = self.fetch
         fetch.has_head = True
         try:
-            with self._held():
+            with self._under_deadline():
                 if self._body is None and isinstance(fetch.plan.action, SendHead):
                     self._begin()
                 if self._body is None:
@@ -188,7 +192,7 @@ class Relay:
             self._body.close()
         self.fetch.close()
 
-    def _held(self) -> AbstractContextManager[None]:
+    def _under_deadline(self) -> AbstractContextManager[None]:
         if self.attempt is None:
             return nullcontext()
         return self.source.attempts.hold(self.attempt, self.fetch.part, self._position, self._unread)

@@ -160,11 +160,11 @@ class Node:
         # app/pulls, app/rates and app/upstream: the pulls, their deadline, and who resolves their tags
         ids = random.Random(f"{config.node_name} {time.time()}")  # noqa: S311 - names of pulls, no secrets
         self.pulls = Pulls(store, clock, metrics, self._admission, ids)
-        self._check = RegistryCheck(store, partial(find_certs_dir, config), self._access)
-        self._registries = Registries(self._check, clock, self._rng, store)
+        self._registry_check = RegistryCheck(store, partial(find_certs_dir, config), self._access)
+        self._registries = Registries(self._registry_check, clock, self._rng, store)
         self._rates = RateExchange(self.membership, self.peers, clock)
         self._attempts = Attempts(self.pulls, self._rates, self._registries, clock, config.max_slowdown)
-        self._watcher = PullWatcher(self._registries, self.pulls, clock)
+        self._pull_watcher = PullWatcher(self._registries, self.pulls, clock)
         self._retries = Retries(clock)
         confirmations = Confirmations(store, time.time)
         self._tag_rule = TagRule(
@@ -172,7 +172,7 @@ class Node:
             fallback=config.fallback_tags,
             admission=self._admission,
             registries=self._registries,
-            watcher=self._watcher,
+            watcher=self._pull_watcher,
             pulls=self.pulls,
             confirmations=confirmations,
             store=store,
@@ -201,8 +201,8 @@ class Node:
         self._verifier = Verifier(store, metrics)
         local_source = LocalSource(store, self._verifier, confirmations, self._admission, self.pulls)
         self._herd = Herd(self.peers, self.membership, store, self.pulls, clock, metrics, is_on=config.shares_downloads)
-        self._recent = RecentDownloads(clock)
-        self._rejections = Rejections(store, self._recent, self.membership, self.peers)
+        self._recent_downloads = RecentDownloads(clock)
+        self._rejections = Rejections(store, self._recent_downloads, self.membership, self.peers)
         self._resolver = Resolver(
             directory=self.directory, peers=self.peers, rules=RaceRules(), metrics=metrics, rng=self._rng, clock=clock
         )
@@ -215,12 +215,12 @@ class Node:
             metrics=metrics,
             rng=self._rng,
         )
-        bodies = Bodies(self._recent, max_parallel=1 if config.upload_rate else MAX_PARALLEL)
+        bodies = Bodies(self._recent_downloads, max_parallel=1 if config.upload_rate else MAX_PARALLEL)
         peer_source = PeerSource(self._fetch_services, self._attempts, self._herd, bodies, self._admission)
 
         # app/registry: the responses
         self._probes = Probes(self._admission)
-        self._content = ContentHandler(
+        self._content_handler = ContentHandler(
             sources=[local_source, *self._herd.sources, peer_source],
             recorder=RequestRecorder(metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
             default_registry=config.default_registry,
@@ -244,7 +244,7 @@ class Node:
             keys=self._keys,
             registries=self._registries,
             herd=self._herd,
-            diagnosis=lambda: self._doctor.latest(),
+            diagnosis=lambda: self._doctor.latest(),  # the doctor needs the status, and so is built later
         )
         status.register_metrics()
         self._doctor: NodeDoctor = node_doctor(
@@ -255,7 +255,7 @@ class Node:
             membership=self.membership,
             metrics=self.metrics,
             rng=self._rng,
-            check=self._check,
+            check=self._registry_check,
             bootstrap=self._bootstrap,
         )
         self._pull_histories = pull_history.PullHistories(self.membership, self.peers, time.time)
@@ -275,7 +275,9 @@ class Node:
 
         # The registry port. A request passes its layers from the last one here to the first, until one responds.
         diagnose = partial(self._api.diagnose, MAX_DIAGNOSIS_AGE_S)
-        flask_app = create_app(self._content, metrics=self.metrics, node_name=config.node_name, diagnose=diagnose)
+        flask_app = create_app(
+            self._content_handler, metrics=self.metrics, node_name=config.node_name, diagnose=diagnose
+        )
         messages: dict[str, tuple[MessageHandler, int]] = {
             DIRECTORY_PREFIX: (self.directory.answer, MAX_REQUEST_BYTES),
             REJECTIONS_PREFIX: (self._verifier.answer, MAX_BYTES),
@@ -285,11 +287,11 @@ class Node:
             **self._herd.services,
         }
         message_layer = MessageLayer(messages, flask_app)
-        fast_layer = FastLayer(self._content, message_layer)
+        fast_layer = FastLayer(self._content_handler, message_layer)
         access_layer = AccessLayer(
             self._access, fast_layer, self.metrics, time.monotonic, self._own_address, is_open=config.open
         )
-        self.registry_app = EntryLayer(self._check, self._content, access_layer)
+        self.registry_app = EntryLayer(self._registry_check, self._content_handler, access_layer)
         self.admits = self.registry_app.admits
         self.refused = access_layer.refused
 
@@ -301,7 +303,7 @@ class Node:
     def _connect(self) -> None:
         """Connect each signal to its listeners, which are called in this order."""
         tracker = self._tracker
-        tracker.blob_arrived.connect(self._recent.arrived)
+        tracker.blob_arrived.connect(self._recent_downloads.arrived)
         tracker.blob_arrived.connect(self._retries.arrived)
         tracker.blob_arrived.connect(self._fetch_services.arrived)
         tracker.blob_arrived.connect(self.pulls.arrived)
@@ -333,7 +335,7 @@ class Node:
             _Step(stop=self._rejections.stop),
             _Step(stop=self._resolver.stop),
             _Step(stop=self._registries.stop),
-            _Step(self._watcher.start, self._watcher.stop),
+            _Step(self._pull_watcher.start, self._pull_watcher.stop),
             _Step(self._verifier.start, self._verifier.stop),
             _Step(stop=self._api.stop),
             _Step(self._doctor.start, self._doctor.stop),

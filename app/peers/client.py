@@ -142,7 +142,7 @@ class Peers:
         try:
             if self.doubts_members and asked_at >= self._proven_until.get(address, -inf):
                 self._demand_proof(member, timeout_s, connect_s)
-            connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
+            connection, head, early = self._send_with_retry(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
             if _is_telling(error, method, timeout_s):
                 is_connected = not isinstance(error, NoConnection)
@@ -179,7 +179,7 @@ class Peers:
         """Send a request that reveals nothing. Raises `PeerError` unless the response has a proof."""
         address = address_of(member)
         authorization, message = self._signed("HEAD", member, "/v2/", {})
-        connection, head, early = self._send_twice(member.name, address, message, timeout_s, connect_s)
+        connection, head, early = self._send_with_retry(member.name, address, message, timeout_s, connect_s)
         self._settle(connection, head.status == 200 and head.keeps_alive and not early)
         self._check(member.name, authorization, head)
         if head.status != 200:
@@ -199,7 +199,7 @@ class Peers:
             problem = "can't prove that it has a key of this cluster: is another program at its address?"
             raise PeerError("denied", peer, problem)
 
-    def _send_twice(
+    def _send_with_retry(
         self, peer: str, address: Address, message: bytes, timeout_s: float, connect_s: float
     ) -> tuple[PeerConnection, ResponseHead, bytes]:
         """Like `_send`, but sends the request again if this process has stood still during a timeout."""
