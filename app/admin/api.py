@@ -36,8 +36,8 @@ from gossip.membership import Engine
 
 T = TypeVar("T", bound=Document)
 
-#: Time limit for a peer's doctor to diagnose its node. That takes about 10 s if the peer can't reach other nodes.
-_DIAGNOSIS_TIMEOUT_S = 20.0
+#: Time limit for a peer's doctor to diagnose its node. To confirm that a test pull hangs can take 21 s.
+_DIAGNOSIS_TIMEOUT_S = 23.0
 
 _Wait = Annotated[float, Meta(ge=0, le=30, description="Seconds to wait for the reports of other nodes.")]
 _Limit = Annotated[int, Meta(ge=0, le=100_000, description="Maximum number of entries in a list.")]

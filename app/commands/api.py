@@ -18,7 +18,7 @@ from click.core import ParameterSource
 
 from app.admin.documents import LEFT_OUT, Document, Failure, NodeList
 from app.commands.kubectl import KubectlError, Tunnel
-from app.commands.pods import with_kubernetes
+from app.commands.pods import KubernetesNode, with_kubernetes
 from app.commands.terminal import Block, Terminal, printable
 from app.config.config import OPTIONS
 from app.net.address import host_port
@@ -130,12 +130,21 @@ class ApiClient:
         nodes = self.collect("/api/v1/nodes", NodeList, cluster=True)
         if self.tunnel is None:
             return nodes
-        machines = self.tunnel.nodes()
+        return with_kubernetes(nodes, self.tunnel.pods, self._machines(self.tunnel, nodes.now_at))
+
+    def own_node(self) -> NodeList:
+        """Return a list with only the node that is asked. With a kubeconfig, it also shows whether that is blocked."""
+        nodes = self.collect("/api/v1/nodes", NodeList, cluster=False)
+        machines = self._machines(self.tunnel, nodes.now_at) if self.tunnel else []
+        return with_kubernetes(nodes, (), [each for each in machines if each.name == nodes.node])
+
+    def _machines(self, tunnel: Tunnel, now_at: float) -> list[KubernetesNode]:
+        machines = tunnel.nodes()
         # Kubernetes does not say when a taint was set. The update of a pool may have just put it on an old node.
-        if any(each.overdue_taint(nodes.now_at) for each in machines):
+        if any(each.overdue_taint(now_at) for each in machines):
             time.sleep(min(_TAINT_CONFIRMATION_DELAY_S, self.timeout_s))
-            machines = self.tunnel.nodes()
-        return with_kubernetes(nodes, self.tunnel.pods, machines)
+            machines = tunnel.nodes()
+        return machines
 
     def _decode(self, status: int, body: bytes, kind: type[_D]) -> _D:
         if status == 401:

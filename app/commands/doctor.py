@@ -111,6 +111,8 @@ def doctor(
         raise click.UsageError("--daemonset has an effect only with --nodes: add it")
     if nodes is None and not (cluster or api.is_any_node):
         seen, responds = _diagnose(api, places)
+        if api.tunnel:
+            (seen,) = _with_pods([seen], api.own_node())
         code = _exit_code([seen]) if responds else Exit.NO_ANSWER
         finish({"healthy": code is Exit.OK, **msgspec.to_builtins(seen)}, _text(seen), code, as_json=as_json)
     if nodes is not None:

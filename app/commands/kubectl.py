@@ -52,6 +52,7 @@ _DAEMONSET_FIELDS = (
     ".metadata.namespace",
     ".metadata.name",
     r".metadata.labels.helm\.sh/chart",
+    '.spec.template.spec.volumes[?(@.name=="containerd-run")].hostPath.type',
     ".spec.template.spec.nodeName",
 )
 #: Undoes the patch of docs/how-to/turn-it-off.md.
@@ -193,8 +194,8 @@ class Tunnel:
         if not self._may_list("daemonsets", flags):
             return
         daemonsets = self._list("daemonsets", _DAEMONSET_FIELDS, *flags, f"--selector={_SELECTOR}")
-        for namespace, name, chart, node in daemonsets:
-            if chart.startswith("rykte-") and node:
+        for namespace, name, chart, host_mount, node in daemonsets:
+            if chart.startswith("rykte-") and host_mount and node:
                 turn_on = self._shell_command("patch", f"daemonset/{name}", "-n", namespace, "--patch", _TURN_ON)
                 raise KubectlError(f"Rykte is turned off (docs/how-to/turn-it-off.md). To turn it on, run: {turn_on}")
 

@@ -52,7 +52,7 @@ def status(api: ApiClient, as_json: bool, cluster: bool) -> None:
     that the start-up taint blocks.
     """
     cluster = cluster or api.is_any_node
-    nodes = api.all_nodes() if cluster else api.collect("/api/v1/nodes", NodeList, cluster=False)
+    nodes = api.all_nodes() if cluster else api.own_node()
     codes = {_STATES[each.state][1] for each in nodes.nodes}
     code = Exit.of(has_fault=Exit.FAULT in codes, is_incomplete=Exit.NO_ANSWER in codes)
     if cluster:

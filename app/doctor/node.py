@@ -64,8 +64,7 @@ class InspectedNode:
     number of recent gossip packets and streams with another key. `mirrored` has the registries that the node
     serves (empty for all). `private`: see `Admission`. `throttled_s` is the time for which a CPU limit has stopped the
     mirror in the last hour. `failed`: see `failed_nodes`. `needs_check`: in an outage, the node resolves tags only if
-    containerd can check the registry. `search_problem`: see `Bootstrap.problem`. `suspects`: the peers that the last
-    diagnosis has blamed.
+    containerd can check the registry. `search_problem`: see `Bootstrap.problem`.
     """
 
     status: Mapping[str, Any]
@@ -80,7 +79,6 @@ class InspectedNode:
     needs_check: bool = True
     zone: str = ""
     search_problem: str = ""
-    suspects: Collection[str] = ()
 
     @property
     def name(self) -> str:

@@ -35,13 +35,10 @@ class PeerInspection:
 
 
 def inspect(node: InspectedNode, network: Network, rng: random.Random) -> list[PeerInspection]:
-    """Inspect some peers, chosen at random. Suspects, and peers that share their name with another member, come first.
-
-    In a large cluster, the next random choice would miss a suspect, so its fault would never be confirmed.
-    """
+    """Inspect some peers, chosen at random. Those that share their name with another member come first."""
     names = Counter([node.name, *(each.node for each in node.peers)])
     order = rng.sample(node.peers, len(node.peers))
-    order.sort(key=lambda peer: names[peer.node] == 1 and peer.node not in node.suspects)
+    order.sort(key=lambda peer: names[peer.node] == 1)
     return list(Pool(MAX_INSPECTED_PEERS).map(lambda peer: _inspect(peer, network), order[:MAX_INSPECTED_PEERS]))
 
 

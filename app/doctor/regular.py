@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from pathlib import Path
 from random import Random
@@ -44,8 +43,9 @@ _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them las
 #: A new fault counts only if it is found again after this pause. On a busy node, any request of the doctor can time out
 #: once, and a peer gossips some seconds before it opens its registry port. `helm test` would then fail by chance.
 _CONFIRMATION_DELAY_S = 3.0
-#: A confirmation can find yet another fault. The last one counts in any case, so that no fault can hide by changing.
-_MAX_CONFIRMATIONS = 2
+#: A confirmation can find yet another fault. After this time, the last result counts, so that its client gets an
+#: answer.
+_CONFIRMATION_TIMEOUT_S = 10.0
 #: Maximum number of requests that wait for a diagnosis. More could leave no connection for the kubelet's probes.
 _MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
@@ -68,12 +68,13 @@ class NodeApi(Protocol):
 class NodeDoctor:
     """Diagnoses the node regularly and on request, and reports the result in the log and the metrics."""
 
-    #: Gets the number of recent packets of other clusters, whether it may try a registry check, and the last result.
-    diagnose: Callable[[int, bool, Diagnosis], Diagnosis]
+    #: Gets the number of recent packets of other clusters, whether it may try a registry check, and a random seed.
+    diagnose: Callable[[int, bool, int], Diagnosis]
     refused: Callable[[], Mapping[str, int]]  # counts refused gossip by reason
     metrics: Metrics
     clock: Callable[[], float]
     sleep: Callable[[float], None]
+    rng: Random
 
     def __post_init__(self) -> None:
         self._foreign = (0, 0)  # the count of foreign packets at each of the last two diagnoses
@@ -129,24 +130,25 @@ class NodeDoctor:
             began_at = self.clock()
             before, foreign = self.diagnosis, self.refused().get("foreign", 0)
             may_try = is_requested or any(each.name == CANNOT_CHECK for each in before.findings)
-            self.diagnosis = self._confirmed(partial(self.diagnose, foreign - self._foreign[0], may_try))
+            self.diagnosis = self._confirmed(foreign - self._foreign[0], may_try)
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
         period_s = self._period_s(began_at, is_first=before is _NOT_YET)
         self._due_at = self.clock() + period_s
         return period_s
 
-    def _confirmed(self, diagnose: Callable[[Diagnosis], Diagnosis]) -> Diagnosis:
+    def _confirmed(self, foreign: int, may_try: bool) -> Diagnosis:
         """Repeat `diagnose` until it finds no fault that its last result lacked, and return that result."""
+        # The same seed chooses the same peers. In a large cluster, a new choice would miss the one that has the fault.
+        seed = self.rng.getrandbits(64)
+        deadline = self.clock() + _CONFIRMATION_TIMEOUT_S
         last = self.diagnosis
-        found = diagnose(last)
-        for _ in range(_MAX_CONFIRMATIONS):
-            if _faults(found) <= _faults(last):
-                break
-            log.debug("doctor: confirming", faults=sorted(_faults(found)))
+        found = self.diagnose(foreign, may_try, seed)
+        while (new := _faults(found) - _faults(last)) and self.clock() < deadline:
+            log.debug("doctor: confirming", faults=sorted(new))
             self.sleep(_CONFIRMATION_DELAY_S)
             last = found
-            found = diagnose(last)
+            found = self.diagnose(foreign, may_try, seed)
         return found
 
     def _period_s(self, began_at: float, *, is_first: bool) -> float:
@@ -172,8 +174,10 @@ class NodeDoctor:
             log.info("doctor: not checked", topic=skipped.topic, reason=skipped.reason)
 
 
-def _faults(diagnosis: Diagnosis) -> set[str]:
-    return {each.name for each in diagnosis.findings if each.fault.severity is not Severity.NOTICE}
+def _faults(diagnosis: Diagnosis) -> set[tuple[str, str]]:
+    """Return the name of each fault with the peer that has it, or with an empty text for this node."""
+    faults = (each for each in diagnosis.findings if each.fault.severity is not Severity.NOTICE)
+    return {(each.name, peer) for each in faults for peer in each.about or [""]}
 
 
 def _is_urgent(finding: Finding) -> bool:
@@ -224,7 +228,7 @@ def node_doctor(
     throttling = Throttling()
     has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
 
-    def diagnose_this_node(foreign: int, may_try: bool, last: Diagnosis) -> Diagnosis:
+    def diagnose_this_node(foreign: int, may_try: bool, seed: int) -> Diagnosis:
         prepare_grpc()
         members = msgspec.to_builtins(api.members())
         node = InspectedNode(
@@ -240,8 +244,8 @@ def node_doctor(
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),
             search_problem=bootstrap.problem(),
-            suspects={name for each in last.findings for name in each.about},
         )
-        return diagnose(places, access, rng, node, lambda: probes.noted, check.works if may_try else None)
+        choices = Random(seed)  # noqa: S311 - peers and names of test images, no secrets
+        return diagnose(places, access, choices, node, lambda: probes.noted, check.works if may_try else None)
 
-    return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep)
+    return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep, rng)

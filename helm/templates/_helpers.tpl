@@ -198,7 +198,7 @@ list of kinds, as it does in `helm install`, Flux and Argo CD.
 */}}
 {{- define "rykte.hasAdmissionPolicies" -}}
 {{- $needed := ternary ">=1.30.0-0" ">=1.29.0-0" (.Capabilities.APIVersions.Has "apps/v1/DaemonSet") -}}
-{{- if and .Values.admissionPolicies.enabled (semverCompare $needed .Capabilities.KubeVersion.Version) }}yes{{ end -}}
+{{- if and (dig "enabled" true (.Values.admissionPolicies | default dict)) (semverCompare $needed .Capabilities.KubeVersion.Version) }}yes{{ end -}}
 {{- end }}
 
 {{/* An environment variable. $(NAME) in the value is escaped, because the kubelet would replace it. usage: (list "NAME" value) */}}

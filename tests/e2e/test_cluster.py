@@ -205,7 +205,7 @@ def test_one_command_makes_all_mirrors_ready(cluster: Cluster, mirrors: Release)
     assert member["zone"] == cluster.nodes["n2"].zone
 
 
-def test_the_faults_of_the_start_page(cluster: Cluster, mirrors: Release) -> None:
+def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> None:
     """`helm test` and the doctor pass, and the second of two nodes gets its whole image from the first."""
     mirrors.install_plain()
     placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}

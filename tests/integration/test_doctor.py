@@ -314,7 +314,7 @@ def test_a_mirror_is_killed(lab: Lab):
     wait_for_faults(node.rykte.diagnose)
 
 
-def test_a_diagnoses_itself_when_another_host_asks(lab: Lab):
+def test_a_node_diagnoses_itself_when_another_host_asks(lab: Lab):
     """Another host can make a node check itself, as `helm test` does, and gets the faults that the node finds."""
 
     node, other = lab.nodes["n1"], lab.nodes["n2"]

@@ -261,6 +261,15 @@ def test_a_blocked_node(
     assert (result.exit_code, f"blocked: node-{number}" in result.stdout) == (code, bool(code))
 
 
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_one_blocked_node(kubectl: FakeKubectl, command: str) -> None:
+    """With `--node`, the command finds that node's taint too."""
+    assert _plugin(command, "--node=node-0").exit_code == 0
+    kubectl.write("nodes", _node(0, "a.test/rykte"))
+    result = _plugin(command, "--node=node-0")
+    assert (result.exit_code, "The taint a.test/rykte" in result.stdout) == (1, True)
+
+
 def test_an_old_node_that_was_just_tainted(kubectl: FakeKubectl) -> None:
     """The remover gets a moment, before the node counts as blocked."""
     kubectl.write("nodes", _node(0, "a.test/rykte"))
@@ -271,7 +280,7 @@ def test_an_old_node_that_was_just_tainted(kubectl: FakeKubectl) -> None:
 def test_turned_off(kubectl: FakeKubectl) -> None:
     """While Rykte is off, the error has the command that turns it on."""
     kubectl.write("pods")
-    kubectl.write("daemonsets", "mirrors,rykte,rykte-0.1.0,turned-off")
+    kubectl.write("daemonsets", "tenant,fake,rykte-0.1.0,,turned-off", "mirrors,rykte,rykte-0.1.0,Directory,turned-off")
     said = _plugin("status").stderr
     assert "Rykte is turned off" in said
     assert "kubectl patch daemonset/rykte -n mirrors --patch '" in said

@@ -811,13 +811,3 @@ def test_containerd_without_cri(scene: Scene) -> None:
     assert diagnosis.findings == ()
     assert isinstance(diagnosis.skipped[0], Skipped)
     assert "CRI plugin is not loaded" in diagnosis.skipped[0].reason
-
-
-def test_a_suspect_is_asked_again(scene: Scene) -> None:
-    """Among hundreds of peers, the one that the last diagnosis has blamed is always asked."""
-    members = scene.members["members"]
-    members += [{**members[1], "name": f"m{number}", "node": f"m{number}"} for number in range(500)]
-    scene.network.small_only.add(("10.0.0.3", 5000))
-    assert scene.found() == []
-    scene.more["suspects"] = {"n3"}
-    assert scene.found() == ["peer-downloads-lost"]

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from pathlib import Path
+from random import Random
 
 import gevent
 import pytest
@@ -25,13 +26,19 @@ class Bench:
     def __init__(self) -> None:
         self.found = Diagnosis()
         self.glitches: list[Finding] = []  # each replaces one result
+        self.seeds: list[int] = []
         self.pauses: list[float] = []
         self.refused: Counter[str] = Counter()
         self.metrics = Metrics()
         self.clock = FakeClock()
-        self.doctor = NodeDoctor(self._diagnose, lambda: self.refused, self.metrics, self.clock, self.pauses.append)
+        self.doctor = NodeDoctor(self._diagnose, lambda: self.refused, self.metrics, self.clock, self._sleep, Random(0))
 
-    def _diagnose(self, foreign: int, may_try: bool, _last: Diagnosis) -> Diagnosis:
+    def _sleep(self, seconds: float) -> None:
+        self.pauses.append(seconds)
+        self.clock.now += seconds if self.glitches else 0
+
+    def _diagnose(self, foreign: int, may_try: bool, seed: int) -> Diagnosis:
+        self.seeds.append(seed)
         self.foreign, self.may_try = foreign, may_try
         return Diagnosis((self.glitches.pop(0),)) if self.glitches else self.found
 
@@ -57,7 +64,7 @@ def test_fault_is_logged_once(bench: Bench) -> None:
         ("error", "config-path-unset"),
         ("warning", "versions-differ"),
     ]
-    assert lines[0]["fix"] == FAULTS["config-path-unset"].fix
+    assert lines[-2]["fix"] == FAULTS["config-path-unset"].fix
     assert bench.sample("config-path-unset") == 1
     with capture_logs() as lines:
         bench.run(_VERSIONS)
@@ -73,6 +80,15 @@ def test_a_fault_of_a_moment(bench: Bench, glitches: list[str], lasting: tuple[F
     bench.glitches = [Finding(name, "timed out") for name in glitches]
     bench.run(*lasting)
     assert bench.doctor.diagnosis.findings == lasting
+
+
+@pytest.mark.parametrize(("peers", "is_reported"), [("ab", False), ("aa", True), ("abcdefgh", True)])
+def test_a_fault_of_peers(bench: Bench, peers: str, is_reported: bool) -> None:
+    """The same peers are asked again, and the same one must fail again. If ever new ones fail, the wait ends."""
+    bench.glitches = [Finding("peer-registry-unreachable", "refused", (name,)) for name in peers]
+    bench.run()
+    assert bool(bench.doctor.diagnosis.findings) is is_reported
+    assert len(set(bench.seeds)) == 1
 
 
 def test_only_new_faults_are_confirmed(bench: Bench) -> None:
@@ -151,14 +167,14 @@ def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
     """At most four requests wait for a check. The others get the last diagnosis at once."""
     begun, end = [], Event()
 
-    def diagnose(_foreign: int, _may_try: bool, _last: Diagnosis) -> Diagnosis:
+    def diagnose(_foreign: int, _may_try: bool, _seed: int) -> Diagnosis:
         begun.append(True)
         end.wait()
         if fails:
             raise OSError("no containerd")
         return Diagnosis()
 
-    doctor = NodeDoctor(diagnose, Counter, Metrics(), FakeClock(), gevent.sleep)
+    doctor = NodeDoctor(diagnose, Counter, Metrics(), FakeClock(), gevent.sleep, Random(0))
     callers = [gevent.spawn(_refresh, doctor) for _ in range(requests)]
     gevent.idle()
     assert sum(not each.ready() for each in callers) == min(requests, 4)
