@@ -52,11 +52,4 @@ BENCHMARKS = {
     ),
     "cold": Benchmark("bench.overhead.cold", "what the mirror adds to the pull of a new image", "--pairs 2"),
     "idle": Benchmark("bench.overhead.idle", "an idle node in a large cluster", "--size 10 --images 2 --seconds 5"),
-    "page": Benchmark(
-        "bench.overhead.page", "the commands and the web UI in a large cluster", "--nodes 10 --images 50 --rounds 1"
-    ),
-    "retention": Benchmark(
-        "bench.retention.cost", "what it costs to keep layers", "--pulls 3 --containerd containerd-2", _CONTAINERDS
-    ),
-    "small-disk": Benchmark("bench.retention.small_disk", "kept layers on a nearly full disk", "", _CLUSTER),
 }

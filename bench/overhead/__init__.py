@@ -1,1 +1,1 @@
-"""Measures what a mirror costs: when it is idle, when its web UI is open, and when no peer has the image."""
+"""Measures what a mirror costs: when it is idle, and when no peer has the image."""

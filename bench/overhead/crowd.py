@@ -93,8 +93,6 @@ class Crowd:
         self.packets = self.messages = 0
         self._greenlets = Group()
         self._servers: list[StreamServer] = []
-        #: Responds to the messages that are not about the directory. Gets the member's number, the path and the body.
-        self.answer: Callable[[int, str, bytes], bytes] = lambda _number, _path, _body: b""
 
     @property
     def seed(self) -> str:
@@ -235,7 +233,7 @@ class Crowd:
                 elif what == FILTERS:
                     answer = b"".join(antientropy.answer_filters(body, self._vector(), self._snapshot))
                 else:
-                    answer = self.answer(int.from_bytes(socket.inet_aton(stream.getsockname()[0])[2:]), path, body)
+                    answer = b""
                 digest = f"{CONTENT_DIGEST}: {content_digest(answer)}".encode()
                 stream.sendall(b"HTTP/1.1 200 OK\r\n%s\r\nContent-Length: %d\r\n\r\n%s" % (digest, len(answer), answer))
 

@@ -1,1 +1,0 @@
-"""Measures what it costs to keep the layers that containerd discards."""
