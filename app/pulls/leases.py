@@ -123,8 +123,12 @@ class Leases:
         return [start for each in self._alive.values() if digest in each.digests for start in each.starts.values()]
 
     def resolving(self, name: Key) -> list[PullStart]:
-        """Return the starts with this name whose pulls may still wait for a digest."""
-        return [it.starts[name] for it in self._alive.values() if name in it.starts and not (it.digests or it.awaited)]
+        """Return the starts with this name whose pulls may still wait for a digest.
+
+        `Lease.awaited` is no proof of a digest. A pull that hangs collects it too, and if its image then came from the
+        cluster unnoticed, it would end the outage. Case: `test_a_pull_that_hangs_on_a_busy_node`.
+        """
+        return [each.starts[name] for each in self._alive.values() if name in each.starts and not each.digests]
 
     def is_resolving(self, name: Key, began_before: float, besides: PullStart) -> bool:
         """Return whether another pull of this name, which began before this time, is certainly still running."""

@@ -166,3 +166,17 @@ def test_a_lease_that_is_left_behind(scene: WatchScene) -> None:
     busy_s = scene.watcher.look()
     scene.clock.now += FAILURE_TTL_S + 1
     assert scene.watcher.look() > FAILURE_TTL_S > busy_s
+
+
+def test_a_pull_that_hangs_on_a_busy_node(scene: WatchScene) -> None:
+    """Its lease seems to await another pull's manifest. If the cluster resolves its tag, the outage still goes on."""
+    scene.upstream.result = CheckResult.SILENT
+    scene.watch("redirected")
+    scene.run()
+    scene.store.locked.add(IMAGE.digest)
+    scene.run(1)
+    scene.start(TAG, "of another pull")  # the request at the second entry, which may belong to the new lease too
+    scene.pulls.resolved_by_cluster(TAG, TagResolution("outage"))
+    scene.name()
+    scene.end()
+    assert scene.upstream.registries.is_down(TAG)
