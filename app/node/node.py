@@ -216,12 +216,12 @@ class Node:
             rng=self._rng,
         )
         bodies = Bodies(self._recent_downloads, max_parallel=1 if config.upload_rate else MAX_PARALLEL)
-        peer_source = PeerSource(self._fetch_services, self._attempts, self._herd, bodies, self._admission)
+        self._peer_source = PeerSource(self._fetch_services, self._attempts, self._herd, bodies, self._admission)
 
         # app/registry: the responses
         self._probes = Probes(self._admission)
         self._content_handler = ContentHandler(
-            sources=[local_source, *self._herd.sources, peer_source],
+            sources=[local_source, *self._herd.sources, self._peer_source],
             recorder=RequestRecorder(metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
             default_registry=config.default_registry,
             probes=self._probes,

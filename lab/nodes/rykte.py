@@ -161,7 +161,7 @@ class Rykte:
         """Return the names of the nodes that have the content according to this mirror, its own node included."""
         return {holder["node"] for holder in self.api(f"explain?image={reference}")["holders"]}
 
-    def sample(self, name: str, **labels: str) -> float:
+    def sample(self, name: str, /, **labels: str) -> float:
         """Return the sum of a metric's samples with these labels, or 0.0 if there is none."""
         time.sleep(1)  # the mirror updates its metrics once per second
         body = ask(self._namespace, METRICS_PORT, "GET", "/metrics").body.decode()

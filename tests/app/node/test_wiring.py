@@ -71,7 +71,7 @@ def metric(node: Node, name: str, /, **labels: str) -> float | None:
     return node.metrics.registry.get_sample_value(f"rykte_{name}", labels)
 
 
-def scraped(found: Mapping[str, Any], name: str, **labels: str) -> float:
+def scraped(found: Mapping[str, Any], name: str, /, **labels: str) -> float:
     """Return the sum of a simulated node's samples that have these labels. `found` is from `Outcome.inspected`."""
     samples = (each for family in text_string_to_metric_families(found["metrics"]) for each in family.samples)
     return sum(each.value for each in samples if each.name == f"rykte_{name}" and labels.items() <= each.labels.items())
