@@ -54,8 +54,7 @@ class BuiltImage:
         raise KeyError(path)
 
     def _layers(self) -> list[tarfile.TarFile]:
-        blobs = (self._blob(each["digest"]) for each in self.manifest["layers"])
-        return [tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["unzstd"], input=each))) for each in blobs]
+        return [open_layer(self._blob(each["digest"])) for each in self.manifest["layers"]]
 
     def _json(self, path: str) -> Any:
         return json.loads(self._read(path))
@@ -71,6 +70,11 @@ class BuiltImage:
             file = archive.extractfile(f"./{path}")
             assert file is not None
             return file.read()
+
+
+def open_layer(blob: bytes) -> tarfile.TarFile:
+    """Open a layer of the image. Python reads zstd only from 3.14 on."""
+    return tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["unzstd"], input=blob)))
 
 
 def build_image(directory: Path, architecture: str = "", cache: Path | None = None) -> BuiltImage:

@@ -17,6 +17,7 @@ import pytest
 import requests
 
 from app import __version__
+from lab.built_image import open_layer
 from lab.images import write_layout
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.images import pause_image
@@ -84,7 +85,7 @@ def test_packages_are_complete(files: Path) -> None:
 
         (index,) = json.load(archive.extractfile("./index.json"))["manifests"]
         for manifest in json.load(blob(index))["manifests"]:
-            with tarfile.open(fileobj=blob(json.load(blob(manifest))["layers"][-1])) as layer:
+            with open_layer(blob(json.load(blob(manifest))["layers"][-1]).read()) as layer:
                 assert product() - {name.partition("/dist-packages/")[2] for name in layer.getnames()} == set()
 
 
