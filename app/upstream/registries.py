@@ -241,12 +241,26 @@ class Registries:
         """Repeat a check while it fails, and pulls fail too. Later pulls then need not wait for the proof again."""
         try:
             while self.clock() - health.failed_at < FAILURE_TTL_S and self._health.get(name.registry) is health:
-                # All nodes see an outage at the same moment. The jitter keeps their checks from coming together.
-                jittered_s = self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S
-                gevent.sleep(jittered_s if health.is_down(name, self.clock()) else CHECK_INTERVAL_S)
-                if not self._check(health, name).is_failure:
+                if not self._wait_for_next_check(health, name) or not self._check(health, name).is_failure:
                     return
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
         finally:
             self._followed.discard(health)
+
+    def _wait_for_next_check(self, health: RegistryHealth, name: Key) -> bool:
+        """Wait until the next check is due. Return False early if the outage of the whole registry ends meanwhile.
+
+        The rare checks of that outage would otherwise go on, and be too far apart to prove a new one for other names.
+        Case: `test_the_outage_returns`.
+        """
+        # All nodes see an outage at the same moment. The jitter keeps their checks from coming together.
+        jittered_s = self.rng.uniform(0.5, 1.5) * OUTAGE_CHECK_INTERVAL_S
+        left_s = jittered_s if health.is_down(name, self.clock()) else CHECK_INTERVAL_S
+        was_down = health.is_down(None, self.clock())
+        while left_s > 0:
+            gevent.sleep(min(left_s, CHECK_INTERVAL_S))
+            left_s -= CHECK_INTERVAL_S
+            if was_down and not health.is_down(None, self.clock()):
+                return False
+        return True
