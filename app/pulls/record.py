@@ -204,7 +204,7 @@ class Pull:
     #: When containerd requested the first part.
     began_at: float
     id: str  # eight random hex digits
-    #: Set at most once, to the earlier value of `manifest`.
+    #: Set at most once, to the earlier value of `manifest`. A retry that requests no manifest inherits it.
     index: Digest | None = None
     #: What `manifest` lists: config and layers, or manifests if it is an index. It is None again when `index` is set.
     children: Collection[Digest] | None = None

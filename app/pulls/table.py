@@ -195,8 +195,8 @@ class Pulls:
         if found is not None and not found.state.is_over:
             return found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
-            # This is a retry. It begins with a blob, because containerd still has the manifest.
-            pull = self._begin(replace(key, reference=found.manifest), found.manifest, found)
+            # This is a retry. It begins with a blob, because containerd still has the index and the manifest.
+            pull = self._begin(replace(key, reference=found.manifest), found.manifest, found, found.index)
             self.manifests.load_children(pull)
             return pull
         # No known manifest lists the blob, as after a restart of the mirror. Such blobs form one pull per repository.
@@ -390,11 +390,13 @@ class Pulls:
 
     # -- the two lists --
 
-    def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None) -> Pull:
+    def _begin(self, key: Key, manifest: Digest | None, earlier: Pull | None, index: Digest | None = None) -> Pull:
         now = self._clock()
         name = key.image_name if manifest else key.repository_name
-        pull = Pull(key, name, manifest, now, id=self._new_id())
+        pull = Pull(key, name, manifest, now, id=self._new_id(), index=index)
         self.names.guess(pull)
+        if index is not None:
+            pull.parts[index] = Part(is_complete=True)
         if manifest is not None:
             pull.parts[manifest] = Part(is_complete=manifest in self._store.contents)
         # If the registry did not deliver in the last attempt, the retry has no deadline. Otherwise it would fall back

@@ -548,3 +548,15 @@ def test_a_false_size_is_not_counted(scene: PullScene) -> None:
     scene.wait(3)
     assert pull.state is PullState.DONE
     assert scene.pulls.counter.received == scene.count("rykte_registry_bytes_total") < MB
+
+
+def test_a_retry_by_the_digest_of_an_index(scene: PullScene) -> None:
+    """containerd still has the manifests, and requests only a layer. The retry keeps the name that the pod has."""
+    image = build_index({"linux/amd64": IMAGE})
+    name = Key(REGISTRY, "app", image.digest)
+    scene.begin(image)
+    scene.store.pulls.clear()
+    scene.wait(10)
+    scene.start(name, "retry")
+    scene.request(IMAGE.layers[0])
+    assert [pull.name for pull in scene.pulls.running] == [name.image_name]
