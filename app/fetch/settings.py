@@ -89,9 +89,9 @@ SLOT_TIMEOUT_S = 5.0
 #: Case: `test_a_small_pull`.
 MIN_ORDERED_LAYERS = 2 * DOWNLOAD_SLOTS
 #: A pull with fewer bytes is not reordered either. The extra requests would slow it noticeably, and no node waits long
-#: for such a small image.
+#: for such a small image. With twice as much, the children of a root with a slow disk waited until their deadline.
 #: Case: `test_a_small_pull`.
-MIN_ORDERED_BYTES = 64 * _MIB
+MIN_ORDERED_BYTES = 32 * _MIB
 #: A layer may start this many places ahead of an earlier layer that still waits for a slot; beyond that, it is
 #: requeued. containerd often shuffles neighbouring layers that far, and a lower limit would waste the few empty
 #: responses on them.

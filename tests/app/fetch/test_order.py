@@ -53,7 +53,7 @@ def test_incomplete_queue() -> None:
 def test_skipped_base() -> None:
     """No layer waits for those that containerd has unpacked, and they don't make a pull large."""
     assert [rank(pull_of(), layer, queued=DIGESTS[20:]) for layer in (20, 39)] == [Rank.DUE, Rank.VERY_EARLY]
-    assert rank(pull_of(), 39, queued=DIGESTS[34:]) is Rank.DUE
+    assert rank(pull_of(size=5 * MB), 39, queued=DIGESTS[34:]) is Rank.DUE
 
 
 @pytest.mark.parametrize(
