@@ -45,7 +45,7 @@ _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them las
 _CONFIRMATION_DELAY_S = 3.0
 #: A confirmation can find yet another fault. After this time, the last result counts, so that its client gets an
 #: answer.
-_CONFIRMATION_TIMEOUT_S = 10.0
+_CONFIRMATION_TIMEOUT_S = 7.0
 #: Maximum number of requests that wait for a diagnosis. More could leave no connection for the kubelet's probes.
 _MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
@@ -141,9 +141,9 @@ class NodeDoctor:
         """Repeat `diagnose` until it finds no fault that its last result lacked, and return that result."""
         # The same seed chooses the same peers. In a large cluster, a new choice would miss the one that has the fault.
         seed = self.rng.getrandbits(64)
-        deadline = self.clock() + _CONFIRMATION_TIMEOUT_S
         last = self.diagnosis
         found = self.diagnose(foreign, may_try, seed)
+        deadline = self.clock() + _CONFIRMATION_TIMEOUT_S  # only now: a slow first result needs confirming most
         while (new := _faults(found) - _faults(last)) and self.clock() < deadline:
             log.debug("doctor: confirming", faults=sorted(new))
             self.sleep(_CONFIRMATION_DELAY_S)

@@ -26,6 +26,7 @@ class Bench:
     def __init__(self) -> None:
         self.found = Diagnosis()
         self.glitches: list[Finding] = []  # each replaces one result
+        self.takes_s = 0.0
         self.seeds: list[int] = []
         self.pauses: list[float] = []
         self.refused: Counter[str] = Counter()
@@ -39,6 +40,7 @@ class Bench:
 
     def _diagnose(self, foreign: int, may_try: bool, seed: int) -> Diagnosis:
         self.seeds.append(seed)
+        self.clock.now += self.takes_s
         self.foreign, self.may_try = foreign, may_try
         return Diagnosis((self.glitches.pop(0),)) if self.glitches else self.found
 
@@ -89,6 +91,14 @@ def test_a_fault_of_peers(bench: Bench, peers: str, is_reported: bool) -> None:
     bench.run()
     assert bool(bench.doctor.diagnosis.findings) is is_reported
     assert len(set(bench.seeds)) == 1
+
+
+def test_a_node_without_cpu_time(bench: Bench) -> None:
+    """A fault is confirmed however long it took to find it."""
+    bench.takes_s = 15.0
+    bench.glitches = [Finding("outages-unnoticed", "timed out")]
+    bench.run()
+    assert bench.doctor.diagnosis.findings == ()
 
 
 def test_only_new_faults_are_confirmed(bench: Bench) -> None:
