@@ -44,7 +44,7 @@ def main() -> None:
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=peers.__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"default: all of {', '.join(CASES)}")
-    parser.add_argument("--spegel", type=Path, metavar="PATH", help="the binary of Spegel 0.8; without it, none runs")
+    parser.add_argument("--spegel", type=Path, metavar="PATH", help="Spegel 0.7 or 0.8; without it, none runs")
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
     parser.add_argument("--scale", type=int, default=1, help="divide the 300 MB of random bytes by this number")
     parser.add_argument("--draw", action="store_true", help="only write the table and plots from the saved results")

@@ -122,7 +122,7 @@ class Rykte(NoMirror):
 
 
 class Spegel(NoMirror):
-    """Spegel as its chart 0.8 runs it. Arguments for which the chart passes the default are left out."""
+    """Spegel as its chart 0.7 or 0.8 runs it. Arguments that have their default are left out."""
 
     name = "Spegel"
 
@@ -152,7 +152,9 @@ class Spegel(NoMirror):
             words = [f"--containerd-sock={containerd.socket}", f"--containerd-content-path={containerd.content}"]
             words += ["--bootstrap-kind=dns", "--dns-bootstrap-domain=spegel.test"]
             words += [f"--data-dir={lab.directory / node.name / 'spegel'}"]
-            command = ["env", "GOMEMLIMIT=128MiB", self._binary, "registry", certs, *words]
+            if "registry-config-path" in run(str(self._binary), "registry", "--help"):  # 0.7 refuses it
+                words.append(certs)
+            command = ["env", "GOMEMLIMIT=128MiB", self._binary, "registry", *words]
             self.processes[node] = self._process(node, *command)
 
     def _is_ready(self, node: Node) -> bool:
