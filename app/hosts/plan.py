@@ -268,11 +268,16 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
         is_alone = registry.host != DEFAULT and not existing.is_shared
         hosts = with_entries(hosts, document, registry.host if is_alone else None)
     # an existing file with an IPv6 address in a dotted key was written for containerd 1.x
-    was_dotted = any("[" in url for url in behind) and not BRACKETS.search((existing.content or b"").decode())
-    was_dotted &= not mirrors.is_surely_2
-    if not was_dotted and (mirrors.containerd > 1 or not any("[" in url for url in ours)):
-        return tomli_w.dumps({**document, "host": hosts})
-    return _with_dotted_keys(document, hosts, hosts.keys() if was_dotted else hosts.keys() - behind.keys())
+    was_dotted = _has_ipv6(behind) and not BRACKETS.search((existing.content or b"").decode())
+    if was_dotted and not mirrors.is_surely_2:
+        return _with_dotted_keys(document, hosts, hosts.keys())
+    if mirrors.containerd < 2 and _has_ipv6(ours):
+        return _with_dotted_keys(document, hosts, hosts.keys() - behind.keys())
+    return tomli_w.dumps({**document, "host": hosts})
+
+
+def _has_ipv6(urls: Collection[str]) -> bool:
+    return any("[" in url for url in urls)
 
 
 def _with_dotted_keys(document: dict[str, Any], hosts: Hosts, dotted: Collection[str]) -> str:
