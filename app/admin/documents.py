@@ -182,7 +182,7 @@ class FindingInfo(Document, frozen=True):
 
 
 class SkippedTopic(Document, frozen=True):
-    """A topic that the doctor could not check."""
+    """A topic that the doctor could not inspect."""
 
     topic: str
     reason: str

@@ -44,7 +44,7 @@ _NAMED_NODES = 8
 #: Maximum number of failed pulls in an explanation. Other nodes write these texts, and could make it huge.
 _MAX_PROBLEMS = 8
 #: Maximum number of findings that one report can add to other nodes. Each is copied, so a forged report could otherwise
-#: fill the memory. A real doctor checks only 16 peers.
+#: fill the memory. A real doctor inspects only 16 peers.
 _MAX_BLAMES = 100
 
 

@@ -1,4 +1,4 @@
-"""`rykte doctor`: lets mirrors check themselves, and shows what they find."""
+"""`rykte doctor`: lets mirrors inspect themselves, and shows what they find."""
 
 import os
 import random
@@ -57,7 +57,7 @@ _POD_FAULTS = {
     NodeState.STARTING: "mirror-in-transition",
     NodeState.STOPPING: "mirror-in-transition",
 }
-#: Pulls can fail for reasons that the doctor does not check, such as a certificate or a full disk.
+#: Pulls can fail for reasons that the doctor does not inspect, such as a certificate or a full disk.
 _SEE_PULLS = "; for failed pulls, see `rykte pulls`"
 
 
@@ -72,7 +72,7 @@ def _place(flag: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
 @click.option(
     "--nodes",
     metavar="HOST:PORT",
-    help="Let all nodes with this name check themselves. It is usually that of a headless Service; PORT is the"
+    help="Let all nodes with this name inspect themselves. It is usually that of a headless Service; PORT is the"
     " registry port.",
 )
 @click.option(
@@ -104,7 +104,7 @@ def doctor(
 ) -> None:
     """Look for known faults around the mirror of this node, or of all nodes, and name the fixes.
 
-    The mirror checks itself. If it does not respond, this command checks the containerd that the options describe.
+    The mirror inspects itself. If it does not respond, this command inspects the containerd that the options describe.
     A registry that is down is named first. It is no fault of a mirror, so it does not change the exit code.
     """
     if daemonset and nodes is None:
@@ -145,7 +145,7 @@ def diagnose_by_name(
     as_json: bool,
     gossip_port: int | None = None,
 ) -> NoReturn:
-    """Let the nodes behind HOST:PORT check themselves, and end the command.
+    """Let the nodes behind HOST:PORT inspect themselves, and end the command.
 
     DNS servers cache the addresses, so after an install they may name only some of the nodes. If `count_nodes` says
     how many there are, the command waits for the others.
@@ -199,7 +199,7 @@ def _exit_code(all_seen: Sequence[DiagnosisInfo]) -> Exit:
 
 
 def _diagnose(api: ApiClient, places: dict[str, Any]) -> tuple[DiagnosisInfo, bool]:
-    """Let the node check itself, and return whether it has. If it does not respond, check containerd from here."""
+    """Let the node inspect itself, and return whether it has. If it does not respond, inspect containerd from here."""
     try:
         return api.get("/api/v1/doctor", DiagnosisInfo), True
     except ApiError as error:
@@ -290,7 +290,7 @@ def _outages(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
 def _text(seen: DiagnosisInfo) -> Iterator[Block]:
     yield from (outages := list(_outages([seen])))
     yield from with_advice(seen.findings)
-    yield from (Paragraph(f"not checked: {each.topic}: {each.reason}") for each in seen.skipped)
+    yield from (Paragraph(f"not inspected: {each.topic}: {each.reason}") for each in seen.skipped)
     if not seen.findings:
         healthy = Paragraph(f"the mirror is healthy{_SEE_PULLS}", "green")
         yield Paragraph(f"nothing {'else' if outages else 'wrong'} was found") if seen.skipped else healthy
@@ -304,10 +304,16 @@ def _text_of_all(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
         yield headline(first, at_fault(found))
         yield from (Paragraph(f"{node}: {each.what}", indent=2) for node, each in found[:_SHOWN])
         yield from advice(first)
-    for topic in dict.fromkeys(each.topic for seen in nodes for each in seen.skipped):
-        blind = [(str(seen.node), each.reason) for seen in nodes for each in seen.skipped if each.topic == topic]
-        yield Paragraph(f"not checked: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")
+    yield from _skipped_topics(nodes)
     is_healthy = not any(seen.findings or seen.skipped for seen in nodes)
     healthy = f", the mirrors are healthy{_SEE_PULLS}"
-    checked = sum(all(each.name not in _POD_FAULTS.values() for each in seen.findings) for seen in nodes)
-    yield Paragraph(f"{counted(checked, 'node')} checked{healthy if is_healthy else ''}")
+    inspected = sum(all(each.name not in _POD_FAULTS.values() for each in seen.findings) for seen in nodes)
+    yield Paragraph(f"{counted(inspected, 'node')} inspected{healthy if is_healthy else ''}")
+
+
+def _skipped_topics(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
+    """Yield each skipped topic once, with its nodes and the first node's reason."""
+    skipped = [(str(seen.node), each) for seen in nodes for each in seen.skipped]
+    for topic in dict.fromkeys(each.topic for _, each in skipped):
+        blind = [(node, each.reason) for node, each in skipped if each.topic == topic]
+        yield Paragraph(f"not inspected: {topic}: {join_names([node for node, _ in blind])}: {blind[0][1]}")

@@ -137,7 +137,7 @@ def _node(status: Status, nodes: NodeList) -> Iterator[Block]:
             ("node", status.node),
             *(("state", _state(each)) for each in nodes.nodes),
             ("ready", None if status.ready else Styled(f"no: {status.reason or 'no reason given'}", "bold red")),
-            ("doctor", "has not checked the node yet" if status.findings is None else None),
+            ("doctor", "has not inspected the node yet" if status.findings is None else None),
             ("version", status.version),
             ("uptime", span(status.uptime_s)),
             *_traffic(nodes),

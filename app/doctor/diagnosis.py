@@ -60,7 +60,7 @@ FAULTS = {
 class Finding:
     """A fault that was found. `name` is its key in `FAULTS`, and `what` says what exactly was found.
 
-    `about` names the other nodes that have the fault. It is empty if the checked node has it.
+    `about` names the other nodes that have the fault. It is empty if the inspected node has it.
     """
 
     name: str
@@ -104,7 +104,7 @@ class Diagnosis:
 
 
 def blamed(names: Sequence[str], peers: int) -> tuple[str, ...]:
-    """Return `Finding.about` for a problem that this node has with some peers. `peers` counts all that it checked.
+    """Return `Finding.about` for a problem that this node has with some peers. `peers` counts all that it inspected.
 
     If it has the problem with several peers, and they are the majority, the cause is most likely this node.
     """

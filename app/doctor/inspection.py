@@ -25,6 +25,7 @@ from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
 from app.registry.probes import PROBE_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
+#: `NodeDoctor` confirms only new faults, so it would report this one at once if it had seen it before readiness.
 _PULLS_AFTER_START = 2
 _VERSION_TIMEOUT_S = 3.0
 #: Time limit for the test pull. containerd asks the mirror within some ms, and what it does after that does not matter.

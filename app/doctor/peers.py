@@ -83,7 +83,7 @@ def _connections(results: Sequence[PeerInspection]) -> Iterator[Finding]:
     for fault in ("peer-registry-unreachable", "peer-downloads-lost", "peer-gossip-unreachable"):
         if reasons := {each.peer.node: each.problems[fault] for each in results if fault in each.problems}:
             what = join_names([f"{name} ({reason})" for name, reason in reasons.items()])
-            yield Finding(fault, f"{what}, of {len(results)} checked", blamed(list(reasons), len(results)))
+            yield Finding(fault, f"{what}, of {len(results)} inspected", blamed(list(reasons), len(results)))
     refusing = [
         each.peer.node
         for each in results
@@ -91,7 +91,7 @@ def _connections(results: Sequence[PeerInspection]) -> Iterator[Finding]:
         if each.mirror and each.mirror.refused and abs(each.mirror.ahead_s or 0.0) < CLOCK_TOLERANCE_S - 1
     ]
     if refusing:
-        what = f"{join_names(refusing)}, of {len(results)} checked"
+        what = f"{join_names(refusing)}, of {len(results)} inspected"
         yield Finding("peer-keys-differ", what, blamed(refusing, len(results)))
 
 

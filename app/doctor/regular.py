@@ -53,7 +53,7 @@ _TOPICS_OF_READINESS = (Topic.NODE, Topic.PEERS)
 #: Errors of these topics can keep containerd from its mirror, except those that concern only some registries.
 _TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.PROBE)
 _OF_REGISTRIES = ("registry-not-mirrored", "registry-cut-off", "private-tags-exposed")
-_NOT_YET = Diagnosis(skipped=(Skipped(Topic.NODE, "the node has not checked itself yet"),))
+_NOT_YET = Diagnosis(skipped=(Skipped(Topic.NODE, "the node has not inspected itself yet"),))
 
 
 class NodeApi(Protocol):
@@ -171,7 +171,7 @@ class NodeDoctor:
         for name in known - {each.name for each in now.findings}:
             log.info("doctor: resolved", name=name)
         for skipped in set(now.skipped) - set(before.skipped):
-            log.info("doctor: not checked", topic=skipped.topic, reason=skipped.reason)
+            log.info("doctor: not inspected", topic=skipped.topic, reason=skipped.reason)
 
 
 def _faults(diagnosis: Diagnosis) -> set[tuple[str, str]]:

@@ -134,7 +134,7 @@ def _version(node_name: str) -> Response:
 def _diagnose(diagnose: Callable[[], Mapping[str, Any]]) -> Response:
     """Diagnose the node, including a test pull by its containerd. Raises `OciError` unless `rykte doctor` asks."""
     if FORWARDED_BY not in request.headers:
-        raise OciError(OciFault.NO_ENDPOINT, "only `rykte doctor` may check this node")
+        raise OciError(OciFault.NO_ENDPOINT, "only `rykte doctor` may inspect this node")
     return Response(json.dumps(diagnose()), content_type="application/json")
 
 

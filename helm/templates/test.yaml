@@ -8,7 +8,7 @@ metadata:
   {{- include "rykte.metadata" (list . "test" "-test") | nindent 2 }}
 automountServiceAccountToken: false
 ---
-# The DaemonSet says how many nodes the doctor has to check.
+# The DaemonSet says how many nodes the doctor has to inspect.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

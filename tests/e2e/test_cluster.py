@@ -211,7 +211,7 @@ def test_the_checks_of_the_start_page(cluster: Cluster, mirrors: Release) -> Non
     placeholders = {"NODE1 NODE2": "n1 n2", "nginx:1.27": pushed(cluster, "web")}
     check, try_it = shell_blocks(START_PAGE, "Check that it works", placeholders)
     said = cluster.paste(check)
-    assert said.count("\n3 nodes checked") == 2, said
+    assert said.count("\n3 nodes inspected") == 2, said
     start_pods, command, rest = try_it.partition("kubectl rykte pulls")
     cluster.paste(start_pods)
 
@@ -339,7 +339,7 @@ def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Rel
         "kubectl rykte pulls test/impostor": r" n2 +\S+/test/impostor:",
         "rykte images --context kubernetes-admin@kubernetes": f"{REPOSITORY}:{TAG} ",
         f"kubectl rykte explain {IMAGE}": r"digest +sha256:",
-        "kubectl rykte doctor": "3 nodes checked",
+        "kubectl rykte doctor": "3 nodes inspected",
         "kubectl rykte version": r"mirrors +\S+ on 3 nodes",
     }.items():
         said = cluster.run(*words.split())
@@ -607,7 +607,7 @@ def test_a_few_nodes_with_the_oldest_helm(cluster: Cluster, mirrors: Release, ce
     mirrors.kubectl("rollout", "status", "daemonset/rykte")
     said = mirrors.test(OLDEST_HELM)
     print(said)
-    assert "\n2 nodes checked" in said
+    assert "\n2 nodes inspected" in said
     assert files(cluster.nodes["n3"].certs) == certs_before["n3"]
     assert_helm_test_names_a_fault(cluster, mirrors, OLDEST_HELM)
     cluster.paste(f"helm uninstall rykte --namespace {NAMESPACE}", helm=OLDEST_HELM)

@@ -64,7 +64,7 @@ def mirrors(cluster: Cluster) -> Release:
     release = Release(cluster, build_image(cluster.directory))
     (block,) = shell_blocks("README.md", "Install it", OWN_IMAGE)
     said = cluster.paste(block)
-    assert f"\n{len(NODES)} nodes checked" in said
+    assert f"\n{len(NODES)} nodes inspected" in said
     release.install_plain(AUTOSCALED, updateStrategy__maxUnavailable="100%")
     return release
 
@@ -140,7 +140,7 @@ def test_the_loop_for_config_path_stops_at_a_failure(cluster: Cluster) -> None:
 def test_helm_test_in_the_hosts_network(mirrors: Release) -> None:
     """`helm test` checks each node, and pulls an image through a mirror. `--logs` shows both reports."""
     said = mirrors.test()
-    assert re.search(f"^{len(NODES)} nodes checked.*^The mirror delivered", said, re.MULTILINE | re.DOTALL), said
+    assert re.search(f"^{len(NODES)} nodes inspected.*^The mirror delivered", said, re.MULTILINE | re.DOTALL), said
 
 
 def test_access_in_the_hosts_network(cluster: Cluster, mirrors: Release) -> None:
@@ -271,7 +271,7 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
         written = (node.certs / "_default/hosts.toml").read_text()
         assert not any(seed in written for seed in seeds)
         said = cluster.run("kubectl", "rykte", "doctor")
-    assert "3 nodes checked" in said
+    assert "3 nodes inspected" in said
 
 
 def test_turned_off_with_the_taint(cluster: Cluster, mirrors: Release) -> None:

@@ -315,7 +315,7 @@ def test_a_mirror_is_killed(lab: Lab):
 
 
 def test_a_node_diagnoses_itself_when_another_host_asks(lab: Lab):
-    """Another host can make a node check itself, as `helm test` does, and gets the faults that the node finds."""
+    """Another host can make a node inspect itself, as `helm test` does, and gets the faults that the node finds."""
 
     node, other = lab.nodes["n1"], lab.nodes["n2"]
 

@@ -56,7 +56,7 @@ def test_not_everything_could_be_checked(node: NodeApi) -> None:
     result = _run("--api", node.url)
     assert (result.exit_code, result.stdout.splitlines()) == (
         3,
-        ["not checked: active probe: no CRI", "nothing wrong was found"],
+        ["not inspected: active probe: no CRI", "nothing wrong was found"],
     )
 
 
@@ -81,7 +81,7 @@ def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Pa
 
 
 def _seen(node: str, *findings: tuple[str, str], skipped: str = "") -> dict[str, Any]:
-    """Return the response of a node that has checked itself."""
+    """Return the response of a node that has inspected itself."""
     blind = [{"topic": "active probe", "reason": skipped}] if skipped else []
     found = [{"name": name, "what": what, **asdict(FAULTS[name])} for name, what in findings]
     return {"node": node, "member": f"{node}-a", "findings": found, "skipped": blind}
@@ -106,13 +106,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[NodeApi]]:
 
 
 def test_every_diagnoses_itself(cluster: list[NodeApi]) -> None:
-    """With `--nodes`, each node is told to check itself. If all are healthy, the output is one line."""
+    """With `--nodes`, each node is told to inspect itself. If all are healthy, the output is one line."""
     for number, node in enumerate(cluster, 1):
         node.answers(_seen(f"n{number}"))
     result = _run("--nodes", f"mirrors.test:{cluster[0].port}")
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
     )
     assert [node.asked for node in cluster] == [[(DOCTOR_PATH, "")]] * 3
 
@@ -137,7 +137,7 @@ def test_all_nodes_of_the_daemonset(
     monkeypatch.setattr(socket, "getaddrinfo", cached)
     with pytest.raises(SystemExit) as ended:
         doctor.diagnose_by_name(f"mirrors.test:{cluster[0].port}", lambda: wanted, 2, None, as_json=False)
-    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes checked"
+    said = f"has {wanted} nodes, but only {len(set(names))} responded" if code else "3 nodes inspected"
     assert (ended.value.code, said in capsys.readouterr().out) == (code, True)
     assert [len(node.asked) for node in cluster] == [1] * 3
 
@@ -152,7 +152,7 @@ def test_an_outage_among_invented_registries(cluster: list[NodeApi]) -> None:
     first, second, *_, last = result.stdout.splitlines()
     assert (result.exit_code, first) == (0, "outage: z.test is down for 2 nodes")
     assert "and 245 more" in second
-    assert last == "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`"
+    assert last == "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`"
     assert _run("--api", cluster[0].url).stdout.startswith("outage: z.test is down")
 
 
@@ -166,7 +166,7 @@ def test_full_dns_response(cluster: list[NodeApi], monkeypatch: pytest.MonkeyPat
     result = _run(*arguments)
     assert (result.exit_code, result.stdout) == (
         0,
-        "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
+        "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`\n",
     )
     assert "no room for more than 3 addresses" in result.stderr
 
@@ -186,8 +186,8 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
         "  n2: timed out",
         f"  {FAULTS['mirror-not-asked'].meaning}",
         f"  Fix: {FAULTS['mirror-not-asked'].fix}",
-        "not checked: active probe: n2: no CRI",
-        "3 nodes checked",
+        "not inspected: active probe: n2: no CRI",
+        "3 nodes inspected",
     ]
 
 

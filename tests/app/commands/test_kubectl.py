@@ -104,7 +104,7 @@ def kubectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, api: str) -> FakeKu
         ("pulls", "No pull running in the cluster."),
         ("images", "0 images in the cluster."),
         ("explain redis:7", "image docker.io/library/redis:7"),
-        ("doctor", "3 nodes checked, the mirrors are healthy; for failed pulls, see `rykte pulls`"),
+        ("doctor", "3 nodes inspected, the mirrors are healthy; for failed pulls, see `rykte pulls`"),
         ("version", f"mirrors {__version__} on 3 nodes"),
         ("status --node node-0", "node node-0"),
     ],
@@ -179,7 +179,7 @@ def test_a_ready_mirror_that_can_be_reached_is_used(kubectl: FakeKubectl) -> Non
 )
 @pytest.mark.parametrize("command", ["status", "doctor", "doctor --node node-0", "ui"])
 def test_no_mirror_can_be_reached(kubectl: FakeKubectl, command: str, file: str, lines: list[str], wanted: str) -> None:
-    """The error says what is missing. The doctor does not check this machine instead."""
+    """The error says what is missing. The doctor does not inspect this machine instead."""
     kubectl.write(file, *lines)
     result = _plugin(*command.split())
     assert (result.exit_code, result.stdout) == (3, "")
@@ -323,7 +323,7 @@ def test_a_node_without_a_mirror(
     assert f"{state}: node-7" in words(listed)
     assert f"pod is {status}." in listed.stdout
     assert f"node-7: The status of the mirror's pod is {status}." in checked.stdout
-    assert words(checked)[-1] == "3 nodes checked"
+    assert words(checked)[-1] == "3 nodes inspected"
 
 
 @pytest.mark.parametrize(("overdue_s", "state", "code"), [(-30, "stopping", 0), (900, "missing", 1)])

@@ -65,7 +65,7 @@ def test_a_node_that_is_healthy(node: NodeApi) -> None:
         ({"sharing": {"awaited_by": ["n3", "n4"]}}, "awaited by n3, n4"),
         ({"traffic": Traffic()}, "saved nothing yet: containerd has pulled nothing in the last 10m"),
         ({"open": True}, "access open to every client, see --open"),
-        ({"findings": None}, "doctor has not checked the node yet"),
+        ({"findings": None}, "doctor has not inspected the node yet"),
         ({"gossip": None}, "encryption the agent's"),
         ({"gossip": Gossip(False, 0)}, "encryption off"),
         ({"store": replace(_STORE, kept_bytes=2_500_000)}, "kept 2.5 MB of layers that containerd would discard"),

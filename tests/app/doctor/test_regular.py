@@ -192,7 +192,7 @@ def test_few_requests_wait_for_a_check(requests: int, fails: bool) -> None:
     end.set()
     gevent.joinall(callers)
     assert len(begun) == 1
-    assert sum(each.value for each in callers) == fails, "only the request that checked the node sees the error"
+    assert sum(each.value for each in callers) == fails, "only the request that inspected the node sees the error"
 
 
 def _refresh(doctor: NodeDoctor) -> bool:

@@ -253,7 +253,7 @@ def test_node_that_was_not_started(tmp_path: Path) -> None:
     admin = node.admin_app.test_client()  # type: ignore[attr-defined]  # it is a Flask app
     assert [admin.get(f"/api/v1/{each}").status_code for each in ("status", "members", "doctor")] == [200] * 3
     assert [admin.get(f"/api/v1/{each}").status_code for each in ("nodes", "explain?image=a")] == [503] * 2
-    assert admin.get("/api/v1/doctor").json["skipped"][0]["reason"] == "the node has not checked itself yet"
+    assert admin.get("/api/v1/doctor").json["skipped"][0]["reason"] == "the node has not inspected itself yet"
     node.stop()
 
 
