@@ -572,10 +572,13 @@ def _read(connection: socket, count: int, offset: int = 0) -> Iterator[list[memo
     """Yield up to `count` bytes of a body, which begin at `offset` of their blob."""
     stop = offset + count
     while offset < stop:
-        connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, min(stop - offset, _PIECE_BYTES - offset % _PIECE_BYTES))
+        # containerd copies through a buffer of one piece. If the model took all that the socket has, a slow disk would
+        # make the files grow in jumps of several MB, and the root would seem to stand still between them.
+        wanted = min(stop - offset, _PIECE_BYTES - offset % _PIECE_BYTES)
+        connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, wanted)
         wait_read(connection.fileno())
         try:
-            pieces = LOOP.sockets[connection.fileno()].take(stop - offset)
+            pieces = LOOP.sockets[connection.fileno()].take(wanted)
         except OSError as error:
             raise PullFailed(f"a body breaks off: {error}") from error
         if not pieces:
