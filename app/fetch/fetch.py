@@ -570,7 +570,13 @@ class Fetch:
         return self._expected if self.descriptor is None else self.descriptor.size
 
     def track_empty(self) -> EmptyResponses:
-        position = (self.query.key.reference, 0 if self.restarts else self.offset)
+        offset = 0 if self.restarts else self.offset
+        # A containerd that downloads in chunks can't resume from a parent; see app/registry/containerd.py. So a body
+        # that has begun must not end only to free its slot: the rest would come from the registry.
+        # Case: `test_a_body_keeps_its_slot_with_chunks`.
+        if offset and self.query.client.in_chunks:
+            return EmptyResponses(maximum=0)
+        position = (self.query.key.reference, offset)
         empties = self.services.empties
         empty = empties.get(position, EmptyResponses())
         empties[position] = empty

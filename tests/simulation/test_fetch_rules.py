@@ -201,6 +201,13 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool, max_s: float) -
     assert outcome.pulls[-1].seconds < max_s
 
 
+def test_a_body_keeps_its_slot_with_chunks(run: Run) -> None:
+    """The parent pauses in the middle of a layer, while the child is the root of another image."""
+    hosts, images = [host(), host(containerd=NEW, chunks=True)], [Image("a", [30 * MB]), Image("b", [40 * MB])]
+    pulls = [Pull(0, "a"), Pull(1, "a", 0.1), Pull(1, "b", 0.1)]
+    assert run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 2, 4, 0)], stream=3 * MB)).copies < 1.01
+
+
 def test_a_busy_holder_refuses(run: Run) -> None:
     """If all hosts forced the only holder, its link would feed none of them in time."""
     fleet = Fleet(6, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
