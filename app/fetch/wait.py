@@ -305,7 +305,6 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         ),
         # Try the holders again while the coordinator has no parent, since a busy or slow holder may have recovered.
         # Otherwise the request would go on waiting beside an idle holder. Case: `test_a_holder_thaws`.
-        # Case: `test_one_upload_slot`.
         EndRule("retrying_holders", WaitEnd.IN_LINE, lambda it: it.rounds.queue and not it.avoids_parent),
     ],
 }

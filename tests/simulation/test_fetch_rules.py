@@ -150,11 +150,16 @@ def test_children_of_a_holder(run: Run) -> None:
 
 
 def test_one_upload_slot(run: Run) -> None:
-    """Hosts that the holder keeps refusing neither flood it with requests, nor leave its slot idle."""
+    """Hosts that the holder keeps refusing don't flood it with requests, and ask it directly in the end.
+
+    That does not always help: the seeds take 21 to 27 s. If the hosts only asked the coordinator, all would take 27 s.
+    """
     one = host(2 * MB, ONE_SLOT)
-    outcome = run(replace(held([one], [one] * 2, [12 * MB] * 3), seed=1))  # other seeds take 21 to 27 s
-    assert outcome.seconds[-1] < 24
-    assert requests(outcome) < 110
+    outcomes = [run(replace(held([one], [one] * 2, [12 * MB] * 3), seed=seed)) for seed in range(5)]
+    seconds = [each.seconds[-1] for each in outcomes]
+    assert min(seconds) < 24
+    assert max(seconds) < 28
+    assert max(map(requests, outcomes)) < 110
 
 
 def test_a_parent_replaces_a_frozen_holder(run: Run) -> None:
