@@ -14,7 +14,7 @@ from app.directory import bloom
 from app.directory.announcer import REBUILD_DELAY_S, REBUILD_INTERVAL_S
 from app.directory.bloom import Bloom
 from app.directory.index import FilterIndex
-from app.directory.versions import Delta, FilterSnapshot, Origin, Replica, Version, entry_hash, origin_of
+from app.directory.versions import Delta, FilterSnapshot, Origin, Replica, Version, origin_of
 from app.peers.tags import zone
 from gossip.membership import Member
 
@@ -126,7 +126,6 @@ class Directory:
         peer = self.peers[origin]
         peer.heard_at = now
         peer.expired = False
-        entry_hash(origin, peer.replica.version)
         self._update_index(origin)
 
     @property

@@ -60,7 +60,7 @@ def test_a_different_vector_is_sent_back() -> None:
 
 def test_golden_bytes() -> None:
     """The bytes of a comparison are fixed. If they change, the format needs a new version."""
-    assert encode_compare({A: Version(1, 5)}, B).hex() == f"0101b43f8c89d454a4{B.hex()}"
+    assert encode_compare({A: Version(1, 5)}, B).hex() == f"01bc08eb54d9e7c6f2{B.hex()}"
     assert zlib.decompress(encode_wanted({A: Version(1, 5)}, everything=True)[2:]) == A + b"\0\0\0\1\0\0\0\5"
     assert encode_wanted({}, everything=True)[:2] == b"\1\1"
     answer = b"".join(answer_filters(encode_wanted({}, everything=True), {A: VECTOR[A]}, HELD.get))

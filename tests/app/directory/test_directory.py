@@ -5,9 +5,10 @@ from dataclasses import replace
 
 from app.directory.bloom import Bloom
 from app.directory.directory import FILTER_TTL_S, MAX_OPEN_MISSES, MISS_TIMEOUT_S, Directory, MissCause
-from app.directory.versions import Delta, FilterSnapshot, Version, origin_of
+from app.directory.versions import Delta, FilterSnapshot, Version, hash_of, origin_of
 from gossip.membership import Member, MemberState
 from lab.simulation.gossip.directory_cluster import member
+from tests.fuzz.test_growth import growth
 
 A, B = member("a"), member("b")
 
@@ -47,6 +48,19 @@ def test_filters_of_different_sizes_are_searched_together() -> None:
     directory.load(whole(A, 1, log2=14), 0.0)
     directory.load(whole(B, 1, log2=17), 0.0)
     assert {each.name for each in directory.candidates(1)} == {"a", "b"}
+
+
+def test_outdated_versions_take_no_memory() -> None:
+    """Each layer that a peer pulls makes a new version of its filter."""
+    directory = directory_of(A)
+    directory.load(whole(A), 0.0)
+
+    def pull_and_compare() -> None:
+        for sequence in range(1, 2000):
+            assert directory.apply(told(A, sequence, sequence), 0.0)
+            hash_of(directory.vector())
+
+    assert growth(pull_and_compare) < 50_000
 
 
 def test_only_members_have_filters() -> None:
