@@ -15,6 +15,7 @@ from zlib import crc32
 
 import msgspec
 from gevent.pool import Group
+from msgspec.structs import replace
 
 from app.admin.bounds import fit_pulls, read_document
 from app.admin.documents import Amount, Count, Document, PullInfo, Sample, Traffic, to_json
@@ -142,6 +143,7 @@ class PullHistories:
         known = self._others.get(history.member)
         if known is None or known.history.saved_at < history.saved_at:
             self._others[history.member] = _Kept(history)
+            self._drop_old_details(history.node)
         if len(self._others) > _MAX_KEPT:
             del self._others[min((each.history for each in self._others.values()), key=self._worth).member]
         return b""
@@ -154,8 +156,7 @@ class PullHistories:
 
     def earlier_details(self) -> list[Details]:
         """Return the pulls and the history of this node's earlier runs, the latest run first."""
-        node = node_name(self.cluster.local())
-        runs = sorted((it for it in self._ended() if it.history.node == node), key=lambda it: -it.history.saved_at)
+        runs = _runs_of(node_name(self.cluster.local()), self._ended())
         self._decoded = {each: self._decoded.get(each) or each.details() for each in runs[:_READ]}
         return list(self._decoded.values())
 
@@ -184,6 +185,15 @@ class PullHistories:
             senders.join(_LAST_SEND_TIMEOUT_S if is_stopping else None)
         finally:
             senders.kill()
+
+    def _drop_old_details(self, node: str) -> None:
+        """Keep only the sums of a node's older runs, since nobody reads their details.
+
+        After many restarts, they would take megabytes in each neighbour, and be sent to each new mirror of the node.
+        """
+        runs = _runs_of(node, self._others.values())
+        for kept in runs[_READ + 1 :]:  # the latest run may not have ended yet
+            kept.history = replace(kept.history, details=msgspec.Raw(to_json(Details([], []))))
 
     def _send(self, kept: _Kept, members: Iterable[Member], copies: int) -> None:
         """Send a pull history to one member after another, until this many have it."""
@@ -218,6 +228,11 @@ class PullHistories:
     def _worth(self, history: PullHistory) -> tuple[int, float]:
         traffic = self._traffic(history)
         return traffic.from_peers + traffic.from_registries, history.saved_at
+
+
+def _runs_of(node: str, histories: Iterable[_Kept]) -> list[_Kept]:
+    """Return the pull histories of one node, the latest first."""
+    return sorted((each for each in histories if each.history.node == node), key=lambda each: -each.history.saved_at)
 
 
 def _crc(node: str) -> int:

@@ -30,9 +30,16 @@ class Bench:
         self.sent.append((member.name, body))
         return b""
 
-    def receive(self, member: str, *hours: tuple[int, int], saved_at: float = _NOON, details: bytes = b"{}") -> None:
+    def receive(
+        self,
+        member: str,
+        *hours: tuple[int, int],
+        saved_at: float = _NOON,
+        details: bytes = b"{}",
+        node: str = "node-0",
+    ) -> None:
         counts = [Hour(at, Traffic.of(count, 0, 0, 0)) for at, count in hours]
-        book = PullHistory(member, "node-0", 0, saved_at, False, counts, msgspec.Raw(details))
+        book = PullHistory(member, node, 0, saved_at, False, counts, msgspec.Raw(details))
         self.books.answer("keep", to_json(book), "")
 
     def totals(self) -> dict[str, int]:
@@ -112,6 +119,20 @@ def test_only_the_details_in_use_stay_decoded() -> None:
             assert bench.books.earlier_details()[0].finished
 
     assert growth(flood) < 20_000_000
+
+
+@pytest.mark.parametrize("order", [range(20), range(19, -1, -1)], ids=["oldest first", "latest first"])
+def test_older_runs_keep_only_their_sums(order: range) -> None:
+    """A node that restarts often does not fill its neighbours with pulls that nobody reads. Other nodes keep theirs."""
+    bench, details = Bench(), Details([], [fake_pull("node-0", "app", 1)])
+    bench.receive("other", saved_at=_NOON - 1, details=to_json(details), node="node-1")
+    for number in order:
+        bench.receive(f"run-{number}", (_NOON, 7), saved_at=_NOON + number, details=to_json(details))
+    bench.books.send()
+    sent = [msgspec.json.decode(body, type=PullHistory) for _, body in bench.sent]
+    with_pulls = {each.member for each in sent if bytes(each.details) == to_json(details)}
+    assert with_pulls == {"other", "run-16", "run-17", "run-18", "run-19"}
+    assert (sum(bench.totals().values()), bench.books.earlier_details()) == (20 * 7, [details] * 3)
 
 
 def test_invalid_pull_histories() -> None:
