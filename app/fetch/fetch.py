@@ -571,11 +571,6 @@ class Fetch:
 
     def track_empty(self) -> EmptyResponses:
         offset = 0 if self.restarts else self.offset
-        # A containerd that downloads in chunks can't resume from a parent; see app/registry/containerd.py. So a body
-        # that has begun must not end only to free its slot: the rest would come from the registry.
-        # Case: `test_a_body_keeps_its_slot_with_chunks`.
-        if offset and self.query.client.in_chunks:
-            return EmptyResponses(maximum=0)
         position = (self.query.key.reference, offset)
         empties = self.services.empties
         empty = empties.get(position, EmptyResponses())
@@ -596,6 +591,11 @@ class Fetch:
         if not self.query.client.shares_slots or self._share is None:
             return False
         return is_starved or self._share.needs_slot
+
+    @property
+    def can_resume_from_parent(self) -> bool:
+        """False if the body has begun and containerd downloads in chunks; see app/registry/containerd.py."""
+        return self.restarts or not (self.offset and self.query.client.in_chunks)
 
     def rank_layer(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:

@@ -89,6 +89,10 @@ class FetchContext(Protocol):
         """Whether containerd needs the request's download slot for other content."""
 
     @property
+    def can_resume_from_parent(self) -> bool:
+        """Whether containerd's next request for the missing bytes could use a parent."""
+
+    @property
     def idle_s(self) -> float:
         """For how long the pull has waited without a byte."""
 
