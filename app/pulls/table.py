@@ -196,7 +196,8 @@ class Pulls:
             return found
         # Images share layers. Prefer a pull of the request's own repository, or the retry would get another's manifest.
         own = (each for each in reversed(self.finished) if each.key.repository_name == key.repository_name)
-        found = next((each for each in own if digest in each.parts), found)
+        not_deleted = (each for each in own if each.manifest is None or each.manifest in self._store.contents)
+        found = next((each for each in not_deleted if digest in each.parts), found)
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
             # This is a retry. It begins with a blob, because containerd still has the index and the manifest.
             pull = self._begin(replace(key, reference=found.manifest), found.manifest, found, found.index)

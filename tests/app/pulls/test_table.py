@@ -305,6 +305,23 @@ def test_a_quick_retry(scene: PullScene) -> None:
     assert (first.state, [pull.name for pull in scene.pulls.running]) == (PullState.FAILED, [TAG.image_name])
 
 
+def test_a_deleted_image_is_not_retried(scene: PullScene) -> None:
+    """An image has failed under another name. Its retry begins with a layer that a deleted image of this name had."""
+    scene.begin(build_image([FIRST.content]))
+    scene.request(FIRST)
+    scene.cancel()
+    scene.wait(10)
+    scene.store.pulls["other"] = scene.clock(), {IMAGE.digest}
+    scene.grow(IMAGE.manifest, 0)
+    scene.requested(replace(query(Kind.MANIFEST, IMAGE.digest), key=Key(REGISTRY, "other", IMAGE.digest)))
+    scene.commit(IMAGE.manifest)
+    scene.store.pulls.clear()
+    scene.wait(10)
+    assert not scene.pulls.running
+    scene.request(FIRST)
+    assert [pull.manifest for pull in scene.pulls.running] == [IMAGE.digest]
+
+
 def test_a_killed_client(scene: PullScene) -> None:
     """Its lease stays for a day, but its pull ends after half an hour, and then the polls stop."""
     scene.start(TAG, "left behind")
