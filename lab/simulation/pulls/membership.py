@@ -89,6 +89,11 @@ class ModelEngine:
         self._process.call_later(_PROBE_S, self._probe)
 
     def _learn(self, member: Member) -> None:
+        known = self._members.get(member.name)
+        # In SWIM, incarnation numbers keep old news from bringing back a member that has left. Without this rule, it
+        # could join and leave again with each exchange, and a lone node searches anew after each leave.
+        if known is not None and known.state is MemberState.LEFT:
+            return
         if member.name != self._name and self.alive:
             self._heard_at[member.name] = LOOP.time
             self._change(member)

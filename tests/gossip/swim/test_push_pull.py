@@ -72,6 +72,14 @@ def test_known_rows(change: dict[str, Any], known: bool) -> None:
     assert core.swim._push_pulls.is_known(row) is known
 
 
+def test_an_old_row_does_not_bring_back_a_member_that_left() -> None:
+    """Otherwise it would leave again and again, and each time a lone node would search for members at once."""
+    core = Core(QUIET, "m1")
+    core.push_pull([entry("m1", WireState.LEFT)])
+    core.push_pull([entry("m1")])
+    assert core.state("m1") is MemberState.LEFT
+
+
 def test_row_of_a_member_that_left() -> None:
     """If another node lists a member as left, this node does so too."""
     core = Core(QUIET, "m1")
