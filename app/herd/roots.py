@@ -79,8 +79,13 @@ class Roots:
         """Return whether `node` is the root of a running pull other than `besides`.
 
         Other nodes wait for that pull, so it must get download slots. Case: `test_a_root_needs_a_slot`.
+
+        Layers that `besides` has too don't count, since its root downloads them. This node would otherwise give up one
+        of that root's layers only to wait for another. Case: `test_seed`, 959577329.
         """
-        return any(self.root(pull) == node for pull in self.unfinished(besides))
+        shared = besides.parts if besides else {}
+        own = (pull for pull in self.unfinished(besides) if self.root(pull) == node)
+        return any(pull.children is None or any(each not in shared for each, _ in pull.open_parts()) for pull in own)
 
     @property
     def held_requests(self) -> int:

@@ -41,7 +41,8 @@ def herd(
 # 374: a holder sends several wrong layers. 770676068: slow disks, and each node wants other layers first.
 # 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.
 # 622310804: a lone node joins two that are leaving, and one has old news of the other.
-@pytest.mark.parametrize("seed", [*range(24), 37, 38, 374, 770676068, 513177259, 600001410, 622310804])
+# 959577329: a root lacks only a base layer, which the root of another image downloads.
+@pytest.mark.parametrize("seed", [*range(24), 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329])
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
 
