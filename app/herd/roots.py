@@ -81,7 +81,7 @@ class Roots:
         Other nodes wait for that pull, so it must get download slots. Case: `test_a_root_needs_a_slot`.
 
         Layers that `besides` has too don't count, since its root downloads them. This node would otherwise give up one
-        of that root's layers only to wait for another. Case: `test_seed`, 959577329.
+        of that root's layers only to wait for another. Case: `test_two_roots_with_one_base`.
         """
         shared = besides.parts if besides else {}
         own = (pull for pull in self.unfinished(besides) if self.root(pull) == node)

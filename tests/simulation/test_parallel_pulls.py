@@ -192,3 +192,15 @@ def test_an_outage_on_a_busy_node(simulator: Simulator, options: Mapping[str, st
     holder, busy = scenario.hosts
     outcome = run_truthfully(simulator, replace(scenario, hosts=[holder, replace(busy, unpacks_s=15)]))
     assert images_of_attempts(outcome)[0] == ["old"]
+
+
+@pytest.mark.parametrize("delay_s", [0.002, 0.02, 0.05])
+def test_two_roots_with_one_base(simulator: Simulator, delay_s: float) -> None:
+    """Each host is the root of one image, and they request the base in opposite orders. It is downloaded once."""
+    base = [3 * MB + number for number in range(8)]
+    images = [Image(name, [1000], base) for name in ("web", "api")]
+    hosts = [Host(NEW, order=order) for order in (range(8), range(7, -1, -1))]
+    pulls = [Pull(0, "web"), Pull(1, "api"), Pull(0, "api", delay_s), Pull(1, "web", delay_s)]
+    outcome = run_truthfully(simulator, Scenario(hosts, images, pulls, uplink=2 * MB, is_watched=True))
+    assert outcome.copies < 1.01
+    assert simulator.problems(outcome) == []
