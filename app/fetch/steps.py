@@ -89,6 +89,10 @@ class FetchContext(Protocol):
         """Whether containerd needs the request's download slot for other content."""
 
     @property
+    def may_need_slot(self) -> bool:
+        """Whether containerd needs the slot, or will as soon as requests to the mirror take the other slots too."""
+
+    @property
     def can_resume_from_parent(self) -> bool:
         """Whether containerd's next request for the missing bytes could use a parent."""
 

@@ -149,10 +149,10 @@ class ParentWait:
         failed_holders = [each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY]
         refusing_parents = [name for name, until in self.avoided.items() if until > context.now]
         avoid = (*rounds.dropped, *failed_holders, *refusing_parents)
-        # Ask the coordinator to reply almost at once if containerd needs the download slot, and the request can free
+        # Ask the coordinator to reply almost at once if containerd may need the download slot, and the request can free
         # it. In other cases, ask for a reply by `slot_until`. A longer hold would block the slot, since the request
         # can't free it while it waits for the reply. Case: `test_waiting_layers_free_their_slots`.
-        wanted_hold_s = 0.0 if self.may_free_slot() else self.slot_until - context.now
+        wanted_hold_s = 0.0 if context.may_need_slot and self.can_free_slot() else self.slot_until - context.now
         # While some peer is avoided, let the coordinator hold the request only for the back-off time. An avoided parent
         # may be ready soon, and a full hold would delay each retry by seconds.
         # Case: `test_the_same_image_in_two_repositories`.
@@ -160,14 +160,14 @@ class ParentWait:
         hold_s = min(max(settings.MIN_HOLD_S, wanted_hold_s), max_hold_s)
         return Ask(hold_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(rounds.dropped))
 
-    def may_free_slot(self, counted: int = 0) -> bool:
-        """Return whether containerd needs the download slot, and will tolerate another empty response.
+    def can_free_slot(self, counted: int = 0) -> bool:
+        """Return whether containerd will tolerate another empty response.
 
         Pass `counted=1` after an early head: that response is in the count already.
         """
         # A body that can't resume keeps its slot until `slot_timeout`. Otherwise a short pause of the parent would send
         # the rest of the layer to the registry. Case: `test_a_body_keeps_its_slot_with_chunks`.
-        if not self.context.needs_slot or not self.context.can_resume_from_parent:
+        if not self.context.can_resume_from_parent:
             return False
         empty = self.context.track_empty()
         return empty.count - counted < empty.maximum
@@ -222,7 +222,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule(
             "slot_freed_after_headers",
             WaitEnd.REQUEUED,
-            lambda it: it.is_head_early() and it.may_free_slot(counted=1),
+            lambda it: it.is_head_early() and it.context.needs_slot and it.can_free_slot(counted=1),
         ),
         # Give up if containerd has needed the download slot for a while, and the request can't free it with an empty
         # response. Further waiting would block the node's other downloads. Case: `test_containerd_needs_its_slot`.
@@ -303,7 +303,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule(
             "slot_freed",
             WaitEnd.REQUEUED,
-            lambda it: it.size and not it.is_head_early() and it.may_free_slot(),
+            lambda it: it.size and not it.is_head_early() and it.context.needs_slot and it.can_free_slot(),
         ),
         # Try the holders again while the coordinator has no parent, since a busy or slow holder may have recovered.
         # Otherwise the request would go on waiting beside an idle holder. Case: `test_a_holder_thaws`.

@@ -54,20 +54,23 @@ class Share:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether containerd needs this request's download slot for content that this node gets from the registry.
+        """Whether requests to the mirror have all download slots, and so block this node's downloads from the registry.
 
-        Otherwise requests that wait for another root could occupy all slots, and block a download that other nodes are
-        waiting for. A slot is needed in three cases:
+        Other nodes are waiting for those. One slot is enough for them to go on. Freeing more would send the waiting
+        layers to the registry, and these copies would slow all pulls. Case: `test_one_slot_is_enough`.
+        """
+        return self._roots.held_requests >= DOWNLOAD_SLOTS and self.may_need_slot
 
-        - A download from the registry has no bytes yet, and all slots are taken by requests to the mirror.
-          Case: `test_a_download_needs_a_slot`. If not all are, that download may have a slot, and only be slow.
-          Case: `test_two_successors_on_a_thin_uplink`.
-        - containerd downloads from the registry in chunks, and each chunk needs a slot of its own.
-          Case: `test_each_chunk_needs_a_slot`.
-        - This node is the root of another running pull; see `Roots.owes`.
+    @property
+    def may_need_slot(self) -> bool:
+        """Whether containerd has other content to get from the registry, which may be waiting for a download slot:
+
+        - a download from the registry that has no bytes yet. Case: `test_a_download_needs_a_slot`.
+        - the next chunk of such a download, since each needs a slot of its own. Case: `test_each_chunk_needs_a_slot`.
+        - a part of another running pull of which this node is the root; see `Roots.owes`.
         """
         others = [each for digest, each in self._reporter.downloads.items() if digest != self._digest]
-        is_pending = self._roots.held_requests >= DOWNLOAD_SLOTS and any(each.pending_at is not None for each in others)
+        is_pending = any(each.pending_at is not None for each in others)
         has_chunks = self._client.in_chunks and any(not each.parent for each in others)
         return is_pending or has_chunks or self._roots.owes(self._own, besides=self.pull)
 

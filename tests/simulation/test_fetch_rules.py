@@ -207,8 +207,8 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool, max_s: float) -
 
 
 def test_a_body_keeps_its_slot_with_chunks(run: Run) -> None:
-    """The parent pauses in the middle of a layer, while the child is the root of another image."""
-    hosts, images = [host(), host(containerd=NEW, chunks=True)], [Image("a", [30 * MB]), Image("b", [40 * MB])]
+    """The parent pauses in the middle of three layers, while the child is the root of another image."""
+    hosts, images = [host(), host(containerd=NEW, chunks=True)], [Image("a", [10 * MB] * 3), Image("b", [40 * MB])]
     pulls = [Pull(0, "a"), Pull(1, "a", 0.1), Pull(1, "b", 0.1)]
     assert run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 2, 4, 0)], stream=3 * MB)).copies < 1.01
 

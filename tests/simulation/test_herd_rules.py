@@ -238,6 +238,13 @@ def test_a_root_needs_a_slot(run: Run) -> None:
     assert run(Scenario([replace(_FAST, containerd=OLD), _FAST], images, pulls, stream=0.2 * MB)).pulls[1].seconds < 2
 
 
+def test_one_slot_is_enough(run: Run) -> None:
+    """Two layers wait for a slow root's first bytes. They stay, since the host's own image can use the third slot."""
+    images = [Image("slow", [2 * MB] * 2), Image("app", [2 * MB])]
+    pulls = [Pull(0, "slow"), Pull(1, "app", 0.1), Pull(1, "slow", 0.5)]
+    assert run(Scenario([_FAST] * 2, images, pulls, stream=0.1 * MB)).copies < 1.01
+
+
 def test_a_download_needs_a_slot(run: Run) -> None:
     """Base layers that wait for another image's root free a slot for the layer that this host must download."""
     images = [Image("a", [], base=[MB] * 3), Image("b", [MB], base=[MB] * 3)]
@@ -248,8 +255,10 @@ def test_a_download_needs_a_slot(run: Run) -> None:
 def test_each_chunk_needs_a_slot(run: Run) -> None:
     """The same holds for each further chunk of that layer. Its download takes 10 s, and so does that of the base."""
     images = [Image("a", [], base=[MB] * 3), Image("b", [30 * MB], base=[MB] * 3)]
-    hosts = [replace(_FAST, containerd=OLD, link=0.3 * MB), replace(_FAST, chunks=True)]
-    assert run(Scenario(hosts, images, [Pull(0, "a"), Pull(1, "b", 0.2)], stream=3 * MB, seed=1)).pulls[1].seconds < 20
+    hosts = [replace(_FAST, containerd=OLD, receives=0.3 * MB), replace(_FAST, chunks=True)]
+    outcome = run(Scenario(hosts, images, [Pull(0, "a"), Pull(1, "b", 0.2)], stream=3 * MB, seed=1))
+    assert outcome.pulls[1].seconds < 12
+    assert outcome.copies < 1.01
 
 
 def test_one_download_stalls(run: Run) -> None:

@@ -91,6 +91,10 @@ class World:
         return self.is_slot_needed(self.now)
 
     @property
+    def may_need_slot(self) -> bool:
+        return self.needs_slot
+
+    @property
     def idle_s(self) -> float:
         return max(0.0, self.now - self.last_byte_at)
 
