@@ -194,10 +194,7 @@ class Pulls:
         found = self.find(digest, key.registry)
         if found is not None and not found.state.is_over:
             return found
-        # Images share layers. Prefer a pull of the request's own repository, or the retry would get another's manifest.
-        own = (each for each in reversed(self.finished) if each.key.repository_name == key.repository_name)
-        not_deleted = (each for each in own if each.manifest is None or each.manifest in self._store.contents)
-        found = next((each for each in not_deleted if digest in each.parts), found)
+        found = self._retried_pull(key, digest) or found
         if found is not None and found.manifest is not None and found.manifest in self._store.contents:
             # This is a retry. It begins with a blob, because containerd still has the index and the manifest.
             pull = self._begin(replace(key, reference=found.manifest), found.manifest, found, found.index)
@@ -211,6 +208,17 @@ class Pulls:
             ingest = self._store.ingest(digest)
             pull.parts[digest] = Part(size=(ingest and ingest.total) or 0, is_layer=True)
         return pull
+
+    def _retried_pull(self, key: Key, digest: Digest) -> Pull | None:
+        """Return the latest finished pull that had this blob in this repository, unless its image was deleted.
+
+        Images share layers, so a pull of another repository would give the retry another image's manifest.
+        """
+        for pull in reversed(self.finished):
+            is_deleted = pull.manifest is not None and pull.manifest not in self._store.contents
+            if pull.key.repository_name == key.repository_name and digest in pull.parts and not is_deleted:
+                return pull
+        return None
 
     def _part_requested(self, pull: Pull, digest: Digest, query: Query) -> None:
         key = query.key
