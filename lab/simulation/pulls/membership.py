@@ -35,7 +35,10 @@ class ModelEngine:
         found = [each for each in self._reachable() if (each.local().host, each.local().port) in addresses]
         for each in found:
             for member in each.members():
-                self._learn(member)
+                # In SWIM, only a member itself can refute its failure; here, `_probe` does that.
+                known = self._members.get(member.name)
+                if known is None or not known.state.absent or member == each.local():
+                    self._learn(member)
             each._process.call_later(0.0, each._learn, self.local())
         self._announce()
         return len(found)
