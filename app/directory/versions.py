@@ -182,6 +182,6 @@ ENTRY = struct.Struct(">8sII")
 
 
 def hash_of(vector: Vector) -> bytes:
-    """Return 8 bytes that are the same for equal vectors, in any order of the entries. 5,000 entries take 2 ms."""
+    """Return 8 bytes that are the same for equal vectors, in any order of the entries."""
     entries = sorted(ENTRY.pack(origin, *version) for origin, version in vector.items())
     return sha256(b"".join(entries)).digest()[:8]
