@@ -582,7 +582,7 @@ class Fetch:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether containerd needs this request's download slot for other content.
+        """Whether other content can't arrive until a request such as this one frees its download slot.
 
         That includes a pull that has received nothing for minutes. All its slots may be waiting for layers that the
         root downloads last, while it could copy others right now. Case: `test_all_slots_wait_for_minutes`.

@@ -108,8 +108,8 @@ QUEUE_INTERVAL_S = 0.02
 
 # -- waiting for a parent --
 
-#: While containerd needs one of its download slots for something from the registry, a waiting request gets an empty
-#: response after this time. That frees its slot. Case: `test_waiting_layers_free_their_slots`.
+#: The shortest time for which a request waits at its coordinator, before it frees its download slot or asks again.
+#: Case: `test_waiting_layers_free_their_slots`.
 MIN_HOLD_S = 0.1
 #: The first back-off before a parent that has refused is asked again. It is short, because a parent refuses new content
 #: only until containerd has recorded its repository. It doubles with each refusal of a forced request, up to

@@ -86,7 +86,7 @@ class FetchContext(Protocol):
 
     @property
     def needs_slot(self) -> bool:
-        """Whether containerd needs the request's download slot for other content."""
+        """Whether other content can't arrive until a request such as this one frees its download slot."""
 
     @property
     def may_need_slot(self) -> bool:

@@ -149,10 +149,13 @@ class ParentWait:
         failed_holders = [each.name for each in rounds.queue if each.failure is not SourceFailure.BUSY]
         refusing_parents = [name for name, until in self.avoided.items() if until > context.now]
         avoid = (*rounds.dropped, *failed_holders, *refusing_parents)
-        # Ask the coordinator to reply almost at once if containerd may need the download slot, and the request can free
-        # it. In other cases, ask for a reply by `slot_until`. A longer hold would block the slot, since the request
-        # can't free it while it waits for the reply. Case: `test_waiting_layers_free_their_slots`.
-        wanted_hold_s = 0.0 if context.may_need_slot and self.can_free_slot() else self.slot_until - context.now
+        # The request can't free its download slot while it waits for the reply. So ask for a reply by `slot_until`, and
+        # almost at once if containerd may need the slot. Case: `test_waiting_layers_free_their_slots`. That short hold
+        # grows with the wait, or a slot that is never needed would flood the coordinator.
+        # Case: `test_an_unneeded_slot`.
+        wanted_hold_s = self.slot_until - context.now
+        if context.may_need_slot and self.can_free_slot():
+            wanted_hold_s = min(wanted_hold_s, context.now - self.began_at)
         # While some peer is avoided, let the coordinator hold the request only for the back-off time. An avoided parent
         # may be ready soon, and a full hold would delay each retry by seconds.
         # Case: `test_the_same_image_in_two_repositories`.

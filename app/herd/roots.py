@@ -89,8 +89,8 @@ class Roots:
 
     @property
     def held_requests(self) -> int:
-        """The number of containerd's requests that are open at the mirror. Each has a download slot."""
-        return sum(pull.held for pull in self._pulls.running)
+        """The number of containerd's requests that wait for peers, or get a body. Each has a download slot."""
+        return sum(pull.held for pull in self._pulls.running if pull.shares_slots)
 
     def unfinished(self, besides: Pull | None) -> list[Pull]:
         """Return the pulls of which containerd still has to download something, other than this one."""

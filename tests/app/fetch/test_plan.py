@@ -69,6 +69,7 @@ class World:
     parent: Peer = SourceFailure.ABSENT
     advice: Iterator[Advice | None] = field(default_factory=lambda: repeat(AskAgain()))
     is_slot_needed: Callable[[float], bool] = lambda _now: False
+    has_own_download: bool = False
     registry_works: bool = True
     registry_has_failed: bool = False
     rank: Rank = Rank.DUE
@@ -92,7 +93,7 @@ class World:
 
     @property
     def may_need_slot(self) -> bool:
-        return self.needs_slot
+        return self.needs_slot or self.has_own_download
 
     @property
     def idle_s(self) -> float:
@@ -374,6 +375,14 @@ def test_containerd_needs_its_slot(needed_s: int, pause_ms: int, has_head: bool)
     assert world.request() == GIVEN_UP
     assert (world.head_at is not None) is has_head
     assert has_head or world.now < settings.SLOT_TIMEOUT_S + 3
+
+
+def test_an_unneeded_slot() -> None:
+    """A request keeps its slot while the node's own download has another one. It soon asks as rarely as any other."""
+    usual, root = World(), World(has_own_download=True)
+    assert usual.request() == root.request() == GIVEN_UP
+    asked, asked_by_root = (sum(isinstance(each, Ask) for each in world.actions) for world in (usual, root))
+    assert asked < asked_by_root < asked + 10
 
 
 @pytest.mark.parametrize("needed_at", [20.0, 20.5, 21.0, 21.5])
