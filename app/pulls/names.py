@@ -73,8 +73,11 @@ class PullNames:
         top = pull.index or pull.manifest
         repository = pull.key.repository_name
         # A later pull of the same tag replaces a start in `_starts`, but not on its lease.
-        known = {each.key: each for each in (*self._starts.values(), *self.leases.starts_listing(top))}
-        starts = [it for it in known.values() if it.key.repository_name == repository and it.at <= pull.began_at]
+        known = (*self._starts.values(), *self.leases.starts_listing(top))
+        # Leave out later starts before choosing one per name. Otherwise a second pod's start would hide the pull's own,
+        # and another tag of the repository would seem to be the only one that fits.
+        earlier = (each for each in known if each.key.repository_name == repository and each.at <= pull.began_at)
+        starts = {each.key: each for each in earlier}.values()
         own = [each for each in starts if top and (each.key.reference == top or each.lists(top))]
         if not own:
             own = [each for each in starts if isinstance(each.key.reference, Tag) and _awaits_record(each, now)]

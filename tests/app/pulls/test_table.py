@@ -249,6 +249,19 @@ def test_two_tags_of_a_repository(scene: PullScene, is_same_moment: bool) -> Non
     assert sorted(_listed(scene)) == [("app:v1", "done"), ("app:v2", "done")]
 
 
+def test_a_second_pod_hides_no_tag(scene: PullScene) -> None:
+    """A pull that may be of either tag does not get the other tag's name when a second pod requests its own."""
+    scene.start(TAG, "first")
+    scene.start(SIBLING, "other")
+    scene.store.pulls["first"][1].add(IMAGE.digest)
+    pull = scene.begin()
+    scene.wait(1)
+    scene.start(TAG, "second")
+    scene.store.pulls["second"][1].add(IMAGE.digest)
+    scene.wait(1)
+    assert pull.name == f"{REGISTRY}/app@{IMAGE.digest}"
+
+
 @pytest.mark.parametrize("end", ["present", "refused"])
 def test_an_earlier_tag_takes_no_name(scene: PullScene, end: str) -> None:
     """A tag that has led to no download does not hide the name of the next pull of its repository."""
