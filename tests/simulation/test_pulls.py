@@ -42,7 +42,10 @@ def herd(
 # 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.
 # 622310804: a lone node joins two that are leaving, and one has old news of the other.
 # 959577329: a root lacks only a base layer, which the root of another image downloads.
-@pytest.mark.parametrize("seed", [*range(24), 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329])
+# 212129925, 600004628: roots of several images wait for each other with some of their download slots.
+@pytest.mark.parametrize(
+    "seed", [*range(24), 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628]
+)
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
 
