@@ -4,11 +4,12 @@ A *tick* is the update of all running pulls that runs every `TICK_INTERVAL_S`. A
 of a pull. A request is *held* while it waits for peers, or gets a body from them.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import gevent
 import structlog
@@ -31,6 +32,8 @@ log = structlog.get_logger()
 
 #: Time between two ticks while no pull is running. The first request of a pull wakes the task early.
 _IDLE_INTERVAL_S = 3600.0
+#: A pull's wait for its first download slot counts for up to five minutes.
+_MAX_BLOCKED_TICKS = round(300 / TICK_INTERVAL_S)
 
 
 class UpstreamRegistries(Protocol):
@@ -51,6 +54,14 @@ class _HeldRequest:
     greenlet: Any
     position: Callable[[], int]  # how many bytes of the part containerd has received
     unread: Callable[[], int]  # how many more bytes the mirror has ready, which containerd has not read yet
+
+
+class _BlockedTick(NamedTuple):
+    """A tick in which held requests had all download slots."""
+
+    at: float
+    seconds: float
+    received: int  # the bytes of all pulls
 
 
 @dataclass(slots=True)
@@ -90,6 +101,7 @@ class Attempts:
 
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
+        self._blocked: deque[_BlockedTick] = deque(maxlen=_MAX_BLOCKED_TICKS)
         #: A request is in the record of its pull. The response waits for the listeners.
         self.request_recorded: Signal[[Query]] = Signal()
         self._ticked_at = 0.0
@@ -128,10 +140,27 @@ class Attempts:
         pull = self.pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
         if pull is None or pull.state.is_over:
             return None
-        attempt = self._attempts.setdefault(pull, Attempt(pull, Lag(pull)))
+        attempt = self._attempts[pull] = self._attempts.get(pull) or self._begin(pull)
         if not query.client.is_containerd:
             pull.deadline.apply(DeadlineEvent.OTHER_CLIENT)
         return attempt
+
+    def _begin(self, pull: Pull) -> Attempt:
+        """Return a new attempt, with the time for which it has already waited for a download slot.
+
+        A pull has no record until it gets a slot. If that time did not count, a pull that is queued behind slow peers
+        would wait until the deadline of the pull before it, and then until its own. Case: `test_a_queued_pull`.
+        """
+        by_digest = (each.at for each in self.pulls.leases.starts_of(pull.key))
+        started_at = max(by_digest, default=pull.began_at - pull.resolve_s)
+        ticks = [each for each in self._blocked if pull.shares_slots and each.at - each.seconds >= started_at]
+        return Attempt(pull, Lag(pull, sum(each.seconds for each in ticks), sum(each.received for each in ticks)))
+
+    @property
+    def _are_slots_blocked(self) -> bool:
+        """Whether held requests have all the shared download slots, and wait for peers rather than for containerd."""
+        held = sum(pull.held for pull in self._attempts if pull.shares_slots)
+        return held >= DOWNLOAD_SLOTS and not any(each.waits_for_containerd for each in self._attempts.values())
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
         """Return whether a new request must fall back to the registry because the pull is late.
@@ -190,7 +219,7 @@ class Attempts:
             if needs_mirror:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
         self.pulls.look()
-        self._attempts = {pull: self._attempts.get(pull) or Attempt(pull, Lag(pull)) for pull in self.pulls.running}
+        self._attempts = {pull: self._attempts.get(pull) or self._begin(pull) for pull in self.pulls.running}
         if self.max_slowdown < inf:
             self._judge_all(now, passed_s)
         return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
@@ -207,6 +236,8 @@ class Attempts:
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
+        if self._are_slots_blocked:
+            self._blocked.append(_BlockedTick(now, passed_s, sum(received.values())))
         for pull, attempt in self._attempts.items():
             attempt.received += received[pull]
             # Keep the highest number of pulling nodes, on which the allowed lag depends. The current number would be
@@ -228,13 +259,11 @@ class Attempts:
         self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]
     ) -> None:
         """Record the pull's wait for peers since the last tick. `received`: each pull's bytes in that time."""
-        are_slots_taken = pull.shares_slots and sum(each.held for each in received) >= DOWNLOAD_SLOTS
-        if are_slots_taken and not attempt.held:
+        if pull.shares_slots and not attempt.held and self._are_slots_blocked:
             # From containerd 2.1 on, all pulls share the download slots. If other pulls use all slots to wait for
             # peers, count the time as a wait of this pull too, although it has no open request. Otherwise the mirror
             # could delay this pull without ever making it late.
-            if not any(each.waits_for_containerd for each in self._attempts.values()):
-                attempt.lag.waited(passed_s, received)
+            attempt.lag.waited(passed_s, received)
         elif attempt.held_at < inf and not attempt.waits_for_containerd:
             held_until = now if attempt.held else attempt.released_at
             attempt.lag.waited(held_until - attempt.held_at, received)

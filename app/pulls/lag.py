@@ -49,6 +49,10 @@ class Lag:
     """How far one pull is behind."""
 
     pull: Pull
+    #: How long requests to the mirror had all download slots before this pull could send its first one, and the bytes
+    #: that the node got in that time.
+    queued_s: float = 0.0
+    queued_bytes: int = 0
     spent_s: float = 0.0  # how long the pull has waited for peers
     received: int = 0  # its bytes in that time
     _rivals: LimitedDict[Pull, _Rival] = field(default_factory=lambda: LimitedDict(settings.MAX_RIVALS))
@@ -96,7 +100,8 @@ class Lag:
         counts with all that it gets until this pull has a slot. Without these limits, one endless pull would postpone
         the deadline of all others for ever. Case: `test_an_endless_pull_leaves_others_their_deadline`.
         """
-        if self.spent_s <= settings.SLACK_S:
+        waited_s = self.queued_s + self.spent_s
+        if waited_s <= settings.SLACK_S:
             return inf
         pull = self.pull
         expected_rate = rate_of(pull)
@@ -115,8 +120,10 @@ class Lag:
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)
             done_s += min(rival.received / rate_of(other), max_s)
+        work_s += self.queued_bytes / expected_rate
+        done_s += self.queued_bytes / expected_rate
         allowed_s = (max_slowdown - 1) * work_s * fleet_factor(nodes)
-        return expected_rate * (done_s + allowed_s) / (self.spent_s - settings.SLACK_S)
+        return expected_rate * (done_s + allowed_s) / (waited_s - settings.SLACK_S)
 
     def downloaded(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.

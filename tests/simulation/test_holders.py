@@ -59,6 +59,16 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
     assert outcome.pulls[1].seconds < promised_s(12)  # at half of the uplink; the holder would need 60 s
 
 
+@pytest.mark.parametrize("by_tag", [False, True])
+def test_a_queued_pull(run: Run, by_tag: bool) -> None:
+    """A pull gets its first download slot only when the pull before it leaves a slow holder. That wait counts."""
+    images = [Image("first", [4 * MB] * 3), Image("queued", [4 * MB] * 3)]
+    pulls = [Pull(0, "first"), Pull(0, "queued"), Pull(1, "first", AT_S), Pull(1, "queued", AT_S + 0.5, by_tag)]
+    slow = Fault(Mishap.SLOW, AT_S - 1, 90, host=0)
+    outcome = run(Scenario([Host(link=10 * MB), Host(NEW)], images, pulls, [slow], 10 * MB))
+    assert outcome.pulls[-1].seconds < promised_s(2)
+
+
 def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     """If a slow holder makes a pull late, another host copies the growing layer when that holder is gone."""
     faults = Fault(Mishap.SLOW, AT_S - 1, 17, host=0), Fault(Mishap.CRASH, AT_S + 16, 30, host=0)
