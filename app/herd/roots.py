@@ -88,9 +88,9 @@ class Roots:
         return any(pull.children is None or any(each not in shared for each, _ in pull.open_parts()) for pull in own)
 
     @property
-    def held_requests(self) -> int:
-        """The number of containerd's requests that wait for peers, or get a body. Each has a download slot."""
-        return sum(pull.held for pull in self._pulls.running if pull.shares_slots)
+    def holds_all_slots(self) -> bool:
+        """See `Pulls.holds_all_slots`."""
+        return self._pulls.holds_all_slots
 
     def unfinished(self, besides: Pull | None) -> list[Pull]:
         """Return the pulls of which containerd still has to download something, other than this one."""

@@ -16,7 +16,7 @@ from app.herd.roots import Roots
 from app.herd.settings import MAX_RESTART_S
 from app.oci.key import Digest
 from app.pulls.record import Pull
-from app.source import DOWNLOAD_SLOTS, Kind, Query
+from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member
 
@@ -59,7 +59,7 @@ class Share:
         Other nodes are waiting for those. One slot is enough for them to go on. Freeing more would send the waiting
         layers to the registry, and these copies would slow all pulls. Case: `test_one_slot_is_enough`.
         """
-        return self._roots.held_requests >= DOWNLOAD_SLOTS and self.may_need_slot
+        return self._roots.holds_all_slots and self.may_need_slot
 
     @property
     def may_need_slot(self) -> bool:

@@ -25,7 +25,7 @@ from app.pulls.table import Pulls
 from app.rates.aggregator import MIN_CANARY_SHARE
 from app.rates.exchange import RateExchange
 from app.signals import Signal
-from app.source import DOWNLOAD_SLOTS, Query
+from app.source import Query
 from gossip.membership import Member
 
 log = structlog.get_logger()
@@ -159,8 +159,7 @@ class Attempts:
     @property
     def _are_slots_blocked(self) -> bool:
         """Whether held requests have all the shared download slots, and wait for peers rather than for containerd."""
-        held = sum(pull.held for pull in self._attempts if pull.shares_slots)
-        return held >= DOWNLOAD_SLOTS and not any(each.waits_for_containerd for each in self._attempts.values())
+        return self.pulls.holds_all_slots and not any(each.waits_for_containerd for each in self._attempts.values())
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
         """Return whether a new request must fall back to the registry because the pull is late.

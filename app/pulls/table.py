@@ -39,7 +39,7 @@ from app.pulls.settings import (
 )
 from app.pulls.start import PullStart
 from app.pulls.unseen import UnseenBlobs
-from app.source import Kind, Query
+from app.source import DOWNLOAD_SLOTS, Kind, Query
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
@@ -117,6 +117,11 @@ class Pulls:
         parts = (pull.parts.get(content.reference) for pull in self.running if isinstance(content.reference, Digest))
         times = [part.left_at for part in parts if part is not None and part.origin is not None]
         return bool(times) and not self.names.has_begun_since(content, max(times))
+
+    @property
+    def holds_all_slots(self) -> bool:
+        """Whether requests that wait for peers, or get a body from them, have all the shared download slots."""
+        return sum(pull.held for pull in self.running if pull.shares_slots) >= DOWNLOAD_SLOTS
 
     def has_registry_digest(self, name: Key) -> bool:
         """Return whether a running pull may have got its digest for this name from the registry."""
