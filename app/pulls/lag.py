@@ -120,6 +120,8 @@ class Lag:
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)
             done_s += min(rival.received / rate_of(other), max_s)
+        # Without the mirror, the pull would have waited for these bytes too. If they did not count, a pull that is
+        # queued behind fast peers would be late at once. Case: `test_a_queue_behind_fast_peers`.
         work_s += self.queued_bytes / expected_rate
         done_s += self.queued_bytes / expected_rate
         allowed_s = (max_slowdown - 1) * work_s * fleet_factor(nodes)
