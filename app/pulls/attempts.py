@@ -41,6 +41,8 @@ class UpstreamRegistries(Protocol):
 
     def can_deliver(self, key: Key, resolved_at: float, /) -> bool: ...
 
+    def demands_secret(self, key: Key, /) -> bool: ...
+
 
 class DeadlineExceeded(BaseException):
     """Cancels the greenlet of a request, like `gevent.Timeout`."""
@@ -284,11 +286,15 @@ class Attempts:
         deadline = pull.deadline
         if deadline.state not in (DeadlineState.RUNNING, DeadlineState.EXPIRED):
             return
-        is_first = not deadline.fallbacks
+        fallbacks = deadline.fallbacks
         deadline.apply(DeadlineEvent.LATE if self._must_leave(pull, attempt) else DeadlineEvent.ON_TIME)
         if deadline.state is DeadlineState.RUNNING:
             return
-        if is_first:
+        # A registry that has resolved the tag has accepted the secret.
+        may_be_wrong = pull.registry_resolved_at == -inf and self.registries.demands_secret(pull.key)
+        if deadline.fallbacks > fallbacks and may_be_wrong:
+            pull.secret_tried_at = self.clock()
+        if not fallbacks:
             mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull fell back to the registry: it has waited too long for peers", image=pull.name, **figures)
@@ -301,6 +307,9 @@ class Attempts:
         It must be late, the registry must work, and the aggregator must admit this node as a canary. A pull that has
         fallen back already stays at the registry for as long as it is late.
         """
+        is_inherited = pull.secret_tried_at is not None and pull.secret_tried_at < pull.began_at
+        if is_inherited and pull.deadline.state is DeadlineState.EXPIRED:
+            return True  # its own lag says nothing, since the earlier attempt did the waiting
         if not (pull.missing or attempt.held):
             return False
         late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))

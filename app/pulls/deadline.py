@@ -10,7 +10,7 @@
               UNSENT └───────► WAIVED
 
 `attempts.py` sends the events about the time and the client. `table.py` sends `RETURNED` and `UNSENT`, since it sees
-whether the registry delivers a part after a fallback.
+whether the registry delivers a part after a fallback. It also passes the state of a failed attempt on to its retry.
 """
 
 from dataclasses import dataclass

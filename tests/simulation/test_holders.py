@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from lab.simulation.pulls import Run
+from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.scenario import (
     BREAKS_BODIES,
     MB,
@@ -67,6 +67,27 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     slow = Fault(Mishap.SLOW, AT_S - 1, 90, host=0)
     outcome = run(Scenario([Host(link=10 * MB), Host(NEW)], images, pulls, [slow], 10 * MB))
     assert outcome.pulls[-1].seconds < promised_s(2)
+
+
+def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
+    """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S, wrong_secrets=wrong_secrets)]
+    faults += (Fault(Mishap.SLOW, AT_S - 1, 90, host=0),)
+    hosts = [Host(link=10 * MB), Host(release)]
+    return Scenario(hosts, [Image("app", [20 * MB] * 3)], pulls, faults, 10 * MB, needs_login=True)
+
+
+@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (OLD, 3), (NEW, 3)])
+def test_the_next_secret(run: Run, release: str, wrong_secrets: int) -> None:
+    """A pull by digest first needs its secret when it falls back. If that is wrong, the next one gets its turn."""
+    assert run(_with_slow_holder(release, wrong_secrets)).pulls[1].seconds < promised_s(6)
+
+
+def test_all_secrets_are_refused(simulator: Simulator) -> None:
+    """The pull fails once. After its back-off, it stays with the slow holder."""
+    result = simulator.run(_with_slow_holder(NEW, 2, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))).pulls[1]
+    assert (len(result.failures), result.registry_bytes) == (1, 0)
+    assert result.seconds < 90
 
 
 def test_a_pull_that_fell_back_is_shared(run: Run) -> None:

@@ -414,7 +414,7 @@ class Outcome:
 
         Pulls that run at the same time may overtake each other, so the slowest of them counts. A fault of the host
         itself would hit its pull at another byte. And there is no deadline before the registry's speed is known, or
-        after a failed attempt; see `DeadlineState.WAIVED`. That includes one that fell back with a wrong secret.
+        after a failed attempt; see `DeadlineState.WAIVED`.
         """
         scenario, pairs = self.scenario, list(zip(self.pulls, without.pulls, strict=True))
         known_s = min(own.pull.at_s + own.seconds for own, _ in pairs) if scenario.faults else 0.0
@@ -423,9 +423,7 @@ class Outcome:
             has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
             if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
                 beside = [it for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3 and not it.pull.rejections]
-                is_refused = any(it.ending is Ending.NEXT_SECRET and it.has_layer_bytes for it in own.attempts)
-                is_retry = own.failures or is_refused
-                if not is_retry and own.seconds > (max_s := promised_s(max(it.seconds for it in beside))):
+                if not own.failures and own.seconds > (max_s := promised_s(max(it.seconds for it in beside))):
                     yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {max_s:.1f} s"
 
 
