@@ -131,6 +131,16 @@ class Pulls:
         resolutions = [each.resolution for each in named] + [each.resolution for each in self.leases.downloading(name)]
         return any(each.resolver == "registry" for each in resolutions)
 
+    def may_be_listed(self, start: PullStart) -> bool:
+        """Return whether this start may belong to a pull that has failed before a poll could find its lease and tag."""
+        ended_at = max((each.ended_at for each in start.leases), default=start.at)
+        for pull in chain(self.running, self.finished):
+            is_unmatched = pull.name == pull.key.image_name and pull.leased_at is None and pull.ready_at is None
+            fits = pull.key.repository_name == start.key.repository_name and start.at <= pull.began_at < ended_at
+            if pull.manifest and is_unmatched and fits:
+                return True
+        return False
+
     # -- requests, and their results --
 
     def requested(self, query: Query) -> None:

@@ -124,7 +124,10 @@ class PullWatcher:
         The leases can't show that if it has none, or if it began together with a pull that has failed in a download.
         """
         result = watched.result
-        has_failed = start.has_left_nothing or (result is not None and result.is_refusal)
+        # A lease also looks empty if it has ended before a poll has read it. That pull would be counted twice.
+        # Case: `test_two_tags_are_cancelled_at_once`.
+        has_left_nothing = start.has_left_nothing and not self._pulls.may_be_listed(start)
+        has_failed = has_left_nothing or (result is not None and result.is_refusal)
         # Only the latest attempt of a name counts. The kubelet tries the next secret after one was refused.
         if not has_failed or self._pulls.names.start_of(start.key) is not start:
             return

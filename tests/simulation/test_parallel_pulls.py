@@ -156,6 +156,14 @@ def test_a_cancelled_pull_and_its_retry(simulator: Simulator, release: str, for_
     assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done", "failed"]
 
 
+def test_two_tags_are_cancelled_at_once(simulator: Simulator) -> None:
+    """No poll has seen which tag belongs to which download. Each pull is still counted only once."""
+    images = [Image(tag, [MB], pushed_to="web", tags=[tag]) for tag in ("v1", "v2")]
+    scenario = private(images, [Pull(1, each.name, 1, by_tag=True) for each in images])
+    outcome = run_truthfully(simulator, replace(scenario, faults=[Fault(Mishap.CANCEL, 1.3, 10, host=1)]))
+    assert outcome.listings[1].counted_failures == 2
+
+
 def test_attempts_without_a_digest(simulator: Simulator) -> None:
     """The attempts of a name that the registry refuses have one entry, and the success has another."""
     scenario = private([_OLD_WEB], [Pull(1, "old", 1, by_tag=True)])
