@@ -98,6 +98,7 @@ class _NodeProgress:
     #: The latest speeds in bytes per second: of this download, and of all downloads of the node.
     speed: float | None = None
     speed_in_all: float = 0.0
+    waits_for_containerd: bool = False  # see `Report`
     #: The start of the running measurement: the time, the offset, and `Report.received`.
     measured: tuple[float, int, int] | None = None
     #: `Report.received` in the node's first report. If it grows, the node has received bytes of some content.
@@ -131,11 +132,13 @@ class _NodeProgress:
 
         The sum of all its downloads must be that much slower too. TCP may divide a full link very unevenly, so one slow
         download does not show that a node is slow. Only real TCP does that: see `slow-links` of `make bench NAME=herd`.
+        That is no excuse if the bytes have arrived, and wait for the node's containerd. Case: `test_a_busy_disk`.
         """
         if not (self.speed and other.speed) or parent.offset - self.offset < settings.MIN_BEHIND_BYTES:
             return False
         minimum = settings.MIN_SPEED_RATIO * share
-        return self.speed < minimum * other.speed and self.speed_in_all < minimum * other.speed_in_all
+        is_own_fault = self.waits_for_containerd or self.speed_in_all < minimum * other.speed_in_all
+        return self.speed < minimum * other.speed and is_own_fault
 
     def must_yield_to(self, parent: "_NodeProgress", sibling: "_NodeProgress") -> bool:
         """Whether the node must leave its parent, so that this sibling continues the chain alone.
@@ -600,6 +603,7 @@ class Coordinator:
         parents = herd.zones[row.zone].parents
         had_capacity = report.node in parents
         row.received = min(row.received, report.received)
+        row.waits_for_containerd = report.waits_for_containerd
         row.measure(now, report.received)
         if report.upstream and row.state not in (_NodeState.DOWNLOADING, _NodeState.COMPLETE):
             herd.move(report.node, _NodeState.DOWNLOADING, now)

@@ -89,6 +89,7 @@ class Report(_AboutDownload, frozen=True):
 
     `upstream`: the content comes from the registry. `received`: the bytes of all downloads of the node so far.
     `complete`: containerd has stored the content. `ended`: the download was given up. `parent` sends the bytes.
+    `waits_for_containerd`: bytes arrive faster than containerd reads them, as with a slow disk.
     """
 
     node: Name
@@ -99,6 +100,7 @@ class Report(_AboutDownload, frozen=True):
     complete: bool
     ended: bool
     parent: Name = ""
+    waits_for_containerd: bool = False
 
     def __post_init__(self) -> None:
         _AboutDownload.__post_init__(self)

@@ -302,6 +302,7 @@ class Reporter:
             complete=complete,
             ended=ended,
             parent=download.parent,
+            waits_for_containerd=any(each.waits_for_containerd for each in self._pulls.with_part(digest)),
             registry=download.registry,
         )
         reply = self._client.report(report) or ReportReply()

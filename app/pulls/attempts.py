@@ -208,7 +208,8 @@ class Attempts:
             for held in attempt.held:
                 self.pulls.counter.advance(pull, held.part, held.position())
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
-            if pull.silent_s and attempt.waits_for_containerd:
+            pull.waits_for_containerd = attempt.waits_for_containerd
+            if pull.silent_s and pull.waits_for_containerd:
                 # Count the time in which containerd has read nothing, but at most two intervals for each tick.
                 # Otherwise containerd would be blamed for time in which the mirror itself stood still.
                 pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)

@@ -252,6 +252,8 @@ class Pull:
     secret_tried_at: float | None = None
     #: For how long requests have been held since the last byte arrived. Each new byte resets it.
     silent_s: float = 0.0
+    #: `Attempt.waits_for_containerd` at the last tick.
+    waits_for_containerd: bool = False
     #: For how long containerd has read nothing, although the mirror had bytes for it. It only grows.
     unread_s: float = 0.0
     #: For how long the mirror itself stood still while the pull needed it, by how late its ticks were. It only grows.

@@ -46,6 +46,15 @@ def test_a_short_chain(run: Run) -> None:
     assert run(rollout([_HOST] * 5, [15] * 3, at_s=[0] + [0.05] * 4)).seconds[-1] < 6.4
 
 
+def test_a_busy_disk(run: Run) -> None:
+    """The middle host's disk is busy with another image. Its child moves up, and so does not miss its deadline."""
+    images = [Image("app", [80 * MB]), Image("other", [60 * MB] * 3)]
+    pulls = [Pull(0, "app"), Pull(1, "app", 0.3), Pull(2, "app", 1.5), Pull(1, "other")]
+    outcome = run(Scenario([Host(disk=10 * MB, cached=MB)] * 3, images, pulls, uplink=125 * MB))
+    assert outcome.pulls[2].seconds < 13
+    assert outcome.copies < 1.01
+
+
 def test_quick_hops(run: Run) -> None:
     """A waiting host hears of a parent as soon as there is one."""
     assert run(rollout([_FAST] * 6, [2], at_s=[0] + [0.05] * 5)).seconds[-1] < 0.6
