@@ -197,8 +197,8 @@ endif
 soak: setup ## pull, kill and restart on five nodes; SOAK_MINUTES=60 ARGS='--seed 7'
 	$(SECTION) "soak" $(BIN)/python -m lab.soak --minutes $(SOAK_MINUTES) $(ARGS)
 
-seeds: $(VENV)/.test ## simulate random pulls and faults, from a random first seed; SEEDS=1000, ARGS=FIRST
-	$(SECTION) "seeds" $(BIN)/python -m lab.simulation.pulls --count $(SEEDS) $(ARGS)
+seeds: $(VENV)/.test ## simulate random pulls and faults, from a random first seed; SEEDS=1000 FIRST_SEED=0
+	$(SECTION) "seeds" $(BIN)/python -m lab.simulation.pulls --count $(SEEDS) $(FIRST_SEED)
 
 fuzz: $(VENV)/.fuzz ## fuzz every decoder; FUZZ_SECONDS=180 for each, TARGETS="stream core" selects some
 	@for target in $(or $(TARGETS),$$($(BIN)/python -m tests.fuzz.guided)); do \

@@ -16,7 +16,8 @@ jobs:
         job: [versions, clusters, serf, stress, release]
     uses: ./.github/workflows/run.yml
     with:
-      command: make periodic JOB=${{ matrix.job }} SEEDS=1000 SOAK_MINUTES=60 FUZZ_SECONDS=180
+      # Fixed seeds, so that the commit decides whether a tag is published, and not chance. nightly.yml draws new ones.
+      command: make periodic JOB=${{ matrix.job }} FIRST_SEED=0 SEEDS=1000 SOAK_MINUTES=60 FUZZ_SECONDS=180
   publish:
     needs: [presubmit, periodic]
     runs-on: ubuntu-24.04
