@@ -245,9 +245,9 @@ class Pulls:
         start = min(start, part.size or start)
         if part.origin is not None:
             self.counter.advance(pull, part, start)
-        # An attempt with a wrong secret can end before a poll has seen its lease. The next one then shares its record.
-        is_next_secret = pull.is_trying_secrets(now) and self.names.has_begun_since(key, part.left_at)
-        if part.fallback_reason is FallbackReason.DEADLINE and not is_next_secret:
+        # An attempt with a wrong secret can end before a poll has seen its lease. The next one then shares its record,
+        # and its requests must not count as a return from the registry.
+        if part.fallback_reason is FallbackReason.DEADLINE and not pull.is_trying_secrets(now):
             # The pull was too slow, so the mirror made containerd fall back to the registry for this blob. Now
             # containerd requests it from the mirror again. If its download has grown meanwhile, the registry works and
             # only a connection broke, so the pull's deadline still applies. If it has not grown, waive the deadline.

@@ -74,10 +74,10 @@ def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scena
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S, wrong_secrets=wrong_secrets)]
     faults += (Fault(Mishap.SLOW, AT_S - 1, 90, host=0),)
     hosts = [Host(link=10 * MB), Host(release)]
-    return Scenario(hosts, [Image("app", [20 * MB] * 3)], pulls, faults, 10 * MB, needs_login=True)
+    return Scenario(hosts, [Image("app", [10 * MB] * 6)], pulls, faults, 10 * MB, needs_login=True)
 
 
-@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (OLD, 3), (NEW, 3)])
+@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (OLD, 3), (NEW, 2), (NEW, 3)])
 def test_the_next_secret(run: Run, release: str, wrong_secrets: int) -> None:
     """A pull by digest first needs its secret when it falls back. If that is wrong, the next one gets its turn."""
     assert run(_with_slow_holder(release, wrong_secrets)).pulls[1].seconds < promised_s(6)
