@@ -87,6 +87,7 @@ class PullNames:
 
 def _take_name(pull: Pull, start: PullStart) -> None:
     start.has_digest = True
+    pull.has_start = True
     # Leave a pull unchanged if it has this name already. `start` may be a second pod's request for the same name,
     # and would overwrite the times of the first pod.
     if pull.name != start.key.image_name:

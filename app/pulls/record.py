@@ -215,6 +215,8 @@ class Pull:
     #: Who has resolved the tag, and the time from its request to `began_at`. Both belong to `name`, and change with it.
     resolution: TagResolution = field(default_factory=TagResolution)
     resolve_s: float = 0.0
+    #: Whether a `PullStart` was matched to it. Once true, it stays true.
+    has_start: bool = False
 
     # -- who pulls. The first three are those of the latest request's `Client` --
 

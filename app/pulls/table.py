@@ -131,16 +131,6 @@ class Pulls:
         resolutions = [each.resolution for each in named] + [each.resolution for each in self.leases.downloading(name)]
         return any(each.resolver == "registry" for each in resolutions)
 
-    def may_be_listed(self, start: PullStart) -> bool:
-        """Return whether this start may belong to a pull that has failed before a poll could find its lease and tag."""
-        ended_at = max((each.ended_at for each in start.leases), default=start.at)
-        for pull in chain(self.running, self.finished):
-            is_unmatched = pull.name == pull.key.image_name and pull.leased_at is None and pull.ready_at is None
-            fits = pull.key.repository_name == start.key.repository_name and start.at <= pull.began_at < ended_at
-            if pull.manifest and is_unmatched and fits:
-                return True
-        return False
-
     # -- requests, and their results --
 
     def requested(self, query: Query) -> None:
@@ -275,6 +265,20 @@ class Pulls:
             # Update the pull's record too. Clients other than containerd download the manifest by its tag, so their
             # record exists already, and would go on saying that the registry has resolved the tag.
             self.running[-1].resolution = resolution
+
+    def claim_record(self, start: PullStart) -> bool:
+        """Match a start to a pull that has failed before a poll could find its lease. Return whether one fits.
+
+        Each pull is matched only once, or it would hide other failures. It keeps its name, since the match is a guess.
+        """
+        ended_at = max((each.ended_at for each in start.leases), default=start.at)
+        for pull in chain(self.running, self.finished):
+            is_unmatched = not pull.has_start and pull.leased_at is None and pull.ready_at is None
+            fits = pull.key.repository_name == start.key.repository_name and start.at <= pull.began_at < ended_at
+            if pull.manifest and is_unmatched and fits:
+                pull.has_start = True
+                return True
+        return False
 
     def unresolved(self, name: Key, began_at: float, problem: str) -> None:
         """List an attempt that has failed before its first download, usually because the registry gave no digest.

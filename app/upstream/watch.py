@@ -124,10 +124,8 @@ class PullWatcher:
         The leases can't show that if it has none, or if it began together with a pull that has failed in a download.
         """
         result = watched.result
-        # A lease also looks empty if it has ended before a poll has read it. That pull would be counted twice.
-        # Case: `test_two_tags_are_cancelled_at_once`.
-        has_left_nothing = start.has_left_nothing and not self._pulls.may_be_listed(start)
-        has_failed = has_left_nothing or (result is not None and result.is_refusal)
+        is_refused = result is not None and result.is_refusal
+        has_failed = start.has_left_nothing or is_refused
         # Only the latest attempt of a name counts. The kubelet tries the next secret after one was refused.
         if not has_failed or self._pulls.names.start_of(start.key) is not start:
             return
@@ -135,7 +133,11 @@ class PullWatcher:
         is_first = any(next(iter(each.starts)) == start.key for each in start.leases)
         if not (watched.may_be_refused or watched.is_held or is_first):
             return
-        if result is None or result in _NO_VERDICT or not (watched.may_be_refused or result.is_refusal):
+        # A lease also looks empty if it has ended before a poll has read it. That pull would be counted twice.
+        # Case: `test_two_tags_are_cancelled_at_once`.
+        if not is_refused and self._pulls.claim_record(start):
+            return
+        if result is None or result in _NO_VERDICT or not (watched.may_be_refused or is_refused):
             problem = "fell back to the registry, and the pull ended before its first download: see the pod's events"
         else:
             problem = f"fell back to the registry, but the registry {result.value}"

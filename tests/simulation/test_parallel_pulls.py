@@ -164,6 +164,16 @@ def test_two_tags_are_cancelled_at_once(simulator: Simulator) -> None:
     assert outcome.listings[1].counted_failures == 2
 
 
+@pytest.mark.parametrize("by_tag", [True, False])
+def test_a_cancelled_download_hides_no_other_failure(simulator: Simulator, by_tag: bool) -> None:
+    """Two tags of its repository still wait for their digests when all three pulls are cancelled."""
+    images = [Image(tag, [MB], pushed_to="web", tags=[tag]) for tag in ("v1", "v2", "prod")]
+    pulls = [Pull(1, "v1", 1, by_tag=True), Pull(1, "v2", 1.02, by_tag=True), Pull(1, "prod", 1.1, by_tag)]
+    hang, cancel = RegistryFault(None, 0, 5, "manifests/v"), Fault(Mishap.CANCEL, 1.3, 10, host=1)
+    outcome = run_truthfully(simulator, replace(private(images, pulls), faults=[cancel], registry_faults=[hang]))
+    assert outcome.listings[1].counted_failures == 3
+
+
 def test_attempts_without_a_digest(simulator: Simulator) -> None:
     """The attempts of a name that the registry refuses have one entry, and the success has another."""
     scenario = private([_OLD_WEB], [Pull(1, "old", 1, by_tag=True)])
