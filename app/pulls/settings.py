@@ -33,6 +33,8 @@ MAX_PARTS = 1_000
 #: Each pull may lag by this many seconds on top of `--max-slowdown`. The docs promise 10 s. The other 4 s are needed to
 #: check the registry, and to become a canary.
 SLACK_S = 6.0
+#: Even a pull that is late when it gets its first download slot tries its peers for this long, to learn their speed.
+MIN_SAMPLE_S = 0.5
 #: If more nodes than this are pulling, they are a fleet, and may lag longer; see `fleet_factor`.
 MAX_SMALL_ROLLOUT_NODES = 8
 

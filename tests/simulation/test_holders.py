@@ -69,6 +69,17 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     assert outcome.pulls[-1].seconds < promised_s(2)
 
 
+def test_a_queued_pull_with_a_fast_holder(simulator: Simulator) -> None:
+    """It has long been late when a pull without a deadline frees the slots. But its holder beats the registry."""
+    images = [Image("first", [20 * MB] * 3), Image("queued", [20 * MB] * 3)]
+    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", 30), Pull(1, "queued", 60)]
+    faults = Fault(Mishap.SLOW, 29, 100, host=0), Fault(Mishap.REFUSE, 29, 25, host=1)
+    hosts = [Host(link=10 * MB), Host(NEW), Host(link=25 * MB)]
+    queued = simulator.run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[-1]
+    assert (queued.failures, queued.registry_bytes) == ([], 0)
+    assert promised_s(6) < queued.seconds < 70
+
+
 def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
     """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S, wrong_secrets=wrong_secrets)]

@@ -154,5 +154,5 @@ def test_many_pulls_of_many_layers() -> None:
 @pytest.mark.parametrize(("speed", "is_late"), [(6 * MB, False), (4 * MB, True)])
 def test_a_queue_behind_fast_peers(speed: int, is_late: bool) -> None:
     """A long wait for the first slot makes a pull late only if the node got less than half of the expected rate."""
-    lag = Lag(pull_of(MB), queued_s=100, queued_bytes=100 * speed)
+    lag = Lag(pull_of(MB), queued_s=100, queued_bytes=100 * speed, spent_s=1)
     assert (lag.late_above(lambda _pull: 10 * MB, 2) < 10 * MB) is is_late
