@@ -55,6 +55,14 @@ def test_seed(simulator: Simulator, seed: int) -> None:
     assert not problems, f"to see the log, run: .venv/bin/python -m lab.simulation.pulls {seed} --log"
 
 
+def test_a_failure_without_a_network(simulator: Simulator) -> None:
+    """A reboot hits the last milliseconds of a pull, and then its network fails. Only that failure is excused."""
+    outcome = simulator.run(scenario_of(415162987))
+    assert not simulator.problems(outcome)
+    outcome.pulls[1].failures += ["another failure"]
+    assert "another failure" in simulator.problems(outcome)[0]
+
+
 def test_a_run_can_be_repeated(simulator: Simulator) -> None:
     """A scenario gives the same log in another interpreter. With another seed, the log differs."""
     scenario = herd([_OLD, _NEW, _CHUNKS], Fault(Mishap.RESTART, 0.5, 0.3), uplink=25 * MB)

@@ -406,8 +406,18 @@ class Outcome:
         """Yield the failures that the mirrors have caused. A peer that sends wrong bytes may cost one attempt."""
         lies = sum(fault.mishap is Mishap.LIE for fault in self.scenario.faults)
         for own, other in zip(self.pulls, without.pulls, strict=True):
-            if len(own.failures) > len(other.failures) + lies:
+            if len(own.failures) > len(other.failures) + lies + self._offline_failures(own, other):
                 yield f"{own.pull} has failed: {own.failures}"
+
+    def _offline_failures(self, own: PullResult, without: PullResult) -> int:
+        """Count the failed attempts that began on a machine without a network, which the pull `without` never met.
+
+        A few milliseconds decide whether a reboot interrupts a pull, and so whether it is repeated in the next fault.
+        """
+        cuts = [it for it in self.sufferings if it.mishap is Mishap.CUT and it.host == own.pull.host]
+        later = [it for it in cuts if it.from_s > without.pull.at_s + without.seconds]
+        failed = [it for it in own.attempts if it.ending is Ending.FAILED]
+        return sum(cut.from_s <= attempt.began_s < cut.to_s for attempt in failed for cut in later)
 
     def _delays(self, without: "Outcome") -> Iterator[str]:
         """Yield the pulls that break the promise of the deadline: twice the time without mirrors, plus 10 s.
