@@ -41,7 +41,7 @@ class UpstreamRegistries(Protocol):
 
     def can_deliver(self, key: Key, resolved_at: float, /) -> bool: ...
 
-    def demands_secret(self, key: Key, /) -> bool: ...
+    def may_demand_secret(self, key: Key, /) -> bool: ...
 
 
 class DeadlineExceeded(BaseException):
@@ -173,6 +173,12 @@ class Attempts:
             self._judge(attempt.pull, attempt)
         return attempt.pull.deadline.state is DeadlineState.EXPIRED
 
+    def left_holder(self, pull: Pull) -> None:
+        """Record that a part has fallen back although a peer may have it. That can be the first use of the secret."""
+        is_accepted = pull.registry_resolved_at > -inf
+        if pull.secret_tried_at is None and not is_accepted and self.registries.may_demand_secret(pull.key):
+            pull.secret_tried_at = self.clock()
+
     @contextmanager
     def hold(
         self, attempt: Attempt, part: Part, position: Callable[[], int], unread: Callable[[], int]
@@ -287,15 +293,11 @@ class Attempts:
         deadline = pull.deadline
         if deadline.state not in (DeadlineState.RUNNING, DeadlineState.EXPIRED):
             return
-        fallbacks = deadline.fallbacks
+        is_first = not deadline.fallbacks
         deadline.apply(DeadlineEvent.LATE if self._must_leave(pull, attempt) else DeadlineEvent.ON_TIME)
         if deadline.state is DeadlineState.RUNNING:
             return
-        # A registry that has resolved the tag has accepted the secret.
-        may_be_wrong = pull.registry_resolved_at == -inf and self.registries.demands_secret(pull.key)
-        if deadline.fallbacks > fallbacks and may_be_wrong:
-            pull.secret_tried_at = self.clock()
-        if not fallbacks:
+        if is_first:
             mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull fell back to the registry: it has waited too long for peers", image=pull.name, **figures)

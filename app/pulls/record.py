@@ -12,7 +12,7 @@ from math import inf
 from typing import Literal
 
 from app.oci.key import Digest, Key
-from app.pulls.deadline import Deadline, DeadlineState
+from app.pulls.deadline import Deadline
 from app.pulls.settings import NEXT_SECRET_TIMEOUT_S, TICK_INTERVAL_S
 from app.source import SMALL_BYTES
 
@@ -249,7 +249,7 @@ class Pull:
     #: The number of requests that wait for peers, or get a body from them. Invariant: it is `len(Attempt.held)`.
     held: int = 0
     deadline: Deadline = field(default_factory=Deadline)
-    #: When it last fell back to a registry that demands a secret, and has not seen this pull's yet. It is before
+    #: When it first left a holder for a registry that may refuse its pull secret. Set once. It is before
     #: `began_at` if an earlier attempt did; see `is_trying_secrets`.
     secret_tried_at: float | None = None
     #: For how long requests have been held since the last byte arrived. Each new byte resets it.
@@ -355,11 +355,10 @@ class Pull:
     def is_trying_secrets(self, now: float) -> bool:
         """Return whether the pull has fallen back so recently that a new attempt may have the pod's next secret.
 
-        That attempt inherits the expired deadline. If it were waived instead, one wrong secret would leave the pull
-        with its slow peers, where it keeps the download slots from other pulls. Case: `test_the_next_secret`.
+        A refusal then does not waive the deadline. Otherwise one wrong secret would leave the pull with slow or dead
+        peers, where it keeps the download slots from other pulls. Case: `test_the_next_secret`.
         """
-        is_recent = self.secret_tried_at is not None and now - self.secret_tried_at < NEXT_SECRET_TIMEOUT_S
-        return is_recent and self.deadline.state is DeadlineState.EXPIRED
+        return self.secret_tried_at is not None and now - self.secret_tried_at < NEXT_SECRET_TIMEOUT_S
 
     @property
     def awaits_manifest(self) -> bool:

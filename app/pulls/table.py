@@ -476,12 +476,14 @@ class Pulls:
 
 def _inherit_deadline(retry: Pull, failed: Pull) -> None:
     """Set the deadline of a retry, if the registry did not deliver in the last attempt."""
-    if failed.is_refused and failed.is_trying_secrets(retry.began_at):
-        retry.deadline.apply(DeadlineEvent.LATE)
-        retry.secret_tried_at = failed.secret_tried_at
-    elif failed.is_refused or failed.deadline.state is DeadlineState.WAIVED:
+    state = failed.deadline.state
+    if state is DeadlineState.WAIVED or (failed.is_refused and not failed.is_trying_secrets(retry.began_at)):
         # Otherwise the retry would fall back to the registry again, and fail again, although slow peers have the image.
         retry.deadline.apply(DeadlineEvent.UNSENT)
+    elif failed.is_refused:
+        retry.secret_tried_at = failed.secret_tried_at
+        if state is DeadlineState.EXPIRED:
+            retry.deadline.apply(DeadlineEvent.LATE)
 
 
 def _downloaded_for(start: PullStart, pulls: Sequence[Pull]) -> Pull | None:

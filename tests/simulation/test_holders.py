@@ -94,6 +94,13 @@ def test_the_next_secret(run: Run, release: str, wrong_secrets: int) -> None:
     assert run(_with_slow_holder(release, wrong_secrets)).pulls[1].seconds < promised_s(6)
 
 
+@pytest.mark.parametrize("mishap", [Mishap.CUT, Mishap.CRASH])
+def test_the_next_secret_after_a_lost_holder(run: Run, mishap: Mishap) -> None:
+    """The attempt with the right secret does not wait for the holder that the first one has given up."""
+    scenario = replace(_with_slow_holder(OLD, 2), faults=[Fault(mishap, AT_S + 1, 40, host=0)])
+    assert run(scenario).pulls[1].seconds < promised_s(6)
+
+
 def test_all_secrets_are_refused(simulator: Simulator) -> None:
     """The pull fails once. After its back-off, it stays with the slow holder."""
     result = simulator.run(_with_slow_holder(NEW, 2, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))).pulls[1]

@@ -65,7 +65,7 @@ class FakeRegistries:
     def can_deliver(self, _key: Key, _resolved_at: float) -> bool:
         return self.works
 
-    def demands_secret(self, _key: Key) -> bool:
+    def may_demand_secret(self, _key: Key) -> bool:
         return False
 
     def is_down(self, _key: Key) -> bool:
