@@ -199,12 +199,16 @@ def test_image_ids(harness: ContainerdHarness, watcher: RecordingWatcher) -> Non
     assert harness.skipped() == 0
 
 
-def test_other_namespace(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
-    """Content of another namespace is served only if our namespace has it too."""
-    _start(harness, watcher)
+def test_other_namespace(
+    harness: ContainerdHarness, watcher: RecordingWatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Content of another namespace is served only if our namespace has it too. That needs no listing."""
+    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 1_000)
     foreign, shared = build_image([b"foreign"]), build_image([b"shared"])
-    harness.containerd.put_image("other", f"{NAME}:foreign", foreign)
     harness.containerd.put_image("other", f"{NAME}:shared", shared)
+    _start(harness, watcher)
+    eventually(lambda: _listings(harness.metrics) >= 2, TIMEOUT_S, "the listings after the start are done")
+    harness.containerd.put_image("other", f"{NAME}:foreign", foreign)
     harness.containerd.put_image(NAMESPACE, f"{NAME}:shared", shared)
     watcher.wait(lambda: watcher.tags().keys() == {f"{NAME}:shared"} and watcher.digests() == shared.blobs.keys())
     with pytest.raises(NotFound):

@@ -227,9 +227,13 @@ class ContainerdStore(ContentStore):
             self.inventory.drop_image(name)
             self.announce()
             return
+        # No file event announces content that another namespace already had, or that came before the watch began. The
+        # top manifest comes first: without it the other parts are unknown, and would wait for the next listing.
+        if image.target.digest not in self.contents:
+            with suppress(StoreError):
+                self._found(image.target.digest, self._api.content(image.target.digest))
         self.inventory.put_image(image)
         self.announce()
-        # If the content was already pulled under another name or into another namespace, no file event announces it.
         for missing in in_turns(self.inventory.missing(name)):
             if self.holds(missing.digest, missing.size):
                 self._look_up(missing.digest)

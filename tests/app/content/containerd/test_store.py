@@ -20,7 +20,7 @@ from app.content.containerd.store import MAX_LOOSE_BLOBS, ContainerdStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
-from lab.images import TestImage, build_image, write_blob
+from lab.images import TestImage, build_image, build_index, write_blob
 from tests.contracts.content_store import NAME, TIMEOUT_S, RecordingWatcher
 
 
@@ -527,14 +527,21 @@ def test_missing_files(following: Following, lost: int) -> None:
     assert following.store._files is not None
 
 
-def test_image_of_another_name(following: Following) -> None:
-    """Content that another namespace already had is found when an image refers to it."""
-    following.start()
+@pytest.mark.parametrize("has_index", [False, True])
+def test_image_without_file_events(following: Following, has_index: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event of an image is enough to find all its parts, for example if another namespace had their files."""
+    monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_DELAY_S", 1_000)
+    monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 1_000)
     image = build_image([b"shared"])
+    if has_index:
+        image = build_index({"linux/amd64": image})
     for blob in image.blobs.values():
         write_blob(following.api.root, blob.content)
-    following.until(lambda: len(list((following.api.root / "blobs/sha256").iterdir())) == len(image.blobs))
-    following.api.put_image(f"{NAME}:1", image)
+    following.start()
+    following.until(lambda: following.store._is_watched and following.store._listing_at > time.monotonic() + 60)
+    following.until_lookups_end()
+    following.api.known = {digest: ContentInfo(len(blob.content)) for digest, blob in image.blobs.items()}
+    following.api.names[f"{NAME}:1"] = Image(f"{NAME}:1", image.target, 0.0)
     following.api.tell(f"{NAME}:1")
     following.watcher.wait(lambda: f"{NAME}:1" in following.watcher.tags())
     following.watcher.wait(lambda: following.watcher.digests() == image.blobs.keys())
