@@ -73,6 +73,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     layer, stolen_token = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}", hostile.rykte.token
     old, new, own = cluster.key_file.read_text().strip(), new_key(), new_key()
     eventually(lambda: second.rykte.registry("HEAD", PLANTED).status == 200, 10, "a member can resolve a tag")
+    wait_until_served(second, first, "team/app:main", *image.digests)
     assert 200 in statuses(hostile, first, layer, [old])
 
     with closing(HTTPConnection(first.namespace.address)) as kept_open:
