@@ -69,12 +69,16 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     assert outcome.pulls[-1].seconds < promised_s(2)
 
 
-def test_a_queued_pull_with_a_fast_holder(simulator: Simulator) -> None:
-    """It has long been late when a pull without a deadline frees the slots. But its holder beats the registry."""
-    images = [Image("first", [20 * MB] * 3), Image("queued", [20 * MB] * 3)]
-    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", 30), Pull(1, "queued", 60)]
+@pytest.mark.parametrize(("by_tag", "extra_bytes"), [(False, 0), (True, 27_000)])
+def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool, extra_bytes: int) -> None:
+    """It has long been late when a pull without a deadline frees the slots. But its holder beats the registry.
+
+    The extra bytes shift that moment between two ticks, so that the first sample of its speed is too short to trust.
+    """
+    images = [Image("first", [20 * MB + extra_bytes] * 3), Image("queued", [20 * MB] * 3)]
+    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", 30), Pull(1, "queued", 60, by_tag)]
     faults = Fault(Mishap.SLOW, 29, 100, host=0), Fault(Mishap.REFUSE, 29, 25, host=1)
-    hosts = [Host(link=10 * MB), Host(NEW), Host(link=25 * MB)]
+    hosts = [Host(link=10 * MB), Host(NEW), Host(link=25 * MB, latency_s=0.01)]
     queued = simulator.run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[-1]
     assert (queued.failures, queued.registry_bytes) == ([], 0)
     assert promised_s(6) < queued.seconds < 70
@@ -106,6 +110,14 @@ def test_all_secrets_are_refused(simulator: Simulator) -> None:
     result = simulator.run(_with_slow_holder(NEW, 2, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))).pulls[1]
     assert (len(result.failures), result.registry_bytes) == (1, 0)
     assert result.seconds < 90
+
+
+def test_an_accepted_secret_needs_no_more_tries(simulator: Simulator) -> None:
+    """The registry resolves the tag, but refuses the layers. So a second pod goes back to the holder at once."""
+    scenario = _with_slow_holder(NEW, 0, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))
+    pulls = [Pull(0, "app"), Pull(1, "app", AT_S, by_tag=True), Pull(1, "app", AT_S + 1, by_tag=True)]
+    results = simulator.run(replace(scenario, pulls=pulls)).pulls
+    assert sum(len(each.failures) for each in results) == 1
 
 
 def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
