@@ -392,10 +392,12 @@ class ContainerdStore(ContentStore):
         """Process the changes in the content root. Raises `StoreUnavailable` if it disappears in the meantime."""
         ingests = files.root / "ingest"
         blobs = files.root / "blobs"
+        # containerd 2 creates the root with its first download. Waiting for the next try could miss a whole pull.
+        above = [] if files.root.is_dir() else [files.root.parent]
         try:
-            watch = DirectoryWatch([files.root, ingests, blobs, *map(files.directory, ALGORITHMS)])
+            watch = DirectoryWatch([*above, files.root, ingests, blobs, *map(files.directory, ALGORITHMS)])
         except StoreUnavailable as error:
-            if files.root.is_dir():  # if it is missing, containerd creates it with the first blob
+            if files.root.is_dir():  # otherwise it may be readable later, although its parent is not
                 log.warning("can't watch the content root, listing it regularly instead", reason=str(error))
                 gevent.sleep(_WATCH_RETRY_INTERVAL_S)
             return

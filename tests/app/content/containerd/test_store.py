@@ -300,7 +300,7 @@ def test_first_blob_of_a_fresh_node(
     root = following.api.root
     shutil.rmtree(root / missing.format(algorithm), ignore_errors=True)
     following.start()
-    following.until(lambda: following.store._is_watched or not root.exists())
+    following.until(lambda: following.store._is_watched)
     digest = write_blob(root, b"first", algorithm)
     following.api.late[digest] = ContentInfo(5)
     following.watcher.wait(lambda: digest in following.watcher.digests())
