@@ -63,6 +63,18 @@ def test_a_failure_without_a_network(simulator: Simulator) -> None:
     assert "another failure" in simulator.problems(outcome)[0]
 
 
+def test_a_root_of_two_images(simulator: Simulator) -> None:
+    """It makes a pull late, which costs a part of a layer. Without a late pull, or such a root, that is a fault."""
+    outcome = simulator.run(scenario_of(982521764))
+    assert not simulator.problems(outcome)
+    assert outcome.copies < 1.1
+    without = simulator.run(replace(outcome.scenario, has_mirrors=False))
+    on_time = replace(outcome, pulls=[replace(each, seconds=10) for each in outcome.pulls])
+    own_slots = replace(outcome, scenario=replace(outcome.scenario, hosts=[replace(_OLD, link=12 * MB)] * 4))
+    for changed in on_time, own_slots:
+        assert any("copies" in each for each in changed.problems(without))
+
+
 def test_a_run_can_be_repeated(simulator: Simulator) -> None:
     """A scenario gives the same log in another interpreter. With another seed, the log differs."""
     scenario = herd([_OLD, _NEW, _CHUNKS], Fault(Mishap.RESTART, 0.5, 0.3), uplink=25 * MB)

@@ -1,6 +1,7 @@
 """What happens in a simulation, how a seed chooses that, and what is measured. Speeds are in bytes per second."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -397,10 +398,22 @@ class Outcome:
         is_throttled = "upload_rate" in options and options.get("max_slowdown") != "off"
         # A busy root may have no download slot for a layer. Its children then stop waiting, and use the registry.
         # Manifests and configs are not in `size`, and may come from the registry more than once.
-        max_copies = (2 if is_throttled or scenario.has_busy_hosts else 1.05) + 50_000 / scenario.size
+        is_busy = scenario.has_busy_hosts or self._is_late_behind_busy_root(without)
+        max_copies = (2 if is_throttled or is_busy else 1.05) + 50_000 / scenario.size
         if "herd" not in options and not scenario.troubles and self.copies > max_copies:
             problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
         return problems
+
+    def _is_late_behind_busy_root(self, without: "Outcome") -> bool:
+        """Return whether a host has downloaded several images with shared slots, and a pull has reached its deadline.
+
+        A node must then try the registry (decision 16). The times `without` mirrors judge that, and no estimate.
+        """
+        sizes = {image.name: sum(image.layers) for image in self.scenario.images}
+        roots = Counter(each.pull.host for each in self.pulls if each.registry_bytes >= sizes[each.pull.image])
+        is_busy = any(images > 1 and self.scenario.hosts[host].containerd == NEW for host, images in roots.items())
+        pairs = zip(self.pulls, without.pulls, strict=True)
+        return is_busy and any(own.seconds > 2 * other.seconds + 6 for own, other in pairs)
 
     def _failures(self, without: "Outcome") -> Iterator[str]:
         """Yield the failures that the mirrors have caused. A peer that sends wrong bytes may cost one attempt."""
