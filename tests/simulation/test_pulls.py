@@ -75,6 +75,23 @@ def test_a_root_of_two_images(simulator: Simulator) -> None:
         assert any("copies" in each for each in changed.problems(without))
 
 
+def test_a_replica_of_a_queued_pull(simulator: Simulator) -> None:
+    """It waits for a pull that others have overtaken. If that one had ended, the same time would break the promise."""
+    outcome = simulator.run(scenario_of(152209198))
+    assert not simulator.problems(outcome)
+    next(it for it in outcome.pulls if (it.pull.host, it.pull.image) == (2, "app5")).seconds = 1
+    assert "the promise is" in simulator.problems(outcome)[0]
+
+
+def test_two_images_get_a_tag_at_once(simulator: Simulator) -> None:
+    """The first is listed by its digest. If it had kept the tag for a second, that would be a wrong listing."""
+    outcome = simulator.run(scenario_of(152209200))
+    assert not simulator.problems(outcome)
+    attempts = (attempt for each in outcome.pulls if each.pull.host == 2 for attempt in each.attempts)
+    next(it for it in attempts if it.image == "app6-new").ended_s += 1
+    assert "has not pulled that" in simulator.problems(outcome)[0]
+
+
 def test_a_run_can_be_repeated(simulator: Simulator) -> None:
     """A scenario gives the same log in another interpreter. With another seed, the log differs."""
     scenario = herd([_OLD, _NEW, _CHUNKS], Fault(Mishap.RESTART, 0.5, 0.3), uplink=25 * MB)

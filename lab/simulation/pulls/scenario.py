@@ -445,9 +445,16 @@ class Outcome:
         for own, _ in pairs:
             has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
             if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
-                beside = [it for _, it in pairs if abs(it.pull.at_s - own.pull.at_s) <= 3 and not it.pull.rejections]
+                starts_s = self._joined_starts_s(own.pull)
+                accepted = (it for it in without.pulls if not it.pull.rejections)
+                beside = [it for it in accepted if any(abs(it.pull.at_s - at_s) <= 3 for at_s in starts_s)]
                 if not own.failures and own.seconds > (max_s := promised_s(max(it.seconds for it in beside))):
                     yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {max_s:.1f} s"
+
+    def _joined_starts_s(self, pull: Pull) -> list[float]:
+        """Return when this pull began, and the host's running pulls of its image, whose downloads it must wait for."""
+        same = (it for it in self.pulls if (it.pull.host, it.pull.image) == (pull.host, pull.image))
+        return [it.pull.at_s for it in same if it.pull.at_s <= pull.at_s <= it.pull.at_s + it.seconds]
 
 
 def scenario_of(seed: int) -> Scenario:
