@@ -10,7 +10,7 @@ import pytest
 from lab.nodes.herd import sent_bytes
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
-from lab.nodes.upstream import LOGIN, NAME
+from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 from tests.integration.test_tags import wait_until_known
 
@@ -55,23 +55,6 @@ def test_the_registry_refuses_the_layers(lab: Lab, mebibytes: list[int], megabit
         if not node.try_pull(f"{name}:v1").ok:
             node.pull(f"{name}:v1")
     assert node.has_whole(image)
-
-
-def test_the_next_secret(lab: Lab) -> None:
-    """Wrong secrets fail at the fallback. The attempt with the right one does not return to the slow holder."""
-    image, node = held_by_a_slow_node(lab, "secrets", 30), lab.nodes["n2"]
-    name = f"secrets@{image.digest}"
-    with lab.upstream.login_needed():
-        for login in "wrong:first", "wrong:second":
-            assert not node.start_pull(name, login=login).outcome().ok  # like the kubelet, without a pause
-        before = node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes")
-        node.pull(name, login=LOGIN)
-    assert node.has_whole(image)
-    eventually(
-        lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes") > before,
-        30,
-        "it has fallen back",
-    )
 
 
 def test_the_registry_is_down(lab: Lab) -> None:

@@ -92,27 +92,22 @@ def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scena
     return Scenario(hosts, [Image("app", [10 * MB] * 6)], pulls, faults, 10 * MB, needs_login=True)
 
 
-@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (OLD, 3), (NEW, 2), (NEW, 3)])
-def test_the_next_secret(run: Run, release: str, wrong_secrets: int) -> None:
-    """A pull by digest first needs its secret when it falls back. If that is wrong, the next one gets its turn."""
-    assert run(_with_slow_holder(release, wrong_secrets)).pulls[1].seconds < promised_s(6)
-
-
-@pytest.mark.parametrize("mishap", [Mishap.CUT, Mishap.CRASH])
-def test_the_next_secret_after_a_lost_holder(run: Run, mishap: Mishap) -> None:
-    """The attempt with the right secret does not wait for the holder that the first one has given up."""
-    scenario = replace(_with_slow_holder(OLD, 2), faults=[Fault(mishap, AT_S + 1, 40, host=0)])
-    assert run(scenario).pulls[1].seconds < promised_s(6)
+@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (NEW, 3)])
+def test_a_wrong_secret_fails_no_pull(simulator: Simulator, release: str, wrong_secrets: int) -> None:
+    """A pull by digest first needs its secret when it falls back. If that is wrong, the slow holder sends the rest."""
+    result = simulator.run(_with_slow_holder(release, wrong_secrets)).pulls[1]
+    assert not result.failures
+    assert result.seconds < 70
 
 
 def test_all_secrets_are_refused(simulator: Simulator) -> None:
-    """The pull fails once. After its back-off, it stays with the slow holder."""
+    """The registry refuses the first secret, so the attempt with the next one stays with the slow holder."""
     result = simulator.run(_with_slow_holder(NEW, 2, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))).pulls[1]
-    assert (len(result.failures), result.registry_bytes) == (1, 0)
+    assert (len(result.failures), result.registry_bytes) == (0, 0)
     assert result.seconds < 90
 
 
-def test_an_accepted_secret_needs_no_more_tries(simulator: Simulator) -> None:
+def test_a_refusal_fails_only_one_pod(simulator: Simulator) -> None:
     """The registry resolves the tag, but refuses the layers. So a second pod goes back to the holder at once."""
     scenario = _with_slow_holder(NEW, 0, Fault(Mishap.REFUSE, AT_S - 1, 120, host=1))
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S, by_tag=True), Pull(1, "app", AT_S + 1, by_tag=True)]

@@ -65,9 +65,6 @@ class FakeRegistries:
     def can_deliver(self, _key: Key, _resolved_at: float) -> bool:
         return self.works
 
-    def may_demand_secret(self, _key: Key) -> bool:
-        return False
-
     def is_down(self, _key: Key) -> bool:
         return not self.works
 
