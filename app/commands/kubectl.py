@@ -67,6 +67,11 @@ _IMAGES_TEMPLATE = "{.spec.nodeName}," + " ".join(
         "volumes[*].image.reference",
     )
 )
+#: Further lines, with the kubelet's messages about the containers that wait.
+_MESSAGES_TEMPLATE = "".join(
+    r'{"\n"}' + f"{{.status.{each}Statuses[*].state.waiting.message}}"
+    for each in ("initContainer", "container", "ephemeralContainer")
+)
 #: The namespace of the installation guide. It is tried if the user may not search all namespaces.
 _USUAL_NAMESPACE = "rykte"
 #: Number of pods to try. The pod of a node that has just died still counts as ready.
@@ -132,18 +137,23 @@ class Tunnel:
         """Choose the mirror on the node of `[NAMESPACE/]NAME`, and return that pod's images. Raises `KubectlError`.
 
         Without NAMESPACE, `namespace` is taken as that of the pod, as kubectl's users expect.
+
+        It also prints why the pod's containers wait, since no mirror lists a pull that fails before its first download.
         """
         namespace, _, name = pod.rpartition("/")
         if not namespace:
             namespace, self.namespace = self.namespace or "", None
         flags = [f"--namespace={namespace}"] if namespace else []
-        said = self._output("get", f"pod/{name}", *flags, "--ignore-not-found", f"--output=jsonpath={_IMAGES_TEMPLATE}")
-        node, _, images = said.partition(",")
+        output = f"--output=jsonpath={_IMAGES_TEMPLATE}{_MESSAGES_TEMPLATE}"
+        spec, *messages = self._output("get", f"pod/{name}", *flags, "--ignore-not-found", output).split("\n")
+        node, _, images = spec.partition(",")
         if not images.split():
             place = f"the namespace {namespace}" if namespace else "the context's namespace"
             raise KubectlError(f"{place} has no pod {name!r}: give the pod's namespace by -n")
         if not node:
             raise KubectlError(f"the pod {name!r} has no node yet, so it pulls nothing: see `kubectl describe pod`")
+        for message in filter(None, messages):
+            click.echo(f"The pod's status says: {printable(message)}", err=True)
         self.node = node
         return images.split()
 

@@ -40,6 +40,7 @@ _LATEST = 10
 #: A search looks at this many pulls: all that the API gives.
 _MAX_SEARCHED = 100_000
 _ID = re.compile("[0-9a-f]{8}")
+_UNLISTED = "A pull is listed only once its mirror sees a download. `kubectl describe pod` shows earlier errors."
 _BAR_WIDTH = 12
 _STATE_STYLES = {"failed": "bold red", "running": "cyan", "unpacking": "cyan", "waiting": "dim", "present": "dim"}
 
@@ -77,8 +78,8 @@ def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bo
 
     With IMAGE, such as `shop/web` or `redis:7`, show the pulls of that image on all nodes, or on --node.
 
-    With pod/NAME, show the pulls of that pod's images on its node. -n is then the pod's namespace. If you need -n for
-    the mirrors, write pod/NAMESPACE/NAME.
+    With pod/NAME, show why that pod's containers wait, and the pulls of its images on its node. -n is then the pod's
+    namespace. If you need -n for the mirrors, write pod/NAMESPACE/NAME.
     """
     if rollout:
         _show_rollout(api, what, watch=watch, as_json=as_json)
@@ -139,7 +140,7 @@ def _search(api: ApiClient, images: list[str], *, cluster: bool, may_be_empty: b
         why = "The mirrors keep only their latest pulls: `rykte images` shows which nodes have an image."
         if not cluster:
             why = printable(" ".join(_unseen_pulls(api, images)))
-        raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why}")
+        raise ApiError(f"no recent pull of {', '.join(images)} is known {where}. {why} {_UNLISTED}")
     return replace(known, running=running, running_total=len(running), finished=finished)
 
 
@@ -154,7 +155,7 @@ def _unseen_pulls(api: ApiClient, images: list[str]) -> Iterator[str]:
         stored_at = max((each.stored_at or 0 for each in found), default=0)
         name = short_name(image)
         if not found:
-            yield f"The node does not have {name}. A pull that began before its mirror started may still be running."
+            yield f"The node does not have {name}."
         elif not stored_at:
             yield f"The node has {name}."
         elif stored_at < started_at:

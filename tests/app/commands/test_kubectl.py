@@ -144,6 +144,15 @@ def test_the_pulls_of_a_pod(kubectl: FakeKubectl, arguments: str) -> None:
     assert [each.split()[3] for each in kubectl.calls("port-forward")] == ["pod-1"] * 2
 
 
+@pytest.mark.parametrize("image", ["redis", "registry.example/shop/web:1.9"])
+def test_the_message_of_a_pod(kubectl: FakeKubectl, image: str) -> None:
+    """It is shown whether or not the mirror lists a pull, and a registry's text in it can't control the terminal."""
+    kubectl.write("pod", f"node-0,{image}", "", "500, try later\x1b]0;title\x07", "")
+    said = _plugin("pulls", "pod/web").stderr
+    assert said.startswith("The pod's status says: 500, try later?]0;title?\n")
+    assert said.count("status says") == 1
+
+
 def test_without_the_right_to_search_everywhere(kubectl: FakeKubectl) -> None:
     """The namespace of the installation guide is tried. The command says what it could not see."""
     kubectl.write("may-list", "--namespace=rykte ")
