@@ -439,7 +439,7 @@ class PullInfo(Document, frozen=True):
     - `took_s` is the whole time. It is null if the mirror has seen only a part of the pull.
     - `cause` says why it failed, or where most of the time went. Lists of pulls don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
-    - `problem` says why containerd received no digest or no manifest. Such a pull has failed, and has no layers.
+    - `problem` says why containerd received no manifest for its platform. Such a pull has failed, and has no layers.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
     """
 

@@ -84,7 +84,7 @@ def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_
     pulls = (pull for pull in _pulls(collected) if pull.image == image and pull.began_at + pull.seconds >= since_at)
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for node, pull in {each.node: each for each in sorted(pulls, key=lambda each: each.began_at)}.items():
-        if pull.problem or pull.state == "failed":
+        if pull.state == "failed":
             nodes[_why_failed(pull)].append(node)
     for why, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
         yield f"The last pull on {diagnosis.join_names(names)} failed. {why}"

@@ -164,7 +164,7 @@ class Node:
         self._registries = Registries(self._registry_check, clock, self._rng, store)
         self._rates = RateExchange(self.membership, self.peers, clock)
         self._attempts = Attempts(self.pulls, self._rates, self._registries, clock, config.max_slowdown)
-        self._pull_watcher = PullWatcher(self._registries, self.pulls, clock)
+        self._pull_watcher = PullWatcher(self._registries, clock)
         self._retries = Retries(clock)
         confirmations = Confirmations(store, time.time)
         self._tag_rule = TagRule(

@@ -45,14 +45,6 @@ class PullNames:
         starts = (each for each in self._starts.values() if each.key.repository_name == content.repository_name)
         return any(lease.is_alive and lease.created_at > at for each in starts for lease in each.leases)
 
-    def unresolved(self, name: Key) -> None:
-        """Forget the start of a failed attempt, if it has no lease whose end would show that it is over.
-
-        Otherwise a later pull of the repository could be given this start's name.
-        """
-        if name in self._starts and not self._starts[name].leases:
-            del self._starts[name]
-
     def pop_start(self, name: Key, stored_at: float) -> PullStart | None:
         """Remove and return the start that has led to an image, which containerd has stored at this time."""
         return self._starts.pop(name) if name in self._starts and self._starts[name].at <= stored_at else None
@@ -87,7 +79,6 @@ class PullNames:
 
 def _take_name(pull: Pull, start: PullStart) -> None:
     start.has_digest = True
-    pull.has_start = True
     # Leave a pull unchanged if it has this name already. `start` may be a second pod's request for the same name,
     # and would overwrite the times of the first pod.
     if pull.name != start.key.image_name:

@@ -68,12 +68,3 @@ class PullStart:
     def may_be_resolving(self) -> bool:
         """Whether one of its leases is alive, and shows no sign of a digest."""
         return any(each.is_alive and not (each.digests or each.awaited) for each in self.leases)
-
-    @property
-    def has_left_nothing(self) -> bool:
-        """Whether all its leases have ended, and one of them without an image. None may have begun a failed download.
-
-        A pull that fails in a download has a record of its own, and would be listed twice.
-        """
-        failed = [each for each in self.leases if not each.has_image]
-        return bool(failed) and not any(each.is_alive for each in self.leases) and not any(it.digests for it in failed)

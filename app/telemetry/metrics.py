@@ -132,7 +132,8 @@ class Metrics:
         )
         self.pulls = counter(
             "pulls",
-            "Pulls of this node's containerd, by outcome and by whether they fell back at their deadline.",
+            "Pulls of this node's containerd, by outcome and by whether they fell back at their deadline. A pull that"
+            " fails before its first download, as with a wrong tag or pull secret, is not counted.",
             outcome=("done", "failed"),
             fell_back=("yes", "no"),
         )

@@ -7,24 +7,24 @@ A *check* is a test pull without a credential; see `check.py`.
 
 import re
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 from http.client import responses
 
 
 class CheckResult(Enum):
-    """The result of a check. Each value completes the sentence "the registry …"."""
+    """What the registry has done in a check."""
 
-    WORKS = "works"
-    ERRS = "responds with an error"  # one that is not understood
-    DENIES = "demands a credential: check the pull secret, the name and the tag (Rykte can't see past the login)"
-    LACKS = "lacks the image"
-    LIMITS = "limits the rate"
-    UNTRUSTED = "has a certificate that this node does not accept"
-    EXPIRED = "has a certificate that has expired"
-    FAILS = "responds with a server error"
-    UNREACHABLE = "can't be reached"
-    SILENT = "does not respond"
-    UNKNOWN = "can't be checked"  # containerd did not get as far as the registry
+    WORKS = auto()
+    ERRS = auto()  # an error that is not understood
+    DENIES = auto()  # it demands a credential
+    LACKS = auto()  # 404
+    LIMITS = auto()  # 429
+    UNTRUSTED = auto()  # this node does not accept its certificate
+    EXPIRED = auto()  # its certificate has expired
+    FAILS = auto()  # 5xx
+    UNREACHABLE = auto()
+    SILENT = auto()  # no response in time
+    UNKNOWN = auto()  # containerd did not get as far as the registry
 
     @property
     def is_failure(self) -> bool:

@@ -39,7 +39,7 @@ groups:
             Images that a node has can still be pulled, but their tags may be outdated. Pulls of other images fail.
             Check the registry, and the network between it and the nodes.
       - alert: RyktePullsFailing
-        # The kubelet repeats a failed pull every five minutes. So the first line ignores one pod with a mistyped image,
+        # The kubelet repeats a failed pull every five minutes. So the first line ignores one pod with a broken image,
         # and the second line ignores a few such pods in a busy cluster.
         expr: |
           sum by (job) (increase(rykte_pulls_total{outcome="failed"}[15m])) > 5
@@ -52,6 +52,7 @@ groups:
           description: >-
             More than five pulls, and more than a fifth of all pulls, failed within 15 minutes, and this continues.
             Run `rykte pulls --cluster`: it lists the failed pulls, and what is known about their causes.
+            Pulls that fail before their first download, as with a wrong tag or pull secret, are not counted.
       - alert: RykteNotAsked
         # The doctor told containerd to pull an image that does not exist, and the mirror got no request.
         expr: rykte_doctor_findings{name="mirror-not-asked"} == 1

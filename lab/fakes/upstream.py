@@ -80,7 +80,7 @@ def make_tag_rule(
         re.compile(fallback),
         admission,
         registries,
-        PullWatcher(registries, pulls, clock),
+        PullWatcher(registries, clock),
         pulls,
         Confirmations(store, clock),
         store,

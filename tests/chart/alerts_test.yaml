@@ -90,7 +90,7 @@ tests:
         values: 0+1x40 40x30
       - series: rykte_pulls_total{job="failing", instance="n1", outcome="done", fell_back="no"}
         values: 0+1x70
-      # one pod has a mistyped image, and the kubelet's pauses grow to five minutes
+      # one pod has a broken image, and the kubelet's pauses grow to five minutes
       - series: rykte_pulls_total{job="typo", instance="n1", outcome="failed", fell_back="no"}
         values: 0 3 4 5x2 6x4 7x4 8x4 9x4 10x4 11x4 12x4 13x4
       - series: rykte_pulls_total{job="busy", instance="n1", outcome="failed", fell_back="no"}

@@ -11,7 +11,6 @@ from functools import partial
 import pytest
 
 from app.upstream.health import ANSWER_TIMEOUT_S
-from app.upstream.result import CheckResult
 from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
 from lab.nodes.command import CommandFailed
 from lab.nodes.containerd import Release
@@ -48,16 +47,6 @@ def nodes(shared_lab: Lab) -> Sequence[Node]:
     """The nodes with their mirrors."""
     shared_lab.start_mirrors("n1", "n2", "n3", "n4")
     return tuple(shared_lab.nodes.values())
-
-
-def wait_for_problem(node: Node, reference: str, words: str) -> None:
-    """Wait until the node's mirror shows that the registry gave no digest for `repository:tag`, and why."""
-    wanted = f"{NAME}/{reference}", f"fell back to the registry, but the registry {words}"
-
-    def is_shown() -> bool:
-        return wanted in [(each["image"], each["problem"]) for each in node.rykte.api("pulls")["finished"]]
-
-    eventually(is_shown, 30, f"{node.name} shows {wanted}")
 
 
 def push(lab: Lab, repository: str, seed: str, tag: str = "main") -> Image:
@@ -197,7 +186,7 @@ def test_an_image_that_the_registry_has_deleted(shared_lab: Lab, nodes: Sequence
 
 
 def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry refuses wrong and missing credentials, and the mirror says so. Layers come from a peer."""
+    """The registry refuses wrong and missing credentials. Layers come from a peer."""
     image = push(shared_lab, "team/private", "1")
     with shared_lab.upstream.login_needed():
         nodes[0].pull("team/private:main", login=LOGIN)
@@ -207,10 +196,8 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         for logins in ("", "puller:wrong"), ("puller:wrong", ""):
             for node, login in zip(nodes, logins, strict=False):
                 assert not node.try_pull("team/private:main", login=login).ok
-            for node in nodes[:2]:
-                wait_for_problem(node, "team/private:main", CheckResult.DENIES.value)
+            time.sleep(ANSWER_TIMEOUT_S)  # an earlier failure counts only after this time
         for name in "team/private:main", unknown:
-            wait_for_problem(nodes[1], name, CheckResult.DENIES.value)
             assert re.search("no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message)
         assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
         asked = requests_during(shared_lab, lambda: nodes[1].pull("team/private:main", login=LOGIN))
@@ -229,7 +216,6 @@ def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> No
             assert re.search(words[name], call.outcome().message)
             assert "not found" not in call.outcome().message
         assert nodes[3].try_pull("team/error-layer:missing").message.endswith("not found")
-        wait_for_problem(nodes[3], "team/error-login:main", CheckResult.FAILS.value)
         assert "502 Bad Gateway" in nodes[3].try_pull("team/error-login:main").message
     nodes[3].rykte.stop()  # its checks would go on during the next tests
 
@@ -280,8 +266,6 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
         attempts = [(puller, "limited", False), (lenient, "limited", True), (lenient, "secret", False)]
         for node, name, _ in attempts:
             assert not node.try_pull(f"team/{name}:latest").ok
-        for node, name, _ in attempts:
-            wait_for_problem(node, f"team/{name}:latest", CheckResult.LIMITS.value)
         time.sleep(ANSWER_TIMEOUT_S)  # an earlier failure counts only after this time
         for node, name, works in attempts:
             assert node.try_pull(f"team/{name}:latest").ok is works
@@ -367,7 +351,6 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
     with refusing(shared_lab, hostile), behind_front_door(shared_lab):
         assert not victim.try_pull(reference, login="puller:wrong").ok
         assert hostile.try_pull(reference).image_id == foreign.config.digest
-        wait_for_problem(victim, reference, CheckResult.DENIES.value)
         assert not victim.try_pull(reference, login="puller:wrong").ok
         victim.pull(reference, login=LOGIN)
     assert victim.points_to(reference) == real.digest

@@ -210,15 +210,15 @@ def test_nodes_that_copy_from_each_other(page: Page) -> None:
     assert page.browser.texts(".details > :first-child") == ["from node-1", "from node-0"]
 
 
-def test_an_attempt_without_a_digest(page: Page) -> None:
+def test_an_attempt_without_a_manifest(page: Page) -> None:
     """The list and the pull's own view give the reason, and no figures of a download."""
     fleet = fake_cluster(nodes=2)
-    problem, mirror = "fell back to the registry, but the registry limits the rate", fleet.mirrors[0]
+    problem, mirror = "fell back to the registry, but no manifest has arrived", fleet.mirrors[0]
     failed = replace(fake_pull(mirror.name, IMAGE, 0.0, "node-1"), state="failed", parts=[], problem=problem)
     mirror.state = replace(mirror.state, running=[], finished=[failed])
     page.serve(fleet)
-    page.open("pulls", "Fell back to the registry, but the registry limits the rate")
-    page.open(f"pulls/{failed.id}", f"The name was {problem}.")
+    page.open("pulls", "Fell back to the registry, but no manifest has arrived")
+    page.open(f"pulls/{failed.id}", f"The pull {problem}.")
     assert page.browser.texts("article .facts") == []
 
 

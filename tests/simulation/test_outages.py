@@ -173,16 +173,15 @@ def test_a_broken_repository(simulator: Simulator) -> None:
     assert not pulls[1].is_resolved_by_mirror
 
 
-@pytest.mark.parametrize(("status", "words"), [(401, "demands a credential"), (404, "lacks"), (429, "limits the rate")])
+@pytest.mark.parametrize("status", [401, 404, 429])
 @pytest.mark.parametrize(
     ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.ENCLOSE), (True, Layout.REDIRECT)]
 )
-def test_fallback_tags(simulator: Simulator, status: int, words: str, is_private: bool, layout: Layout) -> None:
-    """The second attempt of a fallback tag works after any refusal, unless it is private. The log has the reason."""
+def test_fallback_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
+    """The second attempt of a fallback tag works after any refusal, unless it is private."""
     options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
-    pulls, outcome = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout)
+    pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout)
     assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
-    assert any(f"problem=fell back to the registry, but the registry {words}" in line for line in outcome.log)
 
 
 @pytest.mark.parametrize("status", [404, 429, 503])

@@ -156,30 +156,12 @@ def test_a_cancelled_pull_and_its_retry(simulator: Simulator, release: str, for_
     assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done", "failed"]
 
 
-def test_two_tags_are_cancelled_at_once(simulator: Simulator) -> None:
-    """No poll has seen which tag belongs to which download. Each pull is still counted only once."""
-    images = [Image(tag, [MB], pushed_to="web", tags=[tag]) for tag in ("v1", "v2")]
-    scenario = private(images, [Pull(1, each.name, 1, by_tag=True) for each in images])
-    outcome = run_truthfully(simulator, replace(scenario, faults=[Fault(Mishap.CANCEL, 1.3, 10, host=1)]))
-    assert outcome.listings[1].counted_failures == 2
-
-
-@pytest.mark.parametrize("by_tag", [True, False])
-def test_a_cancelled_download_hides_no_other_failure(simulator: Simulator, by_tag: bool) -> None:
-    """Two tags of its repository still wait for their digests when all three pulls are cancelled."""
-    images = [Image(tag, [MB], pushed_to="web", tags=[tag]) for tag in ("v1", "v2", "prod")]
-    pulls = [Pull(1, "v1", 1, by_tag=True), Pull(1, "v2", 1.02, by_tag=True), Pull(1, "prod", 1.1, by_tag)]
-    hang, cancel = RegistryFault(None, 0, 5, "manifests/v"), Fault(Mishap.CANCEL, 1.3, 10, host=1)
-    outcome = run_truthfully(simulator, replace(private(images, pulls), faults=[cancel], registry_faults=[hang]))
-    assert outcome.listings[1].counted_failures == 3
-
-
 def test_attempts_without_a_digest(simulator: Simulator) -> None:
-    """The attempts of a name that the registry refuses have one entry, and the success has another."""
+    """The attempts that the registry refuses get no image, and only the success is listed."""
     scenario = private([_OLD_WEB], [Pull(1, "old", 1, by_tag=True)])
     outcome = run_truthfully(simulator, replace(scenario, registry_faults=[RegistryFault(404, 0, 28)], patience_s=60))
     assert images_of_attempts(outcome) == [["", "", "", "old"]]
-    assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done", "failed"]
+    assert sorted(each["state"] for each in outcome.listings[1].entries) == ["done"]
 
 
 def _outage(pulls: Sequence[Pull], images: Sequence[Image], release: str, options: Mapping[str, str]) -> Scenario:

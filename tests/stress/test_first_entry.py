@@ -20,8 +20,6 @@ from tests.integration.scripted import FALLBACK, ScriptedRegistry, attempt, char
 _CONNECTIONS = 50
 #: More names than the mirror remembers starts of.
 _MIN_REQUESTS = 2000
-#: An invented name may count as a failed pull once for each of containerd's leases, such as those of the doctor.
-_MAX_FAILED = 20
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +75,7 @@ def test_a_moved_tag(shared_lab: Lab) -> None:
                     assert attempt(flooded, name).image_id == new.config.digest
                 time.sleep(ANSWER_TIMEOUT_S + 1)
     assert [each for each in registry.received if "invented" in each.path] == []
-    assert flooded.rykte.sample("rykte_pulls_total", outcome="failed") < _MAX_FAILED
+    assert flooded.rykte.sample("rykte_pulls_total", outcome="failed") == 0
 
 
 def test_a_delayed_pull(shared_lab: Lab) -> None:

@@ -59,8 +59,7 @@ def test_a_tag_moves_to_an_unsigned_image(shared_lab: Lab) -> None:
                 assert "no signatures found" in attempt(node, name).message, case
             assert attempt(node, web_name).image_id == web.config.digest, case
             assert node.rykte.api("status")["registries"].get(registry.name) != "down", case
-        assert {state for state, _ in listed(node, name)} == {"failed"}, case
-        assert not [problem for _, problem in listed(node, name) if "but the registry" in str(problem)], case
+        assert not listed(node, name), case
 
     repositories = "public", "private", f"private-{FALLBACK}"
     at_once(play, [(node, repository) for node in _FOR_CHECKS for repository in repositories])

@@ -128,7 +128,7 @@ function finishedTable(rollouts, now, end) {
 
 function card(rollout, most, dead = new Set()) {
   const { pulls, running, done, failed } = rollout;
-  if (pulls.every((pull) => pull.problem)) return unresolved(pulls, html`<h3><a href=${urlOf(rollout)}>${imageName(rollout.image)}</a></h3>`);
+  if (pulls.every((pull) => pull.problem)) return withoutManifest(pulls, html`<h3><a href=${urlOf(rollout)}>${imageName(rollout.image)}</a></h3>`);
   const left = running.map((pull) => pull.remaining_s).filter((seconds) => seconds !== null);
   const isMany = pulls.length > FEW;
   const nameOf = (pull) => shortNode(pull.node, pulls.length > COLUMN ? TINY : undefined);
@@ -177,8 +177,8 @@ function cause(found) {
   `;
 }
 
-/** Shows attempts that received no digest. They have no bytes and no parts, only a reason. */
-function unresolved(pulls, title) {
+/** Shows attempts that received no manifest. They have no layers, only a reason. */
+function withoutManifest(pulls, title) {
   const nodes = pulls.map((pull) => shortNode(pull.node));
   const reasons = [...new Set(pulls.map((pull) => pull.problem))];
   return html`
@@ -192,7 +192,7 @@ function unresolved(pulls, title) {
           </p>
         </div>
       </header>
-      <div class="body"><ul>${reasons.map((reason) => html`<li>The name was ${reason}.</li>`)}</ul></div>
+      <div class="body"><ul>${reasons.map((reason) => html`<li>The pull ${reason}.</li>`)}</ul></div>
     </article>
   `;
 }
@@ -284,7 +284,7 @@ const STATES = { running: ["Running", "active"], unpacking: ["Unpacking", "activ
 
 function story(pull) {
   const title = html`<h1><a href=${imageUrl(pull.image)}>${imageName(pull.image)}</a></h1>`;
-  if (pull.problem) return html`<div class="heading">${back("pulls", "Pulls")}</div>${unresolved([pull], title)}`;
+  if (pull.problem) return html`<div class="heading">${back("pulls", "Pulls")}</div>${withoutManifest([pull], title)}`;
   const [state, kind] = STATES[pull.state];
   const left = pull.remaining_s === null ? nothing : fact("Time left", roughly(pull.remaining_s));
   return html`

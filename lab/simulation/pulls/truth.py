@@ -146,15 +146,12 @@ def _count_apart(attempts: Sequence[Attempt]) -> int:
 
 
 def _missing_failures(listing: Listing, attempts: Sequence[Attempt], name: str) -> Iterator[str]:
-    """A failed attempt keeps its own entry beside that of the retry. Attempts without a digest replace each other."""
+    """A failed attempt keeps its own entry beside that of the retry."""
     lost = [it for it in attempts if it.name == name and it.ending is not Ending.DONE and _is_alone(it, attempts)]
-    has_unresolved = any(each.ending is Ending.FAILED and not each.image for each in lost)
-    at_least = sum(each.has_layer_bytes for each in lost) + has_unresolved
+    at_least = sum(each.has_layer_bytes for each in lost)
     entries = _found(listing, name, "failed")
     if len(entries) < at_least:
         yield f"lists {len(entries)} failed pulls of {name}, instead of at least {at_least}"
-    if (count := sum(each["digest"] is None and bool(each["problem"]) for each in entries)) > 1:
-        yield f"lists {count} attempts of {name} that got no digest, instead of the last one"
 
 
 def _is_alone(attempt: Attempt, attempts: Sequence[Attempt]) -> bool:

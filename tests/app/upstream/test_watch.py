@@ -1,4 +1,4 @@
-"""Which pulls cause a check, and which are listed as failed before their first download."""
+"""Which pulls cause a check, and which show that their registry works."""
 
 from collections.abc import Iterator
 
@@ -19,7 +19,7 @@ class WatchScene(PullScene):
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
-        self.watcher = PullWatcher(self.upstream.registries, self.pulls, self.clock)
+        self.watcher = PullWatcher(self.upstream.registries, self.clock)
 
     def watch(self, how: str, name: Key = TAG, lease: str | None = "own", *, is_held: bool = True) -> None:
         """Begin a pull that an entry has `redirected` or `declined`."""
@@ -34,10 +34,6 @@ class WatchScene(PullScene):
     def end(self) -> None:
         self.store.pulls.clear()
         self.run()
-
-    @property
-    def problems(self) -> list[str]:
-        return [pull.problem for pull in self.pulls.finished if pull.problem]
 
 
 @pytest.fixture
@@ -57,37 +53,26 @@ def test_a_healthy_registry_is_not_checked(scene: WatchScene, how: str, waits_fo
     scene.run(20)
     scene.name()
     scene.end()
-    assert (scene.upstream.checked, scene.problems) == ([], [])
+    assert scene.upstream.checked == []
     assert scene.upstream.registries.summary() == {REGISTRY: "up"}
 
 
-@pytest.mark.parametrize(
-    ("result", "words"),
-    [
-        (CheckResult.DENIES, CheckResult.DENIES.value),
-        (CheckResult.LIMITS, "limits the rate"),
-        (CheckResult.LACKS, "lacks the image"),
-        (CheckResult.FAILS, "responds with a server error"),
-        (CheckResult.WORKS, "see the pod's events"),
-        (CheckResult.UNKNOWN, "see the pod's events"),
-    ],
-)
-def test_why_a_pull_got_no_digest(scene: WatchScene, result: CheckResult, words: str) -> None:
-    """One check finds out why, and the attempt is listed with what it has shown."""
-    scene.upstream.result = result
-    scene.watch("declined")
+@pytest.mark.parametrize("lease", ["own", None])
+def test_a_pull_that_gets_no_digest(scene: WatchScene, lease: str | None) -> None:
+    """One check finds out whether the registry fails, also for a client without a lease."""
+    scene.upstream.result = CheckResult.DENIES
+    scene.watch("declined", lease=lease)
     scene.end()
+    scene.run()
     assert scene.upstream.checked == [TAG]
-    assert [words in problem for problem in scene.problems] == [True]
 
 
 def test_a_pull_that_fails_after_its_digest(scene: WatchScene) -> None:
-    """A redirected pull that never came back, as beside a verifier, is listed without blaming the registry."""
+    """A redirected pull that never came back, as beside a verifier, causes no check."""
     scene.upstream.result = CheckResult.DENIES
     scene.watch("redirected")
     scene.end()
     assert scene.upstream.checked == []
-    assert ["see the pod's events" in problem for problem in scene.problems] == [True]
 
 
 @pytest.mark.parametrize("is_held", [True, False])
@@ -108,37 +93,27 @@ def test_which_redirects_are_new_pulls(scene: WatchScene) -> None:
     assert [scene.watcher.redirected(each, is_held=True) for each in starts] == [False, True, False]
 
 
-@pytest.mark.parametrize("gets_digest", [False, True])
-def test_a_slow_response_behind_a_login(scene: WatchScene, gets_digest: bool) -> None:
-    """An attempt has not failed while its lease is alive, and is never listed if it gets its digest after all."""
-    scene.upstream.result = CheckResult.DENIES
+def test_a_digest_after_the_check(scene: WatchScene) -> None:
+    """A slow pull is checked only once, and its success ends the outage that the check has found."""
+    scene.upstream.result = CheckResult.SILENT
     scene.watch("declined")
     scene.run()
-    assert (scene.upstream.checked, scene.problems) == ([TAG], [])
-    if gets_digest:
-        scene.name()
-    scene.end()
-    assert bool(scene.problems) is not gets_digest
-
-
-@pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.WORKS, CheckResult.FAILS])
-def test_a_client_without_a_lease(scene: WatchScene, result: CheckResult) -> None:
-    """Its silence proves nothing, so it has failed only if a check shows that the registry gives nothing."""
-    scene.upstream.result = result
-    scene.watch("declined", lease=None)
     scene.run()
-    assert bool(scene.problems) is (result is CheckResult.FAILS)
+    assert (scene.upstream.checked, scene.upstream.registries.is_down(TAG)) == ([TAG], True)
+    scene.name()
+    scene.end()
+    assert not scene.upstream.registries.is_down(TAG)
 
 
 def test_a_wrong_secret_before_the_right_one(scene: WatchScene) -> None:
-    """The pod has its image, so the refused request is neither checked nor listed."""
+    """The pod has its image, so the refused request causes no check."""
     scene.watch("declined")
     scene.store.pulls.clear()
     scene.wait(0.2)
     scene.watch("redirected", lease="second")
     scene.name()
     scene.end()
-    assert (scene.upstream.checked, scene.problems) == ([], [])
+    assert scene.upstream.checked == []
 
 
 def test_a_pull_that_the_cluster_resolves(scene: WatchScene) -> None:
@@ -148,7 +123,7 @@ def test_a_pull_that_the_cluster_resolves(scene: WatchScene) -> None:
     scene.pulls.resolved_by_cluster(TAG, TagResolution("outage"))
     scene.name()
     scene.end()
-    assert (scene.upstream.registries.summary(), scene.problems) == ({REGISTRY: "unreachable"}, [])
+    assert scene.upstream.registries.summary() == {REGISTRY: "unreachable"}
 
 
 def test_invented_names_push_nothing_out(scene: WatchScene) -> None:
