@@ -38,13 +38,14 @@ def herd(
 
 
 # 12: replicas of a moved tag wait for a slot, with fallback tags. 37 and 38: many pulls wait, with a login.
+# 26: the holders crawl.
 # 374: a holder sends several wrong layers. 770676068: slow disks, and each node wants other layers first.
 # 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.
 # 622310804: a lone node joins two that are leaving, and one has old news of the other.
 # 959577329: a root lacks only a base layer, which the root of another image downloads.
 # 212129925, 600004628: roots of several images wait for each other with some of their download slots.
 @pytest.mark.parametrize(
-    "seed", [*range(24), 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628]
+    "seed", [*range(24), 26, 37, 38, 374, 770676068, 513177259, 600001410, 622310804, 959577329, 212129925, 600004628]
 )
 def test_seed(simulator: Simulator, seed: int) -> None:
     """Whatever goes wrong, no pull fails or is late because of the mirrors, and all finish soon after the faults.
@@ -53,43 +54,6 @@ def test_seed(simulator: Simulator, seed: int) -> None:
     """
     problems = simulator.problems(simulator.run(scenario_of(seed)))
     assert not problems, f"to see the log, run: .venv/bin/python -m lab.simulation.pulls {seed} --log"
-
-
-def test_a_failure_without_a_network(simulator: Simulator) -> None:
-    """A reboot hits the last milliseconds of a pull, and then its network fails. Only that failure is excused."""
-    outcome = simulator.run(scenario_of(415162987))
-    assert not simulator.problems(outcome)
-    outcome.pulls[1].failures += ["another failure"]
-    assert "another failure" in simulator.problems(outcome)[0]
-
-
-def test_a_root_of_two_images(simulator: Simulator) -> None:
-    """It makes a pull late, which costs a part of a layer. Without a late pull, or such a root, that is a fault."""
-    outcome = simulator.run(scenario_of(982521764))
-    assert not simulator.problems(outcome)
-    assert outcome.copies < 1.1
-    without = simulator.run(replace(outcome.scenario, has_mirrors=False))
-    on_time = replace(outcome, pulls=[replace(each, seconds=10) for each in outcome.pulls])
-    own_slots = replace(outcome, scenario=replace(outcome.scenario, hosts=[replace(_OLD, link=12 * MB)] * 4))
-    for changed in on_time, own_slots:
-        assert any("copies" in each for each in changed.problems(without))
-
-
-def test_a_replica_of_a_queued_pull(simulator: Simulator) -> None:
-    """It waits for a pull that others have overtaken. If that one had ended, the same time would break the promise."""
-    outcome = simulator.run(scenario_of(152209198))
-    assert not simulator.problems(outcome)
-    next(it for it in outcome.pulls if (it.pull.host, it.pull.image) == (2, "app5")).seconds = 1
-    assert "the promise is" in simulator.problems(outcome)[0]
-
-
-def test_two_images_get_a_tag_at_once(simulator: Simulator) -> None:
-    """The first is listed by its digest. If it had kept the tag for a second, that would be a wrong listing."""
-    outcome = simulator.run(scenario_of(152209200))
-    assert not simulator.problems(outcome)
-    attempts = (attempt for each in outcome.pulls if each.pull.host == 2 for attempt in each.attempts)
-    next(it for it in attempts if it.image == "app6-new").ended_s += 1
-    assert "has not pulled that" in simulator.problems(outcome)[0]
 
 
 def test_a_run_can_be_repeated(simulator: Simulator) -> None:

@@ -10,19 +10,20 @@ the node's parts. It replaces only what is outside:
 
 `scenario.py` describes a run, and `world.py` carries it out. Code takes no time here.
 `truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really happened.
-`fleet.py` and `fleet_world.py` do the same for rollouts on up to a thousand hosts, and `cloud.py` for clouds.
+`judge.py` adds the limits on time and copies, and decides whether a run of seeds has passed.
+`fleet.py` and `fleet_world.py` describe and run rollouts on up to a thousand hosts, and `cloud.py` for clouds.
 """
 
 import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from lab.simulation.pulls.judge import Judgement, judge_outcome
 from lab.simulation.pulls.scenario import Outcome, Scenario
-from lab.simulation.pulls.truth import wrong_digests, wrong_listings
 
 Run = Callable[[Scenario], Outcome]
 
@@ -44,12 +45,19 @@ class Simulator:
         self._process.stdin.flush()
         return pickle.load(self._process.stdout)
 
+    def run_with_options(self, scenario: Scenario, options: Mapping[str, str]) -> Outcome:
+        """Change these options of all mirrors. The outcome has the original scenario, so the same limits apply."""
+        hosts = [replace(host, options={**host.options, **options}) for host in scenario.hosts]
+        return replace(self.run(replace(scenario, hosts=hosts)), scenario=scenario)
+
+    def judge(self, outcome: Outcome) -> Judgement:
+        """Run the outcome's scenario without mirrors too, and compare the two."""
+        return judge_outcome(outcome, self.run(replace(outcome.scenario, has_mirrors=False)))
+
     def problems(self, outcome: Outcome) -> list[str]:
-        """Run the outcome's scenario without mirrors too, and return `Outcome.problems` and those of `truth.py`."""
-        if outcome.errors:
-            return outcome.errors
-        without = self.run(replace(outcome.scenario, has_mirrors=False))
-        return [*outcome.problems(without), *wrong_digests(outcome), *wrong_listings(outcome)]
+        """Return all failures and misses. A test always gives the same run, so it need not allow any miss."""
+        judgement = self.judge(outcome)
+        return [*judgement.failures, *(text for _, text in judgement.misses)]
 
     def close(self) -> None:
         self._process.communicate()

@@ -9,7 +9,8 @@ from pprint import pformat
 import click
 
 from lab.simulation.pulls import Simulator
-from lab.simulation.pulls.scenario import scenario_of
+from lab.simulation.pulls.judge import Judgement, SeedRun
+from lab.simulation.pulls.scenario import Outcome, scenario_of
 
 #: A run without a first seed starts below this number, so that two runs almost never share a seed.
 _SEEDS = 1_000_000_000
@@ -17,29 +18,49 @@ _SEEDS = 1_000_000_000
 
 @click.command()
 @click.argument("first", type=click.IntRange(0), default=lambda: random.randrange(_SEEDS))
-@click.option("--count", default=1, help="Run this many seeds.")
+@click.option("--count", type=click.IntRange(1, 100_000), default=1, help="Run this many seeds.")
 @click.option("--log", is_flag=True, help="Print the scenario, the log of all mirrors, and each pull's time and bytes.")
 @click.option("--mirrors/--no-mirrors", default=True, help="Without mirrors, the same pulls go to the registry.")
-def main(first: int, count: int, log: bool, mirrors: bool) -> None:
-    """Simulate the pulls and faults that the seed FIRST chooses. Without FIRST, start at a random seed."""
+@click.option(
+    "--set",
+    "options",
+    type=(str, str),
+    multiple=True,
+    metavar="OPTION VALUE",
+    help="Change an option of all mirrors, but keep the limits: `--set max_slowdown off` or `--set herd false`.",
+)
+def main(first: int, count: int, log: bool, mirrors: bool, options: tuple[tuple[str, str], ...]) -> None:
+    """Simulate the pulls and faults that the seed FIRST chooses. Without FIRST, start at a random seed.
+
+    The run stops as soon as a seed fails, or too many seeds have missed a limit.
+    """
     print(f"starting at seed {first}", flush=True)
-    failed = []
+    run = SeedRun(count)
     with closing(Simulator()) as simulator:
         for seed in range(first, first + count):
             scenario = replace(scenario_of(seed), has_mirrors=mirrors)
-            outcome = simulator.run(scenario)
+            outcome = simulator.run_with_options(scenario, dict(options))
             if log:
                 print(pformat(scenario, width=120), *outcome.log, *outcome.pulls, sep="\n")
-            faults = ", ".join(scenario.troubles)
-            figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
-            cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
-            problems = simulator.problems(outcome) if mirrors else outcome.errors
-            print(
-                f"seed {seed}: {cluster}, {faults or 'no fault'}: {figures}", *problems, sep="\n  FAILED: ", flush=True
-            )
-            failed += [seed] if problems else []
-    print(f"{count - len(failed)} of {count} seeds have passed, starting at {first}")
-    sys.exit(f"these seeds have failed: {failed}; run one of them with --log" if failed else 0)
+            judgement = simulator.judge(outcome) if mirrors else Judgement(outcome.errors)
+            _print_seed(outcome, judgement)
+            run.record(seed, judgement)
+            if not run.can_pass:
+                break
+    print(*run.summary(), sep="\n", flush=True)
+    if not run.can_pass:
+        sys.exit(f"the run from seed {first} has failed; run one of the listed seeds with --log")
+    print(f"the run from seed {first} has passed")
+
+
+def _print_seed(outcome: Outcome, judgement: Judgement) -> None:
+    scenario = outcome.scenario
+    cluster = f"{len(scenario.hosts)} hosts, {scenario.size / 1e6:.0f} MB"
+    faults = ", ".join(scenario.troubles) or "no fault"
+    figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
+    misses = [f"  MISSED: {text}" for _, text in judgement.misses]
+    failures = [f"  FAILED: {text}" for text in judgement.failures]
+    print(f"seed {scenario.seed}: {cluster}, {faults}: {figures}", *misses, *failures, sep="\n", flush=True)
 
 
 main()

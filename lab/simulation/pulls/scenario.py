@@ -1,7 +1,6 @@
 """What happens in a simulation, how a seed chooses that, and what is measured. Speeds are in bytes per second."""
 
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -145,6 +144,7 @@ class Mishap(Enum):
     REFUSE = "the registry refuses to send blobs to the machine"
     LIE = "the mirror sends wrong bytes"
     SLOW = "the link has a tenth of its speed"
+    CRAWL = "the link has a hundredth of its speed"
     QUEUE = "a full queue makes each round trip take more than a second"
     CANCEL = "the pulls are cancelled"
     REBOOT = "the machine is off"
@@ -152,7 +152,7 @@ class Mishap(Enum):
 
 
 #: The seeds don't draw these for a rollout.
-_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.QUEUE
+_NOT_DRAWN = Mishap.REFUSE, Mishap.LIE, Mishap.REMOVE, Mishap.QUEUE, Mishap.CRAWL
 
 
 @dataclass(frozen=True)
@@ -377,90 +377,11 @@ class Outcome:
         """The durations of the pulls, shortest first."""
         return sorted(each.seconds for each in self.pulls)
 
-    def problems(self, without: "Outcome") -> list[str]:
-        """Return the limits that were exceeded. They hold for every scenario of a seed.
-
-        `without` is the outcome of the same scenario without mirrors.
-
-        Without faults and changes, the registry sends each layer once, and the cluster is not much slower than a single
-        host. After the last fault has healed, the cluster is not much slower than without mirrors.
-        """
-        scenario, problems = self.scenario, [*self._failures(without), *self._delays(without)]
-        # Hosts that share no downloads, or wait for upload slots, are slower.
-        is_limited = bool({"herd", "upload_rate"} & scenario.hosts[0].options.keys())
-        max_s = scenario.healed_s + (
-            scenario.slowest_s + 15 if scenario.troubles or is_limited else 2 * scenario.fastest_s + 3
-        )
-        if (last_s := max((each.pull.at_s + each.seconds for each in self.pulls), default=0)) > max_s:
-            problems.append(f"the last pull ends after {last_s:.1f} s, the limit is {max_s:.1f} s")
-        options = scenario.hosts[0].options
-        # An upload limit makes the peers slow, so a canary may leave. Without a deadline, it must cost no copy.
-        is_throttled = "upload_rate" in options and options.get("max_slowdown") != "off"
-        # A busy root may have no download slot for a layer. Its children then stop waiting, and use the registry.
-        # Manifests and configs are not in `size`, and may come from the registry more than once.
-        is_busy = scenario.has_busy_hosts or self._is_late_behind_busy_root(without)
-        max_copies = (2 if is_throttled or is_busy else 1.05) + 50_000 / scenario.size
-        if "herd" not in options and not scenario.troubles and self.copies > max_copies:
-            problems.append(f"the registry has sent {self.copies:.2f} copies, although there was no fault")
-        return problems
-
-    def _is_late_behind_busy_root(self, without: "Outcome") -> bool:
-        """Return whether a host has downloaded several images with shared slots, and a pull has reached its deadline.
-
-        A node must then try the registry (decision 16). The times `without` mirrors judge that, and no estimate.
-        """
-        sizes = {image.name: sum(image.layers) for image in self.scenario.images}
-        roots = Counter(each.pull.host for each in self.pulls if each.registry_bytes >= sizes[each.pull.image])
-        is_busy = any(images > 1 and self.scenario.hosts[host].containerd == NEW for host, images in roots.items())
-        pairs = zip(self.pulls, without.pulls, strict=True)
-        return is_busy and any(own.seconds > 2 * other.seconds + 6 for own, other in pairs)
-
-    def _failures(self, without: "Outcome") -> Iterator[str]:
-        """Yield the failures that the mirrors have caused. A peer that sends wrong bytes may cost one attempt."""
-        lies = sum(fault.mishap is Mishap.LIE for fault in self.scenario.faults)
-        for own, other in zip(self.pulls, without.pulls, strict=True):
-            if len(own.failures) > len(other.failures) + lies + self._offline_failures(own, other):
-                yield f"{own.pull} has failed: {own.failures}"
-
-    def _offline_failures(self, own: PullResult, without: PullResult) -> int:
-        """Count the failed attempts that began on a machine without a network, which the pull `without` never met.
-
-        A few milliseconds decide whether a reboot interrupts a pull, and so whether it is repeated in the next fault.
-        """
-        cuts = [it for it in self.sufferings if it.mishap is Mishap.CUT and it.host == own.pull.host]
-        later = [it for it in cuts if it.from_s > without.pull.at_s + without.seconds]
-        failed = [it for it in own.attempts if it.ending is Ending.FAILED]
-        return sum(cut.from_s <= attempt.began_s < cut.to_s for attempt in failed for cut in later)
-
-    def _delays(self, without: "Outcome") -> Iterator[str]:
-        """Yield the pulls that break the promise of the deadline: twice the time without mirrors, plus 10 s.
-
-        Pulls that run at the same time may overtake each other, so the slowest of them counts. A fault of the host
-        itself would hit its pull at another byte. And there is no deadline before the registry's speed is known, or
-        after a failed attempt; see `DeadlineState.WAIVED`.
-        """
-        scenario, pairs = self.scenario, list(zip(self.pulls, without.pulls, strict=True))
-        known_s = min(own.pull.at_s + own.seconds for own, _ in pairs) if scenario.faults else 0.0
-        faulty = {fault.host for fault in scenario.faults}
-        for own, _ in pairs:
-            has_deadline = scenario.hosts[own.pull.host].options.get("max_slowdown") != "off"
-            if has_deadline and own.pull.at_s >= known_s and faulty.isdisjoint({None, own.pull.host}):
-                starts_s = self._joined_starts_s(own.pull)
-                accepted = (it for it in without.pulls if not it.pull.rejections)
-                beside = [it for it in accepted if any(abs(it.pull.at_s - at_s) <= 3 for at_s in starts_s)]
-                if not own.failures and own.seconds > (max_s := promised_s(max(it.seconds for it in beside))):
-                    yield f"{own.pull} takes {own.seconds:.1f} s, the promise is {max_s:.1f} s"
-
-    def _joined_starts_s(self, pull: Pull) -> list[float]:
-        """Return when this pull began, and the host's running pulls of its image, whose downloads it must wait for."""
-        same = (it for it in self.pulls if (it.pull.host, it.pull.image) == (pull.host, pull.image))
-        return [it.pull.at_s for it in same if it.pull.at_s <= pull.at_s <= it.pull.at_s + it.seconds]
-
 
 def scenario_of(seed: int) -> Scenario:
     """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
 
-    A quarter of the seeds have busy hosts; see `_with_busy_hosts`.
+    A quarter of the seeds have busy hosts; see `_with_busy_hosts`. One in 28 has crawling holders.
     """
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
@@ -468,6 +389,8 @@ def scenario_of(seed: int) -> Scenario:
     options = rng.choice([{}, FALLBACK_TAGS])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
+    if seed % 28 == 26:  # only even seeds have a deadline
+        return _with_crawling_holders(scenario, rng)
     return _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
 
 
@@ -562,6 +485,22 @@ def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     if outage := rng.choice([None, None, None, Mishap.BLOCK, Mishap.REFUSE]):
         faults += [Fault(outage, at_s - 1, 40, host) for host in range(len(holders), len(hosts))]
     return _with_registry_trouble(replace(scenario, hosts=hosts, pulls=first + later, faults=faults), at_s, rng)
+
+
+def _with_crawling_holders(scenario: Scenario, rng: Random) -> Scenario:
+    """Replace the pulls and faults: one or two hosts have an image, and are very slow while the others pull it.
+
+    The other faults are so short or mild that a run of seeds would pass without any deadline.
+    """
+    image = scenario.images[0].name
+    holders = range(rng.randint(1, min(2, len(scenario.hosts) - 1)))
+    first = [Pull(host, image) for host in holders]
+    scenario = replace(scenario, pulls=first, registry_faults=(), later_uplink=None)
+    at_s = round(scenario.slowest_s + 5)
+    by_tag = rng.random() < 0.5
+    others = range(len(holders), len(scenario.hosts))
+    later = [Pull(host, image, round(at_s + rng.uniform(0, 1), 3), by_tag) for host in others]
+    return replace(scenario, pulls=first + later, faults=[Fault(Mishap.CRAWL, at_s - 1, 90, host) for host in holders])
 
 
 def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:

@@ -114,18 +114,11 @@ def _false_entries(listing: Listing, attempts: Sequence[Attempt]) -> Iterator[st
     done = [each for each in attempts if each.ending is Ending.DONE]
     for entry in listing.entries:
         if entry["state"] == "done":
-            named = [each for each in done if entry["image"] in _stored_names(each, done)]
+            named = [each for each in done if entry["image"] == each.name]
             if not any(entry["digest"] in (None, *each.manifests) for each in named):
                 yield f"lists {entry['image']} with the digest {entry['digest']}, but has not pulled that"
         elif entry["state"] != "failed":
             yield f"still lists {entry['image']} as {entry['state']}"
-
-
-def _stored_names(attempt: Attempt, done: Sequence[Attempt]) -> set[str]:
-    """Return what a success may be called. If another image takes its tag at once, the mirror finds only its digest."""
-    others = (it for it in done if it.name == attempt.name and it.image != attempt.image)
-    is_replaced = any(0 <= it.ended_s - attempt.ended_s < 0.01 for it in others)
-    return {attempt.name, f"{attempt.repository}@{attempt.manifests[0]}"} if is_replaced else {attempt.name}
 
 
 def _miscounted_successes(listing: Listing, attempts: Sequence[Attempt], name: str) -> Iterator[str]:

@@ -282,7 +282,8 @@ class Computer:
             Mishap.BLOCK: [self._blocked],
             Mishap.REFUSE: [self._refused],
             Mishap.LIE: [self._lying],
-            Mishap.SLOW: [self._slow],
+            Mishap.SLOW: [partial(self._slow, 10)],
+            Mishap.CRAWL: [partial(self._slow, 100)],
             Mishap.QUEUE: [self._queued],
             Mishap.CANCEL: [self._cancelled],
             Mishap.REBOOT: [self._cancelled, self._killed, self._cut, self._off],
@@ -352,9 +353,9 @@ class Computer:
         self.machine.lies = False
 
     @contextmanager
-    def _slow(self) -> Iterator[None]:
+    def _slow(self, factor: int) -> Iterator[None]:
         link, receives = self.machine.link, self.machine.receives or self.machine.link
-        self.machine.link, self.machine.receives = link / 10, receives / 10
+        self.machine.link, self.machine.receives = link / factor, receives / factor
         yield
         self.machine.link, self.machine.receives = link, receives
 
