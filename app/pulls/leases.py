@@ -106,10 +106,8 @@ class Leases:
         """Record that containerd has named an image."""
         stored_at = self.stored_at(image)
         for lease in self._leases_at(stored_at):
-            lease.has_image |= image.target.digest in lease.digests
             if (start := lease.starts.get(key)) and start.at <= stored_at:
                 start.has_digest = start.has_image = True
-                lease.has_image |= start.leases == [lease]
         # The kubelet may have tried other secrets first. Those attempts have ended, and their pod has its image.
         for start in (each.starts[key] for each in self._ended if key in each.starts):
             start.has_digest |= start.at <= stored_at < start.at + _QUICK_PULL_TIMEOUT_S

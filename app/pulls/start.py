@@ -25,8 +25,6 @@ class Lease:
     #: The manifests that other pulls were downloading while this lease listed nothing. If this pull needs one of them,
     #: containerd makes it wait for that download, so the lease stays empty although the pull has its digest.
     awaited: set[Digest] = field(default_factory=set)
-    #: Whether containerd has stored an image that this lease's pull may have brought.
-    has_image: bool = False
     #: When the mirror found it gone.
     ended_at: float = inf
 
@@ -43,7 +41,7 @@ class Lease:
         """
         done = (each for each in self.starts.values() if each.has_image)
         is_done = not self.is_alive and any(all(it is self or it.is_alive for it in each.leases) for each in done)
-        return not (self.digests or self.awaited or self.has_image or is_done)
+        return not (self.digests or self.awaited or is_done)
 
 
 @dataclass(eq=False, slots=True)
