@@ -40,8 +40,6 @@ _MIN_SUPPLIER_SHARE = 0.5
 _MIN_COMPARED_BYTES = 4_000_000
 #: A download that takes this long is compared even if it is smaller.
 _MIN_COMPARED_S = 5.0
-#: A new root that is replaced within this time had no chance to receive bytes, so it is not blamed.
-_MAX_TAKEOVER_S = 2.0
 #: A speed counts as slower than another if it is at most this share of it.
 _MAX_SLOW_SHARE = 0.5
 #: Shorter gaps and transfers are ignored. The mirror polls containerd's progress, so they may not be real.
@@ -576,11 +574,9 @@ def _awaits_registry(pull: PullInfo, since_s: float) -> bool:
 
 
 def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
-    """Return whether a peer's own pull explains its failover: it was still downloading, or had just taken over."""
+    """Return whether a peer's own pull explains its failover: it was still downloading."""
     if reason == "replaced":
-        losses = (each for part in pull.parts for each in part.latest_failovers)
-        is_new = any(each.reason == reason and abs(each.at_s - at_s) < _MAX_TAKEOVER_S for each in losses)
-        return is_new or any(each.began_s < at_s < each.ended_s for each in _segments(pull, "registry"))
+        return any(each.began_s < at_s < each.ended_s for each in _segments(pull, "registry"))
     lacked = any(part.digest == digest and 0 < at_s < _end_s(pull, part) for part in pull.parts)
     return lacked and pull.took_s is not None and reason in ("stalled", "closed")
 
