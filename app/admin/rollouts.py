@@ -64,24 +64,19 @@ def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown:
 def _worst(attempts: Sequence[PullInfo]) -> tuple[PullInfo, list[str]]:
     """Return a failed pull, or else the slowest one, and the sentences that name it.
 
-    Only the last attempt of each node can be chosen, but its time counts from the node's first attempt.
+    Only the last attempt of each node can be chosen.
     """
     attempts = sorted(attempts, key=start_of)
     last = {each.node: each for each in attempts}.values()
-    first = {each.node: each for each in reversed(attempts)}
     if failed := [each for each in last if each.state == "failed"]:
         sentences = [f"{join_names([each.node for each in failed])} did not get the image."]
         if len(failed) > 1:
             sentences.append(f"The cause is that of the pull on {join_names([failed[0].node])}.")
         return failed[0], sentences
-    pull = max(last, key=lambda each: (each.took_s is not None, end_of(each) - start_of(first[each.node])))
+    pull = max(last, key=lambda each: (each.took_s is not None, end_of(each) - start_of(each)))
     if pull.took_s is None or len(last) == 1:
         return pull, []
     node = join_names([pull.node])
     if all(each.is_over for each in last):
-        sentences = [f"The slowest pull is that of {node}."]
-    else:
-        sentences = [f"The slowest pull so far is that of {node}."]
-    if first[pull.node] is not pull:
-        sentences.append("Its first attempt failed.")
-    return pull, sentences
+        return pull, [f"The slowest pull is that of {node}."]
+    return pull, [f"The slowest pull so far is that of {node}."]

@@ -148,12 +148,8 @@ def _missing_failures(listing: Listing, attempts: Sequence[Attempt], name: str) 
 
 
 def _is_alone(attempt: Attempt, attempts: Sequence[Attempt]) -> bool:
-    """Return whether no other attempt can be taken for this one.
-
-    A lease has no name. So an attempt without a digest can be confused with any other, and one with a digest with those
-    of its repository.
-    """
-    rivals = [it for it in attempts if it is not attempt and (not attempt.image or it.repository == attempt.repository)]
+    """Return whether no other attempt of its repository can be taken for this one. A lease has no name."""
+    rivals = [it for it in attempts if it is not attempt and it.repository == attempt.repository]
     return not any(it.began_s < attempt.ended_s + _DOUBT_S and attempt.began_s < it.ended_s for it in rivals)
 
 
