@@ -48,7 +48,7 @@ def describe(pull: Pull, node: str, now: float, epoch: float) -> documents.PullI
         from_registry=_count(pull.from_registry),
         bytes_per_s=_count(speed),
         remaining_s=_remaining_s(pull, parts, size - received, speed),
-        fell_back=pull.deadline.fallbacks > 0,
+        fell_back=pull.has_fallen_back,
         slowest_peer=pull.slowest_peer,
         parts=parts,
         resolving_s=round(pull.resolve_s, 3),

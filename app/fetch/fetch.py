@@ -21,6 +21,9 @@ import structlog
 from app.access.access import FORCE, PLACED
 from app.content.store import ContentStore
 from app.content.values import Descriptor
+from app.deadline.deadlines import Attempt
+from app.deadline.delivery import DeliveryChecks
+from app.deadline.states import DeadlineState
 from app.fetch import settings, steps
 from app.fetch.order import Rank, rank_of
 from app.fetch.plan import Plan
@@ -39,8 +42,6 @@ from app.peers.http_message import ResponseHead
 from app.peers.liveness import MAX_MISSES
 from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
 from app.peers.tags import node_name, zone
-from app.pulls.attempts import Attempt
-from app.pulls.deadline import DeadlineState
 from app.pulls.record import FallbackReason, LostPeer, Part
 from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query, Span
 from app.telemetry.metrics import Metrics
@@ -64,6 +65,7 @@ class FetchServices:
     peers: Peers
     store: ContentStore
     registries: Registries
+    delivery: DeliveryChecks
     rejections: Rejections
     metrics: Metrics
     rng: Random
@@ -615,11 +617,11 @@ class Fetch:
 
     def check_registry(self) -> bool:
         resolved_at = -inf if self._pull is None else self._pull.registry_resolved_at
-        return self.services.registries.can_deliver(self._key, resolved_at)
+        return self.services.delivery.can_deliver(self._key, resolved_at)
 
     @property
     def registry_has_failed(self) -> bool:
-        is_waived = self._pull is not None and self._pull.deadline.state is DeadlineState.WAIVED
+        is_waived = self._attempt is not None and self._attempt.deadline.state is DeadlineState.WAIVED
         return is_waived or self.services.registries.is_down(self._key)
 
     @property

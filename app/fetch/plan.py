@@ -9,7 +9,7 @@ The plan passes each event to one of two state machines, and returns that machin
 
 **A time limit only switches to another peer, as long as any peer delivers.** A request falls back to the registry in
 two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
-deadline: then `app/pulls` cancels the request, in any state.
+deadline: then `app/deadline` cancels the request, in any state.
 
 A *holder* has the whole content, and a *parent* may still be downloading it. An *empty response* ends without a byte of
 the body, so that containerd frees the download slot and asks again later.

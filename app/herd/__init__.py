@@ -25,6 +25,6 @@ from outside the zone, so that it crosses each border only once.
 1. A parent has strictly more bytes than its child, so no node waits for itself.
 2. A coordinator's state can be lost at any time, since the next reports restore it.
 3. Each wait ends before containerd gives up, which it does after five minutes without a byte, or four empty responses.
-4. The herd replaces parents and roots that are dead or slow. Only the deadline of `app/pulls` asks whether the registry
+4. The herd replaces parents and roots that are dead or slow. Only `app/deadline` asks whether the registry
    would be faster than the peers.
 """

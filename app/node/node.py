@@ -35,6 +35,9 @@ from app.content.containerd.store import ContainerdStore
 from app.content.layout import LayoutStore
 from app.content.store import ContentStore
 from app.content.values import StoreUnavailable
+from app.deadline.deadlines import Deadlines
+from app.deadline.delivery import DeliveryChecks
+from app.deadline.exchange import RATES_PREFIX, RateExchange
 from app.directory.antientropy import MAX_REQUEST_BYTES
 from app.directory.service import DIRECTORY_PREFIX, DirectoryService
 from app.doctor.containerd import find_certs_dir
@@ -56,9 +59,8 @@ from app.node.health import NodeHealth
 from app.node.tracker import Tracker
 from app.peers.client import Peers, address_of
 from app.peers.messages import MAX_BYTES, MessageHandler
-from app.pulls.attempts import Attempts
+from app.pulls.monitor import PullMonitor
 from app.pulls.table import Pulls
-from app.rates.exchange import RATES_PREFIX, RateExchange
 from app.registry.content import ContentHandler
 from app.registry.entries import EntryLayer
 from app.registry.probes import Probes
@@ -157,13 +159,15 @@ class Node:
         store = self.store
         metrics = self.metrics
 
-        # app/pulls, app/rates and app/upstream: the pulls, their deadline, and who resolves their tags
+        # app/pulls, app/deadline and app/upstream: the pulls, their deadline, and who resolves their tags
         ids = random.Random(f"{config.node_name} {time.time()}")  # noqa: S311 - names of pulls, no secrets
         self.pulls = Pulls(store, clock, metrics, self._admission, ids)
+        self._monitor = PullMonitor(self.pulls, clock)
         self._registry_check = RegistryCheck(store, partial(find_certs_dir, config), self._access)
         self._registries = Registries(self._registry_check, clock, self._rng, store)
         self._rates = RateExchange(self.membership, self.peers, clock)
-        self._attempts = Attempts(self.pulls, self._rates, self._registries, clock, config.max_slowdown)
+        self._delivery = DeliveryChecks(self._registries, clock)
+        deadlines = Deadlines(self._monitor, self._rates, self._delivery, clock, config.max_slowdown)
         self._pull_watcher = PullWatcher(self._registries, clock)
         self._retries = Retries(clock)
         confirmations = Confirmations(store, time.time)
@@ -211,12 +215,15 @@ class Node:
             peers=self.peers,
             store=store,
             registries=self._registries,
+            delivery=self._delivery,
             rejections=self._rejections,
             metrics=metrics,
             rng=self._rng,
         )
         bodies = Bodies(self._recent_downloads, max_parallel=1 if config.upload_rate else MAX_PARALLEL)
-        self._peer_source = PeerSource(self._fetch_services, self._attempts, self._herd, bodies, self._admission)
+        self._peer_source = PeerSource(
+            self._fetch_services, self._monitor, deadlines, self._herd, bodies, self._admission
+        )
 
         # app/registry: the responses
         self._probes = Probes(self._admission)
@@ -228,7 +235,7 @@ class Node:
             uploads=Uploads(metrics, config.upload_rate, self._herd),
             tag_rule=self._tag_rule,
             retries=self._retries,
-            attempts=self._attempts,
+            monitor=self._monitor,
         )
 
     def _build_observability(self, config: Config) -> None:
@@ -301,7 +308,7 @@ class Node:
         )
 
     def _connect(self) -> None:
-        """Connect each signal to its listeners, which are called in this order."""
+        """Connect each signal to its listeners, which are called in this order. `app/deadline` connects itself."""
         tracker = self._tracker
         tracker.blob_arrived.connect(self._recent_downloads.arrived)
         tracker.blob_arrived.connect(self._retries.arrived)
@@ -314,7 +321,7 @@ class Node:
         if self._retention is not None:
             tracker.blob_arrived.connect(self._retention.arrived)
             tracker.blob_renamed.connect(self._retention.renamed)
-            self._attempts.request_recorded.connect(self._retention.requested)
+            self._monitor.request_recorded.connect(self._retention.requested)
 
     def _steps(self) -> list[_Step]:
         """Return the steps of the start. The node stops in the opposite order."""
@@ -331,7 +338,9 @@ class Node:
             _Step(self._health.wait_for_content),  # only after this can layer retention tell which copies are the last
             _Step(self._retention.start, self._retention.stop) if self._retention else _Step(),
             _Step(self._herd.start, self._herd.stop),
-            _Step(self._attempts.start, self._attempts.stop),
+            _Step(stop=self._rates.stop),
+            _Step(stop=self._delivery.stop),
+            _Step(self._monitor.start, self._monitor.stop),
             _Step(stop=self._rejections.stop),
             _Step(stop=self._resolver.stop),
             _Step(stop=self._registries.stop),

@@ -10,7 +10,7 @@ from app.content.store import ContentStore
 from app.oci.key import Digest
 from app.pulls.manifests import Manifests
 from app.pulls.record import FallbackReason, Origin, Part, Pull
-from app.pulls.samples import SpeedSamples
+from app.signals import Signal
 from app.telemetry.metrics import Metrics
 
 #: How long containerd may need to create the files of all layers, after its first request for a layer. Until then, a
@@ -23,16 +23,17 @@ _LAYER_INGEST_TIMEOUT_S = 0.1
 
 @dataclass(eq=False)
 class ByteCounter:
-    """Writes the progress of parts into their records, the metrics and the samples."""
+    """Writes the progress of parts into their records and the metrics."""
 
     store: ContentStore
     manifests: Manifests
-    samples: SpeedSamples
     metrics: Metrics
     clock: Callable[[], float]
     #: The bytes of all pulls so far, and when the last ones arrived.
     received: int = field(default=0, init=False)
     received_at: float = field(default=0.0, init=False)
+    #: This many bytes of a part have arrived from the registry.
+    registry_sent: Signal[[Pull, Part, int]] = field(default_factory=Signal, init=False)
 
     def advance(self, pull: Pull, part: Part, offset: int) -> None:
         """Record that containerd has this many bytes of a part. New ones count for the part's origin."""
@@ -53,7 +54,7 @@ class ByteCounter:
         elif part.origin is Origin.REGISTRY:
             part.from_registry += more
             self.metrics.registry_bytes.inc(more)
-            self.samples.received(pull.registry, part, more)
+            self.registry_sent.send(pull, part, more)
 
     def complete(self, pull: Pull, part: Part, size: int) -> None:
         """Record that containerd has all of a part, which has this size."""

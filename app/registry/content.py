@@ -23,7 +23,7 @@ from app.oci.entry import Entry
 from app.oci.key import PROBE_REGISTRY, Digest, Tag, api_host, is_local
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
-from app.pulls.attempts import Attempts
+from app.pulls.monitor import PullMonitor
 from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, redirect_or_404, requested_span, unknown
 from app.registry.probes import Probes
@@ -65,7 +65,7 @@ class ContentHandler:
     uploads: Uploads
     tag_rule: TagRule
     retries: Retries
-    attempts: Attempts
+    monitor: PullMonitor
     _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:
@@ -136,7 +136,7 @@ class ContentHandler:
         """Return whether to redirect the first request of a pull, and record that."""
         if self.tag_rule.registries.hangs(query.key):
             return False  # containerd 1.x would wait for ever, and 2.x for 30 s
-        self.attempts.requested(query)
+        self.monitor.record_request(query)
         if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ.get('REMOTE_PORT')}"):
             record = RequestRecord(self.recorder, query, "HEAD")
             _bypass(query, record)
@@ -165,7 +165,7 @@ class ContentHandler:
 
     def _is_served(self, query: Query) -> bool:
         """Return whether a source would serve this request. If none would, this node may have become its root."""
-        self.attempts.requested(query)
+        self.monitor.record_request(query)
         is_name = isinstance(query.key.reference, Tag)
         if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or (
             not is_name and self.tag_rule.withholds(query)
@@ -229,7 +229,7 @@ class ContentHandler:
         return Query(kind, key, start=None if rest is None else int(rest[1]), client=client, entry=entry)
 
     def _find(self, query: Query, environ: Environ, record: RequestRecord) -> OciResponse:
-        self.attempts.requested(query)
+        self.monitor.record_request(query)
         self.tag_rule.requested(query)
         reason = self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:

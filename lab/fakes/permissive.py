@@ -57,8 +57,8 @@ def make_probes(exclusion: Callable[[Key, bool], str | None] = lambda _key, _is_
     return Probes(SimpleNamespace(exclusion=exclusion))
 
 
-class NoAttempts:
-    """Stands in for `Attempts`, and records nothing."""
+class NoMonitor:
+    """Stands in for `PullMonitor`, and records nothing."""
 
-    def requested(self, query: Query) -> None:
+    def record_request(self, query: Query) -> None:
         pass

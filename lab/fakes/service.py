@@ -28,7 +28,7 @@ from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
 from app.upstream.hints import Retries
 from lab.fakes.admin import fake_cluster
-from lab.fakes.permissive import NoAttempts, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_tag_rule
 
@@ -68,7 +68,7 @@ class FakeService:
             make_uploads(metrics),
             make_tag_rule(store),
             Retries(time.monotonic),
-            NoAttempts(),
+            NoMonitor(),
         )
         app = create_app(content, metrics=metrics, node_name="fake", diagnose=dict)
         self.registry_app = FastLayer(content, app)

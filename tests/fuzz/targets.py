@@ -25,6 +25,7 @@ from app.admin.documents import Document, Sample, to_json
 from app.content.layout import parse_index
 from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, to_manifest, walk
+from app.deadline.aggregator import RateAggregator, RateReport, RegistryRate
 from app.directory import DirectoryError, antientropy
 from app.directory.antientropy import KINDS
 from app.directory.bloom import Bloom
@@ -49,7 +50,6 @@ from app.herd.messages import (
 from app.oci.key import Digest
 from app.peers.http_message import MessageError, read_head
 from app.peers.messages import BadMessage, parse_message
-from app.rates.aggregator import RateAggregator, RateReport, RegistryRate
 from app.registry.oci import OciError, parse_path, requested_span
 from app.server.plain_head import environ_of, read_plain
 from app.telemetry.metrics import Metrics

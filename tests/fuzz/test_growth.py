@@ -23,12 +23,12 @@ from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import Document, FindingInfo, to_json
 from app.admin.reports import StateReport
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
+from app.deadline.aggregator import RateAggregator, RateReport
 from app.directory import DirectoryError, antientropy
 from app.directory.bloom import MAX_LOG2, Bloom
 from app.directory.versions import FilterSnapshot, Version, origin_of
 from app.json_size import MAX_VALUES, count_values
 from app.peers.messages import MAX_BYTES, PeerMessage
-from app.rates.aggregator import RateAggregator, RateReport
 from gossip.swim.protocol import LocalNode, Swim
 from gossip.swim.settings import LAN
 from gossip.wire import codec

@@ -12,6 +12,8 @@ import gevent
 from gevent import socket
 
 from app.access.access import Access
+from app.deadline.deadlines import Deadlines
+from app.deadline.exchange import RateExchange
 from app.fetch.bodies import Bodies
 from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
@@ -23,8 +25,7 @@ from app.fetch.source import PeerSource
 from app.herd.herd import Herd
 from app.oci.key import Key
 from app.peers.client import Peers
-from app.pulls.attempts import Attempts
-from app.rates.exchange import RateExchange
+from app.pulls.monitor import PullMonitor
 from app.source import Body, Interrupted, Query, Span
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import Behaviour, FakePeer, fake_peers, members, query_for
@@ -87,14 +88,22 @@ class RelayBench(PullScene):
         rules = RaceRules(resolve_timeout_s=LONG, deadline_s=LONG, width=1)
         self.resolver = Resolver(directory=self.directory, rules=rules, clock=time.monotonic, **shared)
         services = FetchServices(
-            resolver=self.resolver, store=self.store, registries=self.registries, rejections=self.rejections, **shared
+            resolver=self.resolver,
+            store=self.store,
+            registries=self.registries,
+            delivery=self.registries,
+            rejections=self.rejections,
+            **shared,
         )
-        exchange = RateExchange(membership, self.peers, self.clock)
-        self.attempts = Attempts(self.pulls, exchange, self.registries, self.clock, 2.0)
+        self.exchange = RateExchange(membership, self.peers, self.clock)
+        self.monitor = PullMonitor(self.pulls, self.clock)
+        self.deadlines = Deadlines(self.monitor, self.exchange, self.registries, self.clock, 2.0)
         parts = self.peers, membership, self.store, self.pulls
         herd = Herd(*parts, self.clock, self.metrics, is_on=False)
         self.bodies = Bodies(self.recent, **({"max_parallel": MAX_PARALLEL, "buffering_s": LONG} | options))
-        self.source = PeerSource(services, self.attempts, herd, self.bodies, make_admission(private=("private.test/",)))
+        self.source = PeerSource(
+            services, self.monitor, self.deadlines, herd, self.bodies, make_admission(private=("private.test/",))
+        )
 
     def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:
         """Find the content and open it, as a whole or a part."""
@@ -112,8 +121,9 @@ def relay(*behaviours: Behaviour, kind: type[RelayBench] = RelayBench, **options
         try:
             yield bench
         finally:
-            for stop in bench.resolver.stop, bench.rejections.stop, bench.attempts.stop, bench.peers.close:
-                stop()
+            for each in bench.resolver, bench.rejections, bench.monitor, bench.exchange:
+                each.stop()
+            bench.peers.close()
         bodies = bench.bodies
         assert {each.left for each in (bodies.blobs, bodies.stripes, bodies.manifests)} == {bodies.buffers_bytes}
         assert not any(bench.health.in_flight(each.member.name) for each in holders)

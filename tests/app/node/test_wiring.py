@@ -16,11 +16,11 @@ from app.access.access import FORWARDED_BY, Access, http_key
 from app.admin.collector import PREFIX as REPORTS_PREFIX
 from app.admin.pull_history import PREFIX as HISTORY_PREFIX
 from app.bootstrap.loop import PATIENCE_S
+from app.deadline.exchange import RATES_PREFIX
 from app.directory.service import DIRECTORY_PREFIX
 from app.fetch.rejections import REJECTIONS_PREFIX
 from app.node.node import MAX_DIAGNOSIS_AGE_S, Node
 from app.peers.errors import PeerError
-from app.rates.exchange import RATES_PREFIX
 from app.registry.views import DOCTOR_PATH
 from app.telemetry.metrics import total
 from app.transfer.uploads import BUSY_BODIES

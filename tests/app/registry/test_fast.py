@@ -17,7 +17,7 @@ from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from app.upstream.hints import Retries
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import NoAttempts, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
@@ -65,7 +65,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         "default_registry": "docker.io",
         "probes": make_probes(lambda key, _: "private" if key.registry == "private.io" else None),
         "uploads": make_uploads(metrics),
-        "attempts": NoAttempts(),
+        "monitor": NoMonitor(),
         "tag_rule": make_tag_rule(store),
         "retries": Retries(FakeClock()),
         **more,

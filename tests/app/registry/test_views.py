@@ -27,7 +27,7 @@ from app.transfer.uploads import Uploads
 from app.upstream.hints import Retries
 from app.upstream.rule import TagRule
 from lab.fakes.clock import FakeClock
-from lab.fakes.permissive import NoAttempts, make_admission, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_admission, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
@@ -143,7 +143,7 @@ class Registry:
             self.uploads or make_uploads(self.metrics),
             rule,
             Retries(FakeClock()),
-            NoAttempts(),
+            NoMonitor(),
         )
         app = create_app(handler, metrics=self.metrics, node_name="node-1", diagnose=diagnose)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app

@@ -5,8 +5,8 @@ from math import inf
 
 import pytest
 
+from app.deadline.aggregator import RATE_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from app.peers.messages import MAX_PAUSE_S
-from app.rates.aggregator import RATE_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
 from lab.fakes.clock import FakeClock
 
 MB = 1_000_000
@@ -133,9 +133,9 @@ def test_peak_rate() -> None:
     peak_rate = PeakRate()
     for second, received in enumerate((0, 50 * MB, 60 * MB)):
         peak_rate.measure(second, received)
-    peak_rate.tried("r", RateSample(0, 0.0, 3.0, received=1000))
+    peak_rate.record_sample("r", RateSample(0, 0.0, 3.0, received=1000))
     assert peak_rate.limit("r", 3) == inf
-    peak_rate.tried("r", RateSample(1, 0.0, 3.0, received=30 * MB))
+    peak_rate.record_sample("r", RateSample(1, 0.0, 3.0, received=30 * MB))
     assert peak_rate.limit("r", 3) == pytest.approx(50 * MB, rel=0.1)
     assert peak_rate.limit("other", 3) == peak_rate.limit("r", 7200) == inf
 

@@ -287,7 +287,7 @@ class PeakRate:
             self._began_at = now
             self._received = received
 
-    def tried(self, registry: str, sample: RateSample) -> None:
+    def record_sample(self, registry: str, sample: RateSample) -> None:
         """Record a sample from the registry. One with hardly any bytes is ignored: it shows an outage, not the link."""
         if sample.seen_at - sample.began_at >= MIN_STEADY_S and sample.received >= _MIN_SOLID_BYTES:
             self._tried_at[registry] = sample.seen_at

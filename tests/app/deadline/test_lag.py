@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from app.deadline.lag import Lag
+from app.deadline.settings import MAX_RIVAL_PARTS, SLACK_S
 from app.oci.key import Digest, Key
-from app.pulls.lag import Lag
 from app.pulls.record import Part, Pull, PullState
-from app.pulls.settings import MAX_RIVAL_PARTS, SLACK_S
 
 MB = 1_000_000
 _EXPECTED_RATE = 10 * MB
@@ -27,7 +27,7 @@ def wait(lag: Lag, seconds: float, received: dict[Pull, int]) -> None:
     for pull, more in received.items():
         (part,) = pull.parts.values()
         part.offset = part.from_peers = part.offset + more
-    lag.waited(seconds, received)
+    lag.record_wait(seconds, received)
 
 
 def used(lag: Lag, max_slowdown: float = 2) -> float:
@@ -109,28 +109,30 @@ def test_a_late_rival() -> None:
 def test_a_slow_download(speed: int, slow_after_s: int | None) -> None:
     """A node is slow if it stays below a quarter of the expected rate. Earlier speed does not make up for that."""
     lag = Lag(pull := pull_of(50 * MB))
-    lag.downloaded(10, {pull: 100 * MB}, _EXPECTED_RATE)
-    assert next((s for s in range(1, 99) if lag.downloaded(1, {pull: speed}, _EXPECTED_RATE)), None) == slow_after_s
+    lag.judge_download(10, {pull: 100 * MB}, _EXPECTED_RATE)
+    assert next((s for s in range(1, 99) if lag.judge_download(1, {pull: speed}, _EXPECTED_RATE)), None) == slow_after_s
 
 
 @pytest.mark.parametrize(("size", "is_slow"), [(100 * MB, True), (10_000 * MB, False)])
 def test_a_pause(size: int, is_slow: bool) -> None:
     """A pause of some seconds matters little in a long download, and another root would download much again."""
     lag = Lag(pull := pull_of(size))
-    assert lag.downloaded(8, {pull: 0}, _EXPECTED_RATE) is is_slow
+    assert lag.judge_download(8, {pull: 0}, _EXPECTED_RATE) is is_slow
 
 
 @pytest.mark.parametrize("is_from_peers", [False, True])
 def test_a_download_that_waits_for_another(is_from_peers: bool) -> None:
     """A node is not slow while another pull gets the registry's bytes. Bytes from peers are no such excuse."""
     lag, other = Lag(pull_of(100 * MB)), replace(pull_of(900 * MB, "other"), held=int(is_from_peers))
-    assert lag.downloaded(20, {lag.pull: 0, other: 200 * MB}, _EXPECTED_RATE) is is_from_peers
+    assert lag.judge_download(20, {lag.pull: 0, other: 200 * MB}, _EXPECTED_RATE) is is_from_peers
 
 
 def test_a_wrong_expected_rate_for_a_moment() -> None:
     """A node is not slow because the first estimate of the expected rate was much too high."""
     lag = Lag(pull_of(100 * MB))
-    assert not any(lag.downloaded(0.4, {lag.pull: 0}, expected_rate) for expected_rate in (1000 * MB, 6 * MB, 6 * MB))
+    assert not any(
+        lag.judge_download(0.4, {lag.pull: 0}, expected_rate) for expected_rate in (1000 * MB, 6 * MB, 6 * MB)
+    )
 
 
 def test_many_pulls_of_many_layers() -> None:
@@ -146,7 +148,7 @@ def test_many_pulls_of_many_layers() -> None:
     lag, rivals = Lag(pull_of(MB)), [pull_of(MB, f"rival-{number}") for number in range(5)]
     for rival in rivals:
         rival.parts = {Digest.of(b"%d" % number): CountedPart() for number in range(999)}
-    lag.waited(60, dict.fromkeys(rivals, 0))
+    lag.record_wait(60, dict.fromkeys(rivals, 0))
     lag.late_above(lambda _pull: _EXPECTED_RATE, 2, pulls=100)
     assert len(looks) == MAX_RIVAL_PARTS / 100
 

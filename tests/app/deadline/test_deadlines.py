@@ -9,9 +9,9 @@ import gevent
 import pytest
 from gevent import socket
 
+from app.deadline.aggregator import RegistryRate
 from app.oci.key import Digest, Tag
 from app.pulls.record import FallbackReason, Origin
-from app.rates.aggregator import RegistryRate
 from app.source import Client, Interrupted, Kind, Query, SourceGone, Span
 from lab.fakes.peers import FakePeer, Request, Served, silent
 from lab.images import TestBlob
@@ -31,7 +31,7 @@ class Scene(RelayBench):
 
     def __init__(self, holders: Any) -> None:
         super().__init__(holders)
-        holders[0].behave, self.attempts.exchange = self._behave, self
+        holders[0].behave, self.deadlines.exchange = self._behave, self
         self.told: list[str] = []
         self.clients: list[gevent.Greenlet] = []
         self.pull = self.begin()
@@ -48,20 +48,17 @@ class Scene(RelayBench):
     def expected_rate(self, _registry: str) -> float:
         return EXPECTED_RATE
 
-    def may_leave(self, _registry: str, _follows_at: float) -> bool:
+    def ask_to_leave(self, _registry: str, _follows_at: float) -> bool:
         return True
 
-    def tell(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
+    def send_report(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
         self.told.append(registry)
 
-    def stop(self) -> None:
-        pass
-
     def requested(self, request: Query) -> None:
-        self.attempts.requested(request)
+        self.monitor.record_request(request)
 
     def look(self) -> None:
-        self.attempts.tick()
+        self.monitor.tick()
         gevent.idle()
 
     def get(self, request: Query) -> gevent.Greenlet:
@@ -70,7 +67,7 @@ class Scene(RelayBench):
         gevent.idle()
         part = self.pull.parts[request.key.reference]
         wait(lambda: client.ready() or sum(part.senders.values()) == (self.sent or 0))
-        wait(lambda: not self.attempts.of(request).waits_for_containerd)
+        wait(lambda: not self.monitor.waits_for_containerd(self.pull))
         return client
 
     def _get(self, request: Query) -> str:
@@ -108,15 +105,6 @@ def test_a_late_pull_falls_back(scene: Scene, sent: int | None, end: str) -> Non
     assert scene.count("rykte_pulls_total", outcome="failed", fell_back="yes") == 1
 
 
-def test_late_ticks_are_recorded(scene: Scene) -> None:
-    """The pull knows for how long its own mirror has stood still."""
-    scene.get(scene.request(FIRST))
-    scene.wait(2)
-    scene.clock.now += 3
-    scene.wait(1)
-    assert scene.pull.starved_s == pytest.approx(3)
-
-
 def test_bytes_buy_time(scene: Scene) -> None:
     """Each byte from a peer moves the deadline by the time that the registry would need for it."""
     scene.sent = 9 * MB
@@ -142,7 +130,8 @@ def test_time_at_the_registry_does_not_count(scene: Scene) -> None:
 @pytest.mark.parametrize("reason", ["off", "registry down", "another client"])
 def test_no_deadline(scene: Scene, reason: str) -> None:
     """There is no deadline if it is turned off, or if the client could not get the rest from the registry."""
-    scene.attempts.max_slowdown, scene.registries.works = inf if reason == "off" else 2.0, reason != "registry down"
+    scene.deadlines.max_slowdown = inf if reason == "off" else 2.0
+    scene.registries.works = reason != "registry down"
     request = scene.request(FIRST)
     client = scene.get(replace(request, client=Client()) if reason == "another client" else request)
     scene.wait(60)

@@ -6,40 +6,32 @@ of a pull. A request is *held* while it waits for peers, or gets a body from the
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import gevent
 import structlog
 
-from app.background import BackgroundTask
-from app.content.values import StoreError
-from app.oci.key import PROBE_REGISTRY, Digest, Key
-from app.pulls.deadline import DeadlineEvent, DeadlineState
-from app.pulls.lag import Lag
+from app.deadline.aggregator import MIN_CANARY_SHARE
+from app.deadline.delivery import DeliveryChecks
+from app.deadline.exchange import RateExchange
+from app.deadline.lag import Lag
+from app.deadline.returns import Returns
+from app.deadline.samples import SpeedSamples
+from app.deadline.states import Deadline, DeadlineEvent, DeadlineState
+from app.oci.key import Digest
+from app.pulls.monitor import PullMonitor
 from app.pulls.record import Origin, Part, Pull
-from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_POLL_SHARE, TICK_INTERVAL_S
-from app.pulls.table import Pulls
-from app.rates.aggregator import MIN_CANARY_SHARE
-from app.rates.exchange import RateExchange
-from app.signals import Signal
+from app.pulls.settings import TICK_INTERVAL_S
 from app.source import Query
 from gossip.membership import Member
 
 log = structlog.get_logger()
 
-#: Time between two ticks while no pull is running. The first request of a pull wakes the task early.
-_IDLE_INTERVAL_S = 3600.0
 #: A pull's wait for its first download slot counts for up to five minutes.
 _MAX_BLOCKED_TICKS = round(300 / TICK_INTERVAL_S)
-
-
-class UpstreamRegistries(Protocol):
-    """What the deadline asks `Registries` in `app/upstream/registries.py`."""
-
-    def can_deliver(self, key: Key, resolved_at: float, /) -> bool: ...
 
 
 class DeadlineExceeded(BaseException):
@@ -47,13 +39,10 @@ class DeadlineExceeded(BaseException):
 
 
 @dataclass(eq=False, slots=True)
-class _HeldRequest:
-    """A request that waits for peers, or gets a body from them."""
+class _Wait:
+    """One call of `Deadlines.hold`. A cancellation that comes too late must not hit the greenlet's next one."""
 
-    part: Part
     greenlet: Any
-    position: Callable[[], int]  # how many bytes of the part containerd has received
-    unread: Callable[[], int]  # how many more bytes the mirror has ready, which containerd has not read yet
 
 
 class _BlockedTick(NamedTuple):
@@ -69,8 +58,9 @@ class Attempt:
     """What the deadline tracks of one attempt to pull an image. `Pulls` decides when a new attempt has begun."""
 
     pull: Pull
+    deadline: Deadline
     lag: Lag
-    held: list[_HeldRequest] = field(default_factory=list)
+    held: list[_Wait] = field(default_factory=list)
     #: Since the last tick: when the first request was held, and when the last one was released.
     held_at: float = inf
     released_at: float = 0.0
@@ -80,69 +70,36 @@ class Attempt:
     holder_at: float = -inf
     nodes: int = 1  # the highest number of nodes that have pulled at the same time
 
-    @property
-    def waits_for_containerd(self) -> bool:
-        """Whether containerd is slow to read what has arrived, as with a slow disk.
-
-        The deadline does not count such time, since containerd would read no faster from the registry.
-        """
-        return any(each.unread() for each in self.held)
-
 
 @dataclass(eq=False)
-class Attempts:
-    """The attempts that are running. Use it from one hub only."""
+class Deadlines:
+    """The deadlines of the running pulls. Use it from one hub only."""
 
-    pulls: Pulls
+    monitor: PullMonitor
     exchange: RateExchange
-    registries: UpstreamRegistries
+    delivery: DeliveryChecks
     clock: Callable[[], float]
     max_slowdown: float  # infinite: there is no deadline
 
     def __post_init__(self) -> None:
         self._attempts: dict[Pull, Attempt] = {}
         self._blocked: deque[_BlockedTick] = deque(maxlen=_MAX_BLOCKED_TICKS)
-        #: A request is in the record of its pull. The response waits for the listeners.
-        self.request_recorded: Signal[[Query]] = Signal()
-        self._ticked_at = 0.0
-        self._is_polling = False
-        self._task = BackgroundTask("watching pulls", self.tick, retry_s=TICK_INTERVAL_S)
-        # Leases are polled in a separate task. Otherwise a slow call of containerd would delay the deadlines.
-        self._lease_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_INTERVAL_S)
+        self._pulls = self.monitor.pulls
+        self._returns = Returns(self._pulls)
+        self._samples = SpeedSamples(self._pulls, self.clock)
+        self.monitor.ticked.connect(self._update)
 
-    def start(self) -> None:
-        self._task.start(_IDLE_INTERVAL_S)
-        self._lease_task.start(_IDLE_INTERVAL_S)
-
-    def stop(self) -> None:
-        """End the background work. May be called twice."""
-        self._task.stop()
-        self._lease_task.stop()
-        self.pulls.leases.stop()
-        self.exchange.stop()
-
-    def requested(self, query: Query) -> None:
-        """Call this first for every request, also if another source or none will serve it."""
-        if query.key.registry == PROBE_REGISTRY:  # the doctor's test pull is no pull
-            return
-        was_idle = not self.pulls.running and query.is_download
-        self.pulls.requested(query)
-        if was_idle and self.pulls.running:
-            self._ticked_at = self.clock()
-            self._task.wake()
-        if not self._is_polling and self.pulls.needs_poll:
-            self._lease_task.wake()
-        self.request_recorded.send(query)
-
-    def of(self, query: Query) -> Attempt | None:
-        """Return the attempt that a request belongs to. Only downloads by digest have one."""
+    def join(self, query: Query) -> Attempt | None:
+        """Add a request to the attempt of its pull, and return that. Only downloads by digest have one."""
         digest = query.key.reference
-        pull = self.pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
+        pull = (
+            self._pulls.find(digest, query.key.registry) if query.is_download and isinstance(digest, Digest) else None
+        )
         if pull is None or pull.state.is_over:
             return None
         attempt = self._attempts[pull] = self._attempts.get(pull) or self._begin(pull)
         if not query.client.is_containerd:
-            pull.deadline.apply(DeadlineEvent.OTHER_CLIENT)
+            attempt.deadline.apply(DeadlineEvent.OTHER_CLIENT)
         return attempt
 
     def _begin(self, pull: Pull) -> Attempt:
@@ -151,15 +108,16 @@ class Attempts:
         A pull has no record until it gets a slot. If that time did not count, a pull that is queued behind slow peers
         would wait until the deadline of the pull before it, and then until its own. Case: `test_a_queued_pull`.
         """
-        by_digest = (each.at for each in self.pulls.leases.starts_of(pull.key))
+        by_digest = (each.at for each in self._pulls.leases.starts_of(pull.key))
         started_at = max(by_digest, default=pull.began_at - pull.resolve_s)
         ticks = [each for each in self._blocked if pull.shares_slots and each.at - each.seconds >= started_at]
-        return Attempt(pull, Lag(pull, sum(each.seconds for each in ticks), sum(each.received for each in ticks)))
+        lag = Lag(pull, sum(each.seconds for each in ticks), sum(each.received for each in ticks))
+        return Attempt(pull, self._returns.deadline_of(pull), lag)
 
     @property
     def _are_slots_blocked(self) -> bool:
         """Whether held requests have all the shared download slots, and wait for peers rather than for containerd."""
-        return self.pulls.holds_all_slots and not any(each.waits_for_containerd for each in self._attempts.values())
+        return self._pulls.holds_all_slots and not any(map(self.monitor.waits_for_containerd, self._attempts))
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
         """Return whether a new request must fall back to the registry because the pull is late.
@@ -167,9 +125,9 @@ class Attempts:
         An expired deadline is judged again first. containerd may just have received a manifest which shows that the
         image is larger than was known, and a larger image is allowed more time.
         """
-        if attempt.pull.deadline.state is DeadlineState.EXPIRED:
+        if attempt.deadline.state is DeadlineState.EXPIRED:
             self._judge(attempt.pull, attempt)
-        return attempt.pull.deadline.state is DeadlineState.EXPIRED
+        return attempt.deadline.state is DeadlineState.EXPIRED
 
     @contextmanager
     def hold(
@@ -179,60 +137,25 @@ class Attempts:
 
         If the pull becomes late meanwhile, `DeadlineExceeded` is raised inside the block.
         """
-        held = _HeldRequest(part, gevent.getcurrent(), position, unread)
-        pull = attempt.pull
-        part.origin = Origin.PEERS
+        held = _Wait(gevent.getcurrent())
         attempt.held_at = min(attempt.held_at, self.clock())
         attempt.held.append(held)
-        pull.held += 1
         try:
-            yield
+            with self.monitor.hold(attempt.pull, part, position, unread):
+                yield
         finally:
             attempt.held.remove(held)
-            pull.held -= 1
-            pull.active_at = attempt.released_at = self.clock()
-            self.pulls.counter.advance(pull, part, position())
+            attempt.released_at = self.clock()
 
-    # -- the clock --
+    # -- each tick --
 
-    def tick(self) -> float:
-        """Update all running pulls, and end the requests of the late ones. Return the seconds until the next call."""
-        now = self.clock()
-        if now - self._ticked_at < TICK_INTERVAL_S / 2:
-            return TICK_INTERVAL_S  # woken by the first request: nothing has happened yet
-        passed_s = now - self._ticked_at
-        self._ticked_at = now
-        for pull, attempt in self._attempts.items():
-            for held in attempt.held:
-                self.pulls.counter.advance(pull, held.part, held.position())
+    def _update(self, now: float, passed_s: float) -> None:
+        self._attempts = {pull: self._attempts.get(pull) or self._begin(pull) for pull in self._pulls.running}
+        for pull in self._attempts:
+            # Half the time that the missing bytes would take from the registry, and less if --max-slowdown is below 2.
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
-            pull.waits_for_containerd = attempt.waits_for_containerd
-            if pull.silent_s and pull.waits_for_containerd:
-                # Count the time in which containerd has read nothing, but at most two intervals for each tick.
-                # Otherwise containerd would be blamed for time in which the mirror itself stood still.
-                pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)
-        for pull in self.pulls.running:
-            # If this periodic update runs late, the mirror had no CPU time or was frozen. Add the delay to each pull
-            # that needs the mirror right now. Otherwise the diagnosis of a slow pull would blame the peers for that
-            # delay. Skip a pull that only unpacks, or only downloads from the registry: the mirror does not delay it.
-            needs_mirror = pull.held or not (pull.is_whole or _is_downloading(pull))
-            if needs_mirror:
-                pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
-        self.pulls.look()
-        self._attempts = {pull: self._attempts.get(pull) or self._begin(pull) for pull in self.pulls.running}
         if self.max_slowdown < inf:
             self._judge_all(now, passed_s)
-        return TICK_INTERVAL_S if self._attempts else _IDLE_INTERVAL_S
-
-    def _poll_leases(self) -> float:
-        began_at = self.clock()
-        if self._is_polling:  # skip the first round: a pull's first request has only just woken this task
-            with suppress(StoreError):  # end no pull if containerd does not respond: it may only be busy
-                self.pulls.poll_leases()
-        self._is_polling = self.pulls.needs_poll
-        if not self._is_polling:
-            return _IDLE_INTERVAL_S
-        return max(LEASE_INTERVAL_S, (self.clock() - began_at) / MAX_LEASE_POLL_SHARE)
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
@@ -246,13 +169,13 @@ class Attempts:
             self._measure_wait(pull, attempt, now, passed_s, received)
             self._measure_download(pull, attempt, passed_s, received)
             self._judge(pull, attempt)
-        busy = [pull for pull in self._attempts if pull.held or _is_downloading(pull)]
+        busy = [pull for pull in self._attempts if pull.held or pull.is_at_registry]
         # Report only the registries for which a pull has asked the peers. Other nodes must learn nothing about one that
         # is excluded from sharing (--mirrored-registry, --registry-filter).
         for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
             is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
-            self.exchange.tell(
-                registry, self.pulls.samples.latest.get(registry), self.pulls.counter.received, is_pulling=is_pulling
+            self.exchange.send_report(
+                registry, self._samples.latest.get(registry), self._pulls.counter.received, is_pulling=is_pulling
             )
 
     def _measure_wait(
@@ -263,10 +186,11 @@ class Attempts:
             # From containerd 2.1 on, all pulls share the download slots. If other pulls use all slots to wait for
             # peers, count the time as a wait of this pull too, although it has no open request. Otherwise the mirror
             # could delay this pull without ever making it late.
-            attempt.lag.waited(passed_s, received)
-        elif attempt.held_at < inf and not attempt.waits_for_containerd:
+            attempt.lag.record_wait(passed_s, received)
+        elif attempt.held_at < inf and not self.monitor.waits_for_containerd(pull):
+            # A wait for containerd does not count, since containerd would read no faster from the registry.
             held_until = now if attempt.held else attempt.released_at
-            attempt.lag.waited(held_until - attempt.held_at, received)
+            attempt.lag.record_wait(held_until - attempt.held_at, received)
         attempt.held_at = now if attempt.held else inf
 
     def _measure_download(self, pull: Pull, attempt: Attempt, passed_s: float, received: dict[Pull, int]) -> None:
@@ -276,20 +200,21 @@ class Attempts:
         # replaced as the root (the node that downloads the image for all others), and the next root would download a
         # second copy for nothing. Case: `test_a_root_waits_for_its_disk`.
         awaits_registry = any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
-        is_rate_known = self.exchange.rate(pull.registry).alone > 0
+        rate = self.exchange.rate(pull.registry)
+        is_rate_known = rate.alone > 0
         if is_rate_known and not attempt.held and awaits_registry:
-            pull.is_slow = attempt.lag.downloaded(passed_s, received, self.exchange.rate(pull.registry).expected_rate)
+            pull.is_slow = attempt.lag.judge_download(passed_s, received, rate.expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
         """Decide whether the pull is late. If so, end its requests."""
-        deadline = pull.deadline
+        deadline = attempt.deadline
         if deadline.state not in (DeadlineState.RUNNING, DeadlineState.EXPIRED):
             return
-        is_first = not deadline.fallbacks
         deadline.apply(DeadlineEvent.LATE if self._must_leave(pull, attempt) else DeadlineEvent.ON_TIME)
         if deadline.state is DeadlineState.RUNNING:
             return
-        if is_first:
+        if not pull.has_fallen_back:
+            pull.has_fallen_back = True
             mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull fell back to the registry: it has waited too long for peers", image=pull.name, **figures)
@@ -307,7 +232,7 @@ class Attempts:
         late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))
         if self._expected_rate(pull) <= late_above:
             return False
-        if pull.deadline.state is DeadlineState.EXPIRED:
+        if attempt.deadline.state is DeadlineState.EXPIRED:
             return True
         # A canary is a late node that has gone to the registry before the others. This node follows the canaries only
         # if their speed meets two conditions, since each follower costs up to a copy of the image. They must be clearly
@@ -316,18 +241,14 @@ class Attempts:
         # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
         # the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
-        can_deliver = self.registries.can_deliver(pull.key, pull.registry_resolved_at)
-        return can_deliver and self.exchange.may_leave(pull.registry, follows_at)
+        can_deliver = self.delivery.can_deliver(pull.key, pull.registry_resolved_at)
+        return can_deliver and self.exchange.ask_to_leave(pull.registry, follows_at)
 
     def _expected_rate(self, pull: Pull) -> float:
         return self.exchange.expected_rate(pull.registry)
 
 
-def _end(attempt: Attempt, held: _HeldRequest) -> None:
+def _end(attempt: Attempt, held: _Wait) -> None:
     """Cancel a request that is still held. This runs in the hub, so the request's greenlet is suspended."""
     if held in attempt.held:
         held.greenlet.throw(DeadlineExceeded())
-
-
-def _is_downloading(pull: Pull) -> bool:
-    return any(part.origin is Origin.REGISTRY for _, part in pull.open_parts())

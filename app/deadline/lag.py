@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from math import inf, log2
 
+from app.deadline import settings
 from app.limited_dict import LimitedDict
-from app.pulls import settings
 from app.pulls.record import Pull
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
@@ -61,7 +61,7 @@ class Lag:
     #: huge deficit, and a healthy root would be replaced.
     _lost_s: float = 0.0
 
-    def waited(self, seconds: float, received: Mapping[Pull, int]) -> None:
+    def record_wait(self, seconds: float, received: Mapping[Pull, int]) -> None:
         """Record a time in which the mirror held requests of the pull, or all download slots that the pull may use.
 
         At other times, the mirror delays nothing. `received`: the bytes that each running pull got in that time.
@@ -130,7 +130,7 @@ class Lag:
         allowed_s = (max_slowdown - 1) * work_s * fleet_factor(nodes)
         return max(peers_rate, expected_rate * (done_s + allowed_s) / (waited_s - settings.SLACK_S))
 
-    def downloaded(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
+    def judge_download(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.
 
         The bytes of all the node's pulls from registries count together. One pull may only be waiting for the download

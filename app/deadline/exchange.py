@@ -2,7 +2,7 @@
 
 The aggregator is the live member that has started first. So it changes only when it leaves, and then it passes on what
 it knows. If it crashes, the nodes that pull tell the next one what they have learned. A pull waits for it only if it is
-late; see `may_leave`.
+late; see `ask_to_leave`.
 """
 
 from collections.abc import Callable
@@ -15,12 +15,7 @@ import structlog
 from gevent.pool import Group
 from msgspec.structs import replace
 
-from app.limited_dict import LimitedDict
-from app.peers.client import Peers
-from app.peers.errors import PeerError
-from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
-from app.peers.tags import started_at_ms
-from app.rates.aggregator import (
+from app.deadline.aggregator import (
     MAX_RATED_REGISTRIES,
     RATE_INTERVAL_S,
     PeakRate,
@@ -29,6 +24,11 @@ from app.rates.aggregator import (
     RateSample,
     RegistryRate,
 )
+from app.limited_dict import LimitedDict
+from app.peers.client import Peers
+from app.peers.errors import PeerError
+from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
+from app.peers.tags import started_at_ms
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
@@ -83,8 +83,8 @@ class RateExchange:
         """Return this node's own expected rate."""
         return min(self.rate(registry).expected_rate, self._peak_rate.limit(registry, self._clock()))
 
-    def may_leave(self, registry: str, follows_at: float) -> bool:
-        """Return whether a late pull may fall back to the registry. The next report asks to make this node a canary.
+    def ask_to_leave(self, registry: str, follows_at: float) -> bool:
+        """Ask in the next report to become a canary. Return whether a late pull may fall back to the registry now.
 
         `follows_at` is the speed that canaries must reach there, so that following them is worth another copy of the
         image.
@@ -93,7 +93,7 @@ class RateExchange:
         learned.follows_at = max(1, int(min(follows_at, learned.follows_at or inf)))
         return self.rate(registry).is_canary or learned.is_alone
 
-    def tell(self, registry: str, sample: RateSample | None, received: int, *, is_pulling: bool) -> None:
+    def send_report(self, registry: str, sample: RateSample | None, received: int, *, is_pulling: bool) -> None:
         """Send a report in the background, if one is due and has news.
 
         `sample` is this node's latest one, and `received` the bytes of all its pulls so far.
@@ -103,7 +103,7 @@ class RateExchange:
             sample = None  # its end has been reported already
         self._peak_rate.measure(self._clock(), received)
         if sample is not None:
-            self._peak_rate.tried(registry, sample)
+            self._peak_rate.record_sample(registry, sample)
         if self._clock() < learned.due_at or not (is_pulling or sample):
             return
         report = RateReport(self._membership.local().name, registry, is_over=not is_pulling)

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from app.pulls.deadline import Deadline, DeadlineEvent, DeadlineState
+from app.deadline.states import Deadline, DeadlineEvent, DeadlineState
 
 
 def after(*events: DeadlineEvent) -> Deadline:
@@ -24,4 +24,5 @@ def test_a_pull_that_would_fail_never_falls_back(event: DeadlineEvent) -> None:
 def test_a_broken_connection_keeps_the_deadline() -> None:
     """A pull that returns from the registry can fall back again."""
     late = DeadlineEvent.LATE
-    assert after(late, late, DeadlineEvent.RETURNED, late) == Deadline(DeadlineState.EXPIRED, fallbacks=2)
+    assert after(late, late, DeadlineEvent.RETURNED).state is DeadlineState.RUNNING
+    assert after(late, late, DeadlineEvent.RETURNED, late).state is DeadlineState.EXPIRED

@@ -9,8 +9,7 @@
                      │           ▼ UNSENT
               UNSENT └───────► WAIVED
 
-`attempts.py` sends the events about the time and the client. `table.py` sends `RETURNED` and `UNSENT`, since it sees
-whether the registry delivers a part after a fallback. It also passes the state of a failed attempt on to its retry.
+`deadlines.py` sends the events about the time and the client, and `returns.py` sends `RETURNED` and `UNSENT`.
 """
 
 from dataclasses import dataclass
@@ -56,12 +55,8 @@ class Deadline:
     """The deadline of one pull. Only `apply` changes it."""
 
     state: DeadlineState = DeadlineState.RUNNING
-    #: How often the state has become `EXPIRED`. It is for operators, and decides nothing.
-    fallbacks: int = 0
 
     def apply(self, event: DeadlineEvent) -> None:
         sources, target = _TRANSITIONS[event]
         if self.state in sources:
             self.state = target
-            if target is DeadlineState.EXPIRED:
-                self.fallbacks += 1
