@@ -120,15 +120,12 @@ class Lag:
             missing = sum(part.missing for digest, part in parts_to_come if digest not in pull.parts)
             work_s += min((rival.received + missing) / rate_of(other), max_s)
             done_s += min(rival.received / rate_of(other), max_s)
-        # A long queue makes a pull late from its first byte. But it gains nothing at a registry that is slower than its
-        # own peers. Case: `test_a_queued_pull_with_a_fast_holder`.
-        peers_rate = expected_rate * done_s / self.spent_s
         # Without the mirror, the pull would have waited for these bytes too. If they did not count, a pull that is
         # queued behind fast peers would be late at once. Case: `test_a_queue_behind_fast_peers`.
         work_s += self.queued_bytes / expected_rate
         done_s += self.queued_bytes / expected_rate
         allowed_s = (max_slowdown - 1) * work_s * fleet_factor(nodes)
-        return max(peers_rate, expected_rate * (done_s + allowed_s) / (waited_s - settings.SLACK_S))
+        return expected_rate * (done_s + allowed_s) / (waited_s - settings.SLACK_S)
 
     def judge_download(self, seconds: float, received: Mapping[Pull, int], expected_rate: float) -> bool:
         """Record a time in which the pull waited only for the registry. Return whether this node is slow.

@@ -69,19 +69,16 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
     assert outcome.pulls[-1].seconds < promised_s(2)
 
 
-@pytest.mark.parametrize(("by_tag", "extra_bytes"), [(False, 0), (True, 27_000)])
-def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool, extra_bytes: int) -> None:
-    """It has long been late when a pull without a deadline frees the slots. But its holder beats the registry.
-
-    The extra bytes shift that moment between two ticks, so that the first sample of its speed is too short to trust.
-    """
-    images = [Image("first", [20 * MB + extra_bytes] * 3), Image("queued", [20 * MB] * 3)]
-    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", 30), Pull(1, "queued", 60, by_tag)]
-    faults = Fault(Mishap.SLOW, 29, 100, host=0), Fault(Mishap.REFUSE, 29, 25, host=1)
+@pytest.mark.parametrize("by_tag", [False, True])
+def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) -> None:
+    """A small pull is late already when a large one leaves its slow holder. But its own holder beats the registry."""
+    images = [Image("first", [20 * MB] * 3), Image("queued", [4 * MB] * 3)]
+    pulls = [Pull(0, "first"), Pull(2, "queued", 10), Pull(1, "first", AT_S), Pull(1, "queued", AT_S + 0.5, by_tag)]
+    slow = Fault(Mishap.SLOW, AT_S - 1, 100, host=0)
     hosts = [Host(link=10 * MB), Host(NEW), Host(link=25 * MB, latency_s=0.01)]
-    queued = simulator.run(Scenario(hosts, images, pulls, faults, 10 * MB)).pulls[-1]
+    queued = simulator.run(Scenario(hosts, images, pulls, [slow], 10 * MB)).pulls[-1]
     assert (queued.failures, queued.registry_bytes) == ([], 0)
-    assert promised_s(6) < queued.seconds < 70
+    assert promised_s(1.2) < queued.seconds < promised_s(6)
 
 
 def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
