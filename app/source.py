@@ -26,7 +26,6 @@ class Client:
 
     is_containerd: bool = False  # it continues at the next host if a response ends early
     shares_slots: bool = False  # it is containerd 2.1 or later, whose pulls share the `DOWNLOAD_SLOTS`
-    in_chunks: bool = False  # it offers to download in parallel chunks: it has sent `Range: bytes=0-`
     has_left: Callable[[], bool] = lambda: False  # returns whether it has closed its connection
     is_builder: bool = False  # it is BuildKit, which stores no tag, and has one lease for the whole build
     is_measuring: bool = False  # it is one of Rykte's commands, so its requests belong to no pull

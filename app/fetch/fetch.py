@@ -600,11 +600,6 @@ class Fetch:
             return False
         return self.needs_slot or self._share.may_need_slot
 
-    @property
-    def can_resume_from_parent(self) -> bool:
-        """False if the body has begun and containerd downloads in chunks; see app/registry/containerd.py."""
-        return self.restarts or not (self.offset and self.query.client.in_chunks)
-
     def rank_layer(self) -> Rank:
         if not self.query.client.shares_slots or self._share is None or self._pull is None:
             return Rank.DUE

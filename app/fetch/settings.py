@@ -79,7 +79,7 @@ EARLY_HEAD_DELAY_S = 15.0
 IDLE_PULL_TIMEOUT_S = 180.0
 #: If containerd needs a request's download slot, and no empty response is left, the request waits this long before it
 #: falls back to the registry. It does not give up at once, since a parent may have its layer.
-#: Case: `test_waiting_layers_free_their_slots`.
+#: Case: `test_containerd_needs_its_slot`.
 SLOT_TIMEOUT_S = 5.0
 
 # -- the order of the layers; see `order.py` --

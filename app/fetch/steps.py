@@ -93,10 +93,6 @@ class FetchContext(Protocol):
         """Whether containerd needs the slot, or will as soon as requests to the mirror take the other slots too."""
 
     @property
-    def can_resume_from_parent(self) -> bool:
-        """Whether containerd's next request for the missing bytes could use a parent."""
-
-    @property
     def idle_s(self) -> float:
         """For how long the pull has waited without a byte."""
 

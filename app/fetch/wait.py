@@ -168,10 +168,6 @@ class ParentWait:
 
         Pass `counted=1` after an early head: that response is in the count already.
         """
-        # A body that can't resume keeps its slot until `slot_timeout`. Otherwise a short pause of the parent would send
-        # the rest of the layer to the registry. Case: `test_a_body_keeps_its_slot_with_chunks`.
-        if not self.context.can_resume_from_parent:
-            return False
         empty = self.context.track_empty()
         return empty.count - counted < empty.maximum
 

@@ -391,14 +391,9 @@ class _ParentSearch:
         return self._herd.has_gate(self._zone, self._now) and self._herd.zones[self._zone].gate != self._ask.node
 
     def _best(self, zones: list[_Zone]) -> str:
-        """Return the possible parent with the most bytes, or "".
-
-        If a stalled chain must fork, return that with the fewest bytes instead, which is near the chain's end. A fork
-        halves the speed of all nodes below it, and there it affects the fewest. Case: `test_a_chain_forks`.
-        """
+        """Return the possible parent with the most bytes, or ""."""
         names = [name for zone in zones for name in islice(self._possible(zone), _MAX_COMPARED)]
-        choose = min if self._herd.is_chain and not self._keeps_chain else max
-        return choose(names, key=lambda name: self._herd.rows[name].offset, default="")
+        return max(names, key=lambda name: self._herd.rows[name].offset, default="")
 
     def _possible(self, zone: _Zone) -> Iterator[str]:
         """Yield the nodes of a zone that are alive, have more bytes, and should get a child."""
@@ -563,17 +558,6 @@ class Coordinator:
         herd = self._use(digest, now)
         herd.confirmed = root
         herd.confirmed_until = now + settings.ROOT_QUERY_INTERVAL_S
-
-    def departed(self, digest: Digest, node: str) -> None:
-        """Forget a node that has left the cluster, if it had the whole content.
-
-        Otherwise its zone would go on waiting for it as its gate. Case: `test_the_zone_gate_is_lost_after_its_pull`.
-        A node that is still downloading stays until its reports expire: its containerd goes on, and its mirror may only
-        be restarting.
-        """
-        herd = self._herds.get(digest, _HerdTable())
-        if node in herd.rows and herd.rows[node].state is _NodeState.COMPLETE:
-            self._forget(herd, node)
 
     def replace_root(self, digest: Digest, lost: str, node: str) -> str:
         """Make `node` the root of the image, unless another node has already replaced `lost`. Return the root."""

@@ -117,9 +117,6 @@ class CoordinatorServer:
         may_hold = self._held < settings.MAX_HELD_REQUESTS
         hold_s = min(settings.MAX_HOLD_S, ask.hold_ms / 1000) if may_hold else 0.0
         deadline = self._clock() + hold_s
-        for name in ask.avoid:
-            if self._sharers.member(name) is None:
-                self._coordinator.departed(ask.herd, name)
         self._held += 1
         try:
             while isinstance(decision := self._coordinator.decide(ask), KeepWaiting):

@@ -14,9 +14,6 @@ from app.source import PIECE_BYTES
 #: three large downloads show no growth for 13 s.
 #: Case: `test_the_root_loses_the_registry`. Case: `test_small_layers_on_a_thin_uplink`.
 NODE_STALL_TIMEOUT_S = 15.0
-#: Replaces `NODE_STALL_TIMEOUT_S` for a small manifest or config. It can be shorter, since containerd gets these before
-#: the layers fill the uplink. Case: `test_a_config_hangs`.
-METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 #: They also stop waiting for a root whose pull stands still for this long.
 #: Case: `test_one_download_stalls`. Case: `test_an_occupied_root`.
@@ -58,7 +55,7 @@ MAX_OVERDUE_CHILDREN = 4
 MIN_HOP_BYTES = 4 * PIECE_BYTES
 #: A chain forks if no waiting node has begun to receive bytes for this long. Otherwise a stuck node at its end would
 #: hold up all that wait. The time is enough to notice a dead node, and to receive the report that the chain's end has
-#: overtaken a node that waits for it. Case: `test_a_stuck_chain`. Case: `test_a_chain_forks`.
+#: overtaken a node that waits for it. Case: `test_a_stuck_chain`.
 CHAIN_TIMEOUT_S = PROGRESS_TTL_S + CHILD_REPORT_INTERVAL_S
 #: Up to this many nodes form a chain for smaller layers too. An image has several layers on their way at once, so the
 #: delays of their hops overlap. Case: `test_a_short_chain`.
@@ -101,10 +98,6 @@ COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that
 #: waits for a frozen root would look dead to the asking node.
 ROOT_QUERY_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
-#: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
-#: a new connection fails quickly, but a request on an old one fails only after the whole hold.
-#: Case: `test_dead_coordinators`.
-MAX_IDLE_BEFORE_HOLD_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
 #: A node that has reached no coordinator asks none for this long. Otherwise each blob of a pull would wait for the same

@@ -48,7 +48,6 @@ class Share:
         self._own = herd.sharers.own
         self._digest = digest
         self._registry = query.key.registry
-        self._client = query.client
         self._is_manifest = query.kind is Kind.MANIFEST
         self._had_parent = False
 
@@ -66,13 +65,11 @@ class Share:
         """Whether containerd has other content to get from the registry, which may be waiting for a download slot:
 
         - a download from the registry that has no bytes yet. Case: `test_a_download_needs_a_slot`.
-        - the next chunk of such a download, since each needs a slot of its own. Case: `test_each_chunk_needs_a_slot`.
         - a part of another running pull of which this node is the root; see `Roots.owes`.
         """
         others = [each for digest, each in self._reporter.downloads.items() if digest != self._digest]
         is_pending = any(each.pending_at is not None for each in others)
-        has_chunks = self._client.in_chunks and any(not each.parent for each in others)
-        return is_pending or has_chunks or self._roots.owes(self._own, besides=self.pull)
+        return is_pending or self._roots.owes(self._own, besides=self.pull)
 
     @property
     def other_pulls(self) -> list[Pull]:

@@ -72,4 +72,4 @@ def _for_chunk(query: Query, version: tuple[int, ...]) -> Query:
         return replace(query, start=None)
     if query.start:
         return replace(query, start=None, skips=query.start)
-    return replace(query, client=replace(query.client, in_chunks=True))
+    return query

@@ -196,21 +196,14 @@ def test_a_registry_with_long_gaps(run: Run) -> None:
     assert requests(run(herd([host()] * 3, [5 * MB], uplink=0.15 * MB))) < 23
 
 
-@pytest.mark.parametrize(("chunks", "max_s"), [(False, 2), (True, 9)], ids=["by empty responses", "none is left"])
-def test_waiting_layers_free_their_slots(run: Run, chunks: bool, max_s: float) -> None:
+@pytest.mark.parametrize("chunks", [False, True])
+def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     """A host gets an image of which it is the root, while the layers of another one wait for a stuck root."""
     images = [Image("a", [5 * MB] * 3), Image("b", [20 * MB], has_index=True)]
     pulls = [Pull(0, "a"), Pull(1, "a", 0.225), Pull(1, "b", 0.2)]
     hosts = [host(), host(containerd=NEW, chunks=chunks)]
     outcome = run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 0.07, 14, 0)]))
-    assert outcome.pulls[-1].seconds < max_s
-
-
-def test_a_body_keeps_its_slot_with_chunks(run: Run) -> None:
-    """The parent pauses in the middle of three layers, while the child is the root of another image."""
-    hosts, images = [host(), host(containerd=NEW, chunks=True)], [Image("a", [10 * MB] * 3), Image("b", [40 * MB])]
-    pulls = [Pull(0, "a"), Pull(1, "a", 0.1), Pull(1, "b", 0.1)]
-    assert run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 2, 4, 0)], stream=3 * MB)).copies < 1.01
+    assert outcome.pulls[-1].seconds < 2
 
 
 def test_a_busy_holder_refuses(run: Run) -> None:

@@ -65,12 +65,6 @@ def test_a_root_with_a_thin_link(run: Run) -> None:
     assert run(rollout([_HOST] + [_FAST] * 9, [30], at_s=[0] + [0.1] * 9)).seconds[-1] < 4.5
 
 
-def test_a_chain_forks(run: Run) -> None:
-    """If the chain's end long gets no bytes, the fork does not halve the speed of all hosts before it."""
-    outcome = run(rollout([replace(_HOST, link=1.5 * MB)] * 5, [24], Fault(Mishap.SLOW, 0, 8, host=3)))
-    assert outcome.seconds[1] < 21
-
-
 def test_a_stuck_chain(run: Run) -> None:
     """A host does not wait for a chain's end that needs 14 s for its first bytes."""
     hosts = [_FAST, replace(_HOST, link=0.7 * MB), replace(_HOST, link=1.2 * MB)]
@@ -225,14 +219,6 @@ def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str) -> No
     assert outcome.copies < 1.01
 
 
-def test_a_config_hangs(simulator: Simulator) -> None:
-    """Another host waits only some seconds for a root that gets no response for the config."""
-    hangs = RegistryFault(None, 0, 18, "/blobs/", every=1000)
-    outcome = simulator.run(replace(rollout([_FAST] * 2, [0.1]), registry_faults=[hangs]))
-    assert not outcome.errors
-    assert outcome.pulls[1].seconds < 8
-
-
 @pytest.mark.parametrize("seed", [3, 5])  # the seed decides which hosts are the coordinators
 def test_a_forgotten_root(run: Run, seed: int) -> None:
     """A host finds a running download, although the only mirror that knew the image's root has restarted."""
@@ -261,15 +247,6 @@ def test_a_download_needs_a_slot(run: Run) -> None:
     assert run(Scenario(hosts, images, pulls, stream=0.2 * MB)).pulls[1].seconds < 7
 
 
-def test_each_chunk_needs_a_slot(run: Run) -> None:
-    """The same holds for each further chunk of that layer. Its download takes 10 s, and so does that of the base."""
-    images = [Image("a", [], base=[MB] * 3), Image("b", [30 * MB], base=[MB] * 3)]
-    hosts = [replace(_FAST, containerd=OLD, receives=0.3 * MB), replace(_FAST, chunks=True)]
-    outcome = run(Scenario(hosts, images, [Pull(0, "a"), Pull(1, "b", 0.2)], stream=3 * MB, seed=1))
-    assert outcome.pulls[1].seconds < 12
-    assert outcome.copies < 1.01
-
-
 def test_one_download_stalls(run: Run) -> None:
     """A host takes over a layer that stands still at the root, although the root's other layer arrives for 100 s."""
     scenario = rollout([_FAST] * 2, [2, 30])
@@ -289,14 +266,6 @@ def test_a_new_member(run: Run) -> None:
     """A host shares the download, although it asks before the gossip has told all coordinators of it."""
     hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 4
     assert run(rollout(hosts, [3] * 3, Fault(Mishap.RESTART, 0, 1, host=3), at_s=[0.8, 0.9, 0.9, 1.02])).copies < 1.01
-
-
-def test_dead_coordinators(run: Run) -> None:
-    """A pull hardly waits for coordinators whose machines have crashed since the last pull."""
-    images = [Image(name, [2 * MB] * 6) for name in ("earlier", "app")]
-    faults = [Fault(Mishap.CUT, 2.4, 20, host) for host in (1, 2)]
-    outcome = run(Scenario([_FAST] * 3, images, [Pull(0, "earlier"), Pull(0, "app", 2.5)], faults, 125 * MB))
-    assert outcome.pulls[1].seconds < 2
 
 
 def test_an_isolated_host(run: Run) -> None:

@@ -74,7 +74,6 @@ class World:
     registry_has_failed: bool = False
     rank: Rank = Rank.DUE
     has_left: bool = False
-    can_resume_from_parent: bool = True
     last_byte_at: float = 0.0
     offset: int = 0
     total: int = SIZE

@@ -407,8 +407,8 @@ def test_chunks_in_the_query(registry: Registry) -> None:
     client, first = registry.client(), {"Range": "bytes=0-"}
     for version, headers in (("2.4.0", first), ("2.4.0", {}), ("2.1.4", first), ("1.7.0", first)):
         client.get(blob_path(b"new"), headers={"User-Agent": f"containerd/{version}"} | headers)
-    asked = [(query.start, query.client.shares_slots, query.client.in_chunks) for query in registry.peers.asked]
-    assert asked == [(0, True, True), (0, True, False), (None, True, False), (0, False, False)]
+    asked = [(query.start, query.client.shares_slots) for query in registry.peers.asked]
+    assert asked == [(0, True), (0, True), (None, True), (0, False)]
 
 
 @pytest.mark.parametrize("name", ["", "node-2", "n" * 200])
