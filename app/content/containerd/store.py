@@ -227,14 +227,17 @@ class ContainerdStore(ContentStore):
             self.inventory.drop_image(name)
             self.announce()
             return
-        # No file event announces content that another namespace already had, or that came before the watch began. The
-        # top manifest comes first: without it the other parts are unknown, and would wait for the next listing.
-        if image.target.digest not in self.contents:
-            with suppress(StoreError):
-                self._found(image.target.digest, self._api.content(image.target.digest))
         self.inventory.put_image(image)
         self.announce()
-        for missing in in_turns(self.inventory.missing(name)):
+        self._look_up_parts(image)
+
+    def _look_up_parts(self, image: Image) -> None:
+        """Look up the missing parts of an image. Until its target is in the store, that is its only known part.
+
+        No file event announces content that another namespace already had, or that came before the watch began. Without
+        these lookups, such content would wait for the next listing.
+        """
+        for missing in in_turns(self.inventory.missing(image.name)):
             if self.holds(missing.digest, missing.size):
                 self._look_up(missing.digest)
             elif missing.digest == image.target.digest:  # containerd has this manifest, but its file is not here
@@ -486,12 +489,15 @@ class ContainerdStore(ContentStore):
                 del self._lookups[digest]
 
     def _found(self, digest: Digest, content: ContentInfo) -> None:
-        if self.holds(digest, content.size):
-            self.inventory.put(digest, content)
-            self._confirm(self._landed & {digest})
-            self.announce()
-        else:
+        if not self.holds(digest, content.size):
             self.lose(digest, f"its file is damaged or does not have {content.size} bytes")
+            return
+        is_new = digest not in self.contents
+        self.inventory.put(digest, content)
+        self._confirm(self._landed & {digest})
+        self.announce()
+        if is_new and (images := self.inventory.named(digest)):
+            self._look_up_parts(images[0])  # all images with this target have the same parts
 
     def _confirm(self, landed: set[Digest]) -> None:
         """Record that containerd has verified these downloads. Pass only those that this process saw finish."""

@@ -528,7 +528,10 @@ def test_missing_files(following: Following, lost: int) -> None:
 
 
 @pytest.mark.parametrize("has_index", [False, True])
-def test_image_without_file_events(following: Following, has_index: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "the first lookup fails"])
+def test_image_without_file_events(
+    following: Following, has_index: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The event of an image is enough to find all its parts, for example if another namespace had their files."""
     monkeypatch.setattr("app.content.containerd.store._SECOND_LISTING_DELAY_S", 1_000)
     monkeypatch.setattr("app.content.containerd.store._RECORD_TIMEOUT_S", 1_000)
@@ -541,6 +544,8 @@ def test_image_without_file_events(following: Following, has_index: bool, monkey
     following.until(lambda: following.store._is_watched and following.store._listing_at > time.monotonic() + 60)
     following.until_lookups_end()
     following.api.known = {digest: ContentInfo(len(blob.content)) for digest, blob in image.blobs.items()}
+    if is_late:
+        following.api.late[image.digest] = following.api.known.pop(image.digest)
     following.api.names[f"{NAME}:1"] = Image(f"{NAME}:1", image.target, 0.0)
     following.api.tell(f"{NAME}:1")
     following.watcher.wait(lambda: f"{NAME}:1" in following.watcher.tags())
