@@ -126,6 +126,10 @@ def _single_entry(scene: Scene) -> None:
     scene.write_hosts("_default", f'[host."{MIRROR}"]\n', as_it_is=True)
 
 
+def _only_first_entry(scene: Scene) -> None:
+    scene.write_hosts("_default", f'[host."{MIRROR}/first/v2"]\n', as_it_is=True)
+
+
 def _redirecting(scene: Scene) -> None:
     scene.network.credential = "Bearer new"
     scene.write_hosts("check.rykte.invalid", check_settings(MIRROR))
@@ -461,10 +465,15 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "all private": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),
     "private tags": (_private("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
     "policy registry as the server": (_behind_harbor(_AS_SERVER, policy=("harbor.test/",)), *_BEHIND),
+    "policy registry behind a private name": (
+        _behind_harbor(_AS_HOST, policy=("harbor.test/hub/",), private=("docker.io/team/",)),
+        *_BEHIND,
+    ),
     "private registry as a host": (_behind_harbor(_AS_HOST, private=("harbor.test/hub/",)), *_BEHIND),
     "first entry with a CA": (_own_directory("a.test", f'{_FIRST}ca = "a.crt"\n'), *_WRONG_REDIRECT),
     "first entry before a cache": (_own_directory("a.test", f'{_FIRST}[host."https://b.test"]\n'), *_WRONG_REDIRECT),
     "single entry": (_single_entry, "hosts-single-entry", "_default/hosts.toml", ()),
+    "first entry without a second": (_only_first_entry, "hosts-single-entry", "_default/hosts.toml", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),
     "no host table": (_own_directory("a.test", 'server = "b.test"\n'), "hosts-left", "add the line [host]", ()),
