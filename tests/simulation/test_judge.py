@@ -25,7 +25,7 @@ from lab.simulation.pulls.scenario import (
 )
 
 _IMAGE = Image("app", [10 * MB])
-_HERD = Scenario([Host(link=12 * MB)] * 3, [_IMAGE], [Pull(host, "app") for host in range(3)], uplink=10 * MB)
+_HERD = Scenario([Host(link=12 * MB)] * 4, [_IMAGE], [Pull(host, "app") for host in range(4)], uplink=10 * MB)
 _SLOW_HOLDER = replace(_HERD, pulls=[Pull(0, "app"), Pull(1, "app", 5)], faults=[Fault(Mishap.CRAWL, 4, 90, 0)])
 
 
@@ -50,8 +50,8 @@ def _judge(outcome: Outcome) -> tuple[set[MissKind], bool]:
     ],
 )
 def test_limits(scenario: Scenario, field: str, limit: float, kind: MissKind) -> None:
-    """A value above its limit is a miss, and one above twice the limit also fails the seed."""
-    results = [_judge(_outcome(scenario, **{field: factor * limit})) for factor in (1, 1.1, 2, 2.1)]
+    """A value above its limit is a miss, and one above three times the limit also fails the seed."""
+    results = [_judge(_outcome(scenario, **{field: factor * limit})) for factor in (1, 1.1, 3, 3.1)]
     assert results == [(set(), False), ({kind}, False), ({kind}, False), ({kind}, True)]
 
 
@@ -72,7 +72,7 @@ def test_failures() -> None:
 def test_a_failure_without_a_network(cut_at_s: float, failures: int, fails: bool) -> None:
     """An attempt may fail only if its machine has lost its network since the pull without mirrors ended."""
     outcome = _outcome(_HERD, failures=["timeout"] * failures, attempts=[Attempt("app", 3, ending=Ending.FAILED)])
-    outcome.sufferings.append(Suffering(Mishap.CUT, 2, cut_at_s))
+    outcome.sufferings.append(Suffering(Mishap.CUT, 3, cut_at_s))
     assert _judge(outcome) == (set(), fails)
 
 

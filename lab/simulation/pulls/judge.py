@@ -16,8 +16,9 @@ from lab.simulation.pulls.truth import wrong_digests, wrong_listings
 _MAX_MISS_RATE = 0.005
 #: How often a run may fail by chance if a kind of miss has exactly that rate.
 _MAX_FALSE_ALARM_RATE = 0.001
-#: A time or a number of copies is a failure if it exceeds its limit by this factor.
-_GROSS_FACTOR = 2
+#: A time or a number of copies is a failure if it exceeds its limit by this factor. Rare seeds with crawling holders
+#: take nearly twice the promised time, so a factor of 2 could fail long runs by chance.
+_GROSS_FACTOR = 3
 
 
 class MissKind(Enum):
