@@ -46,6 +46,10 @@ class Query:
     latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
     entry: Entry = Entry.PLAIN  # the host of hosts.toml that the client asks
+    containerd_major: int | None = None  # the major version of containerd; None for any other client
+    has_range: bool = False
+    #: The GET that containerd sends if the response to its HEAD lacks the digest or the size. No other host gets it.
+    repeats_head: bool = False
 
     @property
     def is_download(self) -> bool:

@@ -23,7 +23,7 @@ from app.peers.errors import PeerError
 from app.peers.probe import Hit, read_answer, request_of
 from app.peers.tags import node_name
 from app.source import Kind, Query
-from app.upstream.rule import TagRoute, TagRule
+from app.upstream.rule import TagRule
 from gossip.membership import Member
 
 #: Number of requests that run at once. One by one, each dead member would add a second.
@@ -82,8 +82,8 @@ class Explainer:
         told = self._from_answers(key, answers)
         if isinstance(key.reference, Tag):
             has_holder = told.digest is not None and told.hidden is None
-            choice, why = self.tag_rule.predict(key, has_holder, key.registry in self.outages)
-            told = replace(told, resolver="registry" if choice is TagRoute.REGISTRY else "cluster", resolver_text=why)
+            by_cluster, why = self.tag_rule.predict(key, has_holder, key.registry in self.outages)
+            told = replace(told, resolver="cluster" if by_cluster else "registry", resolver_text=why)
         is_hidden = self.is_for_new_node and told.hidden
         found = None if told.digest is None or is_hidden else self._parts(key, Digest.parse(told.digest))
         if found is None:

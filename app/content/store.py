@@ -14,7 +14,18 @@ from gevent.event import Event
 
 from app.content.blob import is_hollow
 from app.content.inventory import MAX_TURN_WEIGHT, Inventory
-from app.content.values import Blob, ContentInfo, Descriptor, Image, Ingest, NotFound, Sandbox, StoreError, StoreWatcher
+from app.content.values import (
+    Blob,
+    ContentInfo,
+    Descriptor,
+    Image,
+    Ingest,
+    NotFound,
+    PullSecret,
+    Sandbox,
+    StoreError,
+    StoreWatcher,
+)
 from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest, has_config
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
@@ -206,7 +217,7 @@ class ContentStore:
         """Return the pods of the node. Raises `StoreError`."""
         return ()
 
-    def try_pull(self, name: str, timeout_s: float) -> str:  # noqa: ARG002 - only containerd can pull
+    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002 - only containerd can pull
         """Let containerd pull an image, and return its error; see `ContainerdApi.try_pull`."""
         return ""
 

@@ -37,6 +37,24 @@ class Image:
     created_at: float = 0.0
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class PullSecret:
+    """The credential of a pod's pull: a user and a password, or an identity token. It has no `repr`, which could leak.
+
+    `id` is a keyed hash of the other fields. Only that may be kept after the pod's request has ended.
+    """
+
+    id: str
+    username: str = ""
+    password: str = ""
+    identity_token: str = ""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the pod has no secret. containerd then uses the credentials in its own configuration."""
+        return not (self.password or self.identity_token)
+
+
 @dataclass(frozen=True, slots=True)
 class Sandbox:
     """A pod as containerd knows it. `images` has a digest of each container's image: its config, manifest or index.

@@ -1,7 +1,4 @@
-"""Finds out whether a registry can deliver, before a pull leaves its peers for it.
-
-A *check* is a test pull without a credential; see `app/upstream/check.py`.
-"""
+"""Finds out whether a registry can deliver, before a pull leaves its peers for it."""
 
 from collections.abc import Callable
 from math import inf
@@ -11,9 +8,12 @@ from gevent.pool import Group
 from app.limited_dict import LimitedDict
 from app.oci.key import Key
 from app.pulls.settings import MAX_RUNNING
-from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, FAILURE_TTL_S, OUTAGE_CHECK_INTERVAL_S
+from app.upstream.health import CHECK_INTERVAL_S, FAILURE_TTL_S, OUTAGE_CHECK_INTERVAL_S
 from app.upstream.registries import Registries
 from app.upstream.result import CheckResult
+
+#: For this long after the registry has resolved a pull's tag, that stands in for a check which is still running.
+_FRESH_DIGEST_TTL_S = 5.0
 
 
 class DeliveryChecks:
@@ -41,6 +41,7 @@ class DeliveryChecks:
         have begun since.
         """
         now = self._clock()
+        health = self._registries.health_of(key)
         result, until = self._results.get(key, (CheckResult.UNKNOWN, -inf))
         if now >= until:
             result = CheckResult.UNKNOWN
@@ -48,18 +49,18 @@ class DeliveryChecks:
             self._results[key] = result, until
             self._greenlets.spawn(self._check, key)
         if result is CheckResult.UNKNOWN:
-            within_s = ANSWER_TIMEOUT_S if until == inf else FAILURE_TTL_S
-            return now - resolved_at < within_s and not self._registries.is_failing(key)
-        # Count a 401, a 403 or an unknown error as "can deliver". A check has no credential, so a late pull could
+            within_s = _FRESH_DIGEST_TTL_S if until == inf else FAILURE_TTL_S
+            return now - resolved_at < within_s and not health.is_failing(key, now)
+        # Count a 401, a 403 or an unknown error as "can deliver". This check has no secret, so a late pull could
         # otherwise never fall back to a private registry. The exception is that this node's last real pull, which had a
         # credential, received no digest either.
-        is_accepted = not result.is_refusal and not self._registries.has_failed_pull(key, resolved_at)
+        is_accepted = not result.is_refusal and max(health.pulled_at, resolved_at) >= health.failed_at
         return result is CheckResult.WORKS or is_accepted
 
     def _check(self, key: Key) -> None:
         result = CheckResult.UNKNOWN
         try:
-            result = self._registries.check_once(key)
+            result = self._registries.check_once(key).result
         finally:
             is_undecided = result.is_failure and not self._registries.is_down(key)
             ttl_s = CHECK_INTERVAL_S if is_undecided else OUTAGE_CHECK_INTERVAL_S

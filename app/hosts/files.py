@@ -328,7 +328,7 @@ class HostsFiles:
         directory = self._open(name)
         if directory.is_orphan:
             directory.original, directory.is_made = None, True
-        content = (HEAD + check_settings(mirrors.urls[0], options)).encode()
+        content = (HEAD + check_settings(mirrors.urls[0], mirrors.containerd, options)).encode()
         # The options may come from files that only root may read.
         wanted = FileSnapshot(content, _SECRET_MODE if options else _FILE_MODE, os.geteuid(), os.getegid())
         return HostsChange(name, directory.write(wanted, mirrors, by_default=False))

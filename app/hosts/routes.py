@@ -20,6 +20,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass, field, replace
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -48,6 +49,11 @@ class UpstreamHost:
         label = hashlib.sha256(json.dumps(self.trust, sort_keys=True).encode()).hexdigest()[:16]
         return f"{label}.{CHECK_REGISTRY}" if self.trust else CHECK_REGISTRY
 
+    @property
+    def has_default_tls(self) -> bool:
+        """Whether containerd reaches it by TLS, and needs no option for that."""
+        return (not self.api or self.api.startswith("https://")) and not (self.trust or self.wants_certificate)
+
     def url(self, key: Key, kind: str) -> str:
         """Return the URL that containerd requests for a key. `kind` is `manifests` or `blobs`."""
         itself = api_host(key.registry)
@@ -62,6 +68,10 @@ class Route:
 
     hosts: tuple[UpstreamHost, ...] = (UpstreamHost(),)  # those that resolve tags, in containerd's order
     has_no_header: bool = False  # the file is known to add no header to any request
+    #: The `host:port` of all its hosts, if that is on loopback, and the file has no TLS option. Only a check with such
+    #: a file may have a secret. Any other host could ask for the secret. And a TLS option lets containerd fall back to
+    #: plain HTTP, also after the redirect, so whoever answers the registry's port without TLS would get it.
+    loopback_address: str | None = None
 
 
 #: For a file that can't be read. It has no host: the registry's own address may be one that containerd never uses.
@@ -77,15 +87,17 @@ def parse_route(directory: str, content: bytes, is_own_token: Callable[[str], bo
             tables.append((document.get("server", ""), document))
             if not any(mistakes({"host": dict(tables)})):
                 hosts = [_host(url, it, directory) for url, it in tables if _is_upstream(url, it, is_own_token)]
-                return Route(
-                    _distinct(hosts, directory), has_no_header=not any(table.get("header") for _, table in tables)
-                )
+                has_no_header = not any(table.get("header") for _, table in tables)
+                return Route(_distinct(hosts, directory), has_no_header, _loopback_address(tables))
     return Route()
 
 
-def check_settings(mirror: str, options: Mapping[str, Any] = {}) -> str:
-    """Return the hosts.toml of a check's name. It has no other host, whose error could hide that of the registry."""
-    return tomli_w.dumps({"server": mirror, **options, "host": {}})
+def check_settings(mirror: str, containerd: int, options: Mapping[str, Any] = {}) -> str:
+    """Return the hosts.toml of a check's name. It names only the mirror, or another error could hide the registry's."""
+    if containerd < 2:  # it would ignore a file with an IPv6 address in a table's name
+        return tomli_w.dumps({"server": mirror, **options, "host": {}})
+    # containerd 2.4 repeats a request to its last host after a timeout, which would triple the time of a check.
+    return tomli_w.dumps({"server": Entry.LAST.url(mirror), "host": {mirror: dict(options)}})
 
 
 def encode_routes(routes: Mapping[str, Route]) -> str:
@@ -98,9 +110,21 @@ def decode_routes(text: str) -> dict[str, Route] | None:
     """Return the routes by directory, or None if the text is not from `encode_routes`."""
     try:
         found = json.loads(zlib.decompress(base64.b64decode(text))).items()
-        return {name: Route(tuple(UpstreamHost(*each) for each in hosts), rest) for name, (hosts, rest) in found}
+        return {name: Route(tuple(UpstreamHost(*each) for each in hosts), *rest) for name, (hosts, *rest) in found}
     except (ValueError, TypeError, AttributeError, zlib.error):
         return None
+
+
+def _loopback_address(tables: list[tuple[str, dict[str, Any]]]) -> str | None:
+    """See `Route.loopback_address`. A server without a URL is the check's own name, which has no valid certificate."""
+    urls = {urlsplit(url)._replace(path="") for url, _ in tables if url}
+    if len(urls) != 1 or any(table.keys() & {"ca", "client", "skip_verify"} for _, table in tables):
+        return None
+    url = urls.pop()
+    with suppress(ValueError):
+        if url.scheme == "http" and (url.hostname == "localhost" or ip_address(url.hostname or "").is_loopback):
+            return url.netloc
+    return None
 
 
 def _distinct(hosts: list[UpstreamHost], directory: str) -> tuple[UpstreamHost, ...]:

@@ -65,6 +65,7 @@ from app.registry.content import ContentHandler
 from app.registry.entries import EntryLayer
 from app.registry.probes import Probes
 from app.registry.record import DeferredCalls, RequestRecorder
+from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, MessageLayer, create_app
 from app.retention.retention import LayerRetention
 from app.server.worker import DRAIN_TIMEOUT_S, StartError
@@ -73,8 +74,8 @@ from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.check import RegistryCheck
 from app.upstream.confirmations import Confirmations
-from app.upstream.hints import Retries
 from app.upstream.registries import Registries
+from app.upstream.retries import Retries
 from app.upstream.rule import TagRule
 from app.upstream.watch import PullWatcher
 from gossip.errors import GossipError
@@ -169,7 +170,7 @@ class Node:
         self._delivery = DeliveryChecks(self._registries, clock)
         deadlines = Deadlines(self._monitor, self._rates, self._delivery, clock, config.max_slowdown)
         self._pull_watcher = PullWatcher(self._registries, clock)
-        self._retries = Retries(clock)
+        self._retries = Retries(self._registries, self.pulls, clock)
         confirmations = Confirmations(store, time.time)
         self._tag_rule = TagRule(
             fixed=config.fixed_tags,
@@ -184,6 +185,7 @@ class Node:
             metrics=metrics,
             clock=clock,
             is_open=config.open,
+            checks_with_secret=config.check_with_secret,
         )
 
         # app/retention: the layers that containerd would discard
@@ -227,6 +229,7 @@ class Node:
 
         # app/registry: the responses
         self._probes = Probes(self._admission)
+        self._tickets = Tickets()
         self._content_handler = ContentHandler(
             sources=[local_source, *self._herd.sources, self._peer_source],
             recorder=RequestRecorder(metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
@@ -235,6 +238,7 @@ class Node:
             uploads=Uploads(metrics, config.upload_rate, self._herd),
             tag_rule=self._tag_rule,
             retries=self._retries,
+            tickets=self._tickets,
             monitor=self._monitor,
         )
 
@@ -298,7 +302,7 @@ class Node:
         access_layer = AccessLayer(
             self._access, fast_layer, self.metrics, time.monotonic, self._own_address, is_open=config.open
         )
-        self.registry_app = EntryLayer(self._registry_check, self._content_handler, access_layer)
+        self.registry_app = EntryLayer(self._registry_check, self._content_handler, self._tickets, access_layer)
         self.admits = self.registry_app.admits
         self.refused = access_layer.refused
 
@@ -311,11 +315,11 @@ class Node:
         """Connect each signal to its listeners, which are called in this order. `app/deadline` connects itself."""
         tracker = self._tracker
         tracker.blob_arrived.connect(self._recent_downloads.arrived)
-        tracker.blob_arrived.connect(self._retries.arrived)
+        tracker.blob_arrived.connect(self._retries.record_arrival)
         tracker.blob_arrived.connect(self._fetch_services.arrived)
         tracker.blob_arrived.connect(self.pulls.arrived)
         tracker.image_named.connect(self.pulls.named)
-        tracker.image_named.connect(self._tag_rule.recorded)
+        tracker.image_named.connect(self._tag_rule.record_image)
         self.directory.member_gone.connect(self.peers.member_gone)
         self.directory.member_gone.connect(lambda _member: self._bootstrap.wake())  # this node may be alone now
         if self._retention is not None:
@@ -344,6 +348,7 @@ class Node:
             _Step(stop=self._rejections.stop),
             _Step(stop=self._resolver.stop),
             _Step(stop=self._registries.stop),
+            _Step(stop=self._tickets.stop),
             _Step(self._pull_watcher.start, self._pull_watcher.stop),
             _Step(self._verifier.start, self._verifier.stop),
             _Step(stop=self._api.stop),

@@ -128,16 +128,6 @@ class Leases:
         """
         return [each.starts[name] for each in self._alive.values() if name in each.starts and not each.digests]
 
-    def is_resolving(self, name: Key, began_before: float, besides: PullStart) -> bool:
-        """Return whether another pull of this name, which began before this time, is certainly still running."""
-        starts = (each for each in self.resolving(name) if each is not besides and each.at <= began_before)
-        return any(all(lease.is_alive for lease in each.leases) for each in starts)
-
-    def downloading(self, name: Key) -> list[PullStart]:
-        """Return the starts with this name whose only possible lease is alive, and lists a digest."""
-        starts = ((it, it.starts[name]) for it in self._alive.values() if name in it.starts and it.digests)
-        return [start for lease, start in starts if start.leases == [lease]]
-
     def _leases_at(self, at: float) -> list[Lease]:
         return [each for each in (*self._alive.values(), *self._ended) if each.created_at <= at <= each.ended_at]
 

@@ -40,7 +40,7 @@ class ContainerdClient:
         #: None until a download has begun. Only its first request shows the setting: it has the range `bytes=0-`.
         self._uses_chunks: bool | None = None
 
-    def adapt(self, query: Query, user_agent: str, *, has_range: bool, has_ns: bool) -> Query:
+    def adapt(self, query: Query, user_agent: str, *, has_ns: bool) -> Query:
         """Return the query for a client's GET request. Queries of other clients stay as they are.
 
         Without the parameter `ns`, the image's name has the mirror's address. Docker then has no other host to go to.
@@ -53,14 +53,14 @@ class ContainerdClient:
         if not client.shares_slots or query.start is None:
             return query
         if query.start == 0:
-            if has_range and not self._uses_chunks and version < _ACCEPTS_WHOLE:
+            if query.has_range and not self._uses_chunks and version < _ACCEPTS_WHOLE:
                 log.warning(
                     "this containerd downloads in chunks, so a pull fails if its peers fail: update containerd to"
                     " 2.1.5 or later, or remove concurrent_layer_fetch_buffer from its configuration",
                     containerd=user_agent[:100],
                 )
-            self._uses_chunks = self._uses_chunks or has_range
-        if not has_range or self._uses_chunks is False:
+            self._uses_chunks = self._uses_chunks or query.has_range
+        if not query.has_range or self._uses_chunks is False:
             return query
         return _for_chunk(query, version)
 

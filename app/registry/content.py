@@ -20,7 +20,7 @@ from werkzeug.http import parse_etags
 from app.access.access import FORCE, FORWARDED_BY, LOAD, PLACED, PLATFORM, TAG_AGE, variable
 from app.hosts.routes import UpstreamHost
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Digest, Tag, api_host, is_local
+from app.oci.key import Tag, api_host
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
 from app.pulls.monitor import PullMonitor
@@ -28,11 +28,12 @@ from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, redirect_or_404, requested_span, unknown
 from app.registry.probes import Probes
 from app.registry.record import RecordedBody, RequestRecord, RequestRecorder
+from app.registry.tickets import Ticket, Tickets
 from app.source import CLIENT_LEFT, ENTRY, Client, Content, Kind, Query, Source, SourceGone, Span
 from app.transfer.uploads import NoSlot, Uploads
-from app.upstream import hints
-from app.upstream.hints import Retries
-from app.upstream.rule import TagRoute, TagRule
+from app.upstream.decision import TagAction
+from app.upstream.retries import Retries
+from app.upstream.rule import RESOLVERS, TagRule
 
 #: WSGI's environment (PEP 3333).
 Environ: TypeAlias = Mapping[str, Any]
@@ -66,27 +67,32 @@ class ContentHandler:
     tag_rule: TagRule
     retries: Retries
     monitor: PullMonitor
+    tickets: Tickets
     _containerd: ContainerdClient = field(default_factory=ContainerdClient, init=False)
 
     def respond(self, environ: Environ) -> OciResponse:
         """Return the response to a GET or HEAD request with a credential, also after an unexpected `Exception`."""
-        method = environ["REQUEST_METHOD"]
-        path = environ["PATH_INFO"][:300]
         try:
             query = self._adapted(self._parse(environ), environ)
         except OciError as error:
-            log.info("request refused", method=method, path=path, problem=str(error))
+            log.info("request refused", **_describe(environ), problem=str(error))
             return error.response()
-        if query.entry is Entry.LAST and not self.tag_rule.asks_registry(query):
-            return redirect_or_404(self._hint(query, environ))  # the entry before the registry has declined it already
-        record = RequestRecord(self.recorder, query, method)
+        if query.begins_pull and self.tag_rule.is_name(query):
+            return self.tickets.respond(query, environ, partial(self._respond, query, environ))
+        if query.entry is Entry.LAST:
+            return redirect_or_404(self.retries.hint(query))  # the entry before the registry has declined it already
+        return self._respond(query, environ, None)
+
+    def _respond(self, query: Query, environ: Environ, ticket: Ticket | None) -> OciResponse:
+        record = RequestRecord(self.recorder, query, environ["REQUEST_METHOD"])
         try:
-            return self._find(query, environ, record)
+            return self._find(query, environ, record, ticket)
         except OciError as error:
             hint = None
             if error.fault.status == 404 and query.forwarded_by is None:
-                hint = self._hint(query, environ)
-                self._declined(query)
+                hint = self.retries.hint(query)
+                self.tag_rule.record_decline(query)
+                self.retries.record_decline(query)
             record.first_byte()
             record.close(problem=None if error.fault.status == 404 else str(error))
             if hint:
@@ -97,7 +103,7 @@ class ContentHandler:
             record.close(problem=repr(error))
             if not isinstance(error, Exception):
                 raise
-            log.exception("request failed", method=method, path=path, error=repr(error))
+            log.exception("request failed", **_describe(environ), error=repr(error))
             return OciError(OciFault.INTERNAL).response()
 
     def respond_first(self, environ: Environ) -> OciResponse:
@@ -113,63 +119,31 @@ class ContentHandler:
         # Without `ns`, the image's name has the mirror's own address, so there is no registry to redirect to.
         if not _ns(environ.get("QUERY_STRING", "")) or environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
             return redirect_or_404(None)
-        # A file that was written by hand may give this entry the token. containerd would send it on to the registry.
+        # containerd would send a token on to the registry. It has one here if a hand-written file says so, and in
+        # version 1.x also after a login at the second entry.
         if "HTTP_AUTHORIZATION" in environ:
-            return redirect_or_404(None)
-        if not self._redirects(query, environ):
-            return redirect_or_404(self._hint(query, environ))
+            return redirect_or_404(self.retries.hint(query))
+        if not self.tag_rule.redirects(query):
+            self.retries.record_request(query, self._search)
+            if not self.retries.redirects(query):
+                return redirect_or_404(self.retries.hint(query))
+        elif query.begins_pull:
+            self._record_redirect(query)
         scheme = "http" if query.entry is Entry.FIRST_HTTP else "https"
         return redirect_or_404(UpstreamHost(f"{scheme}://{api_host(key.registry)}/v2").url(key, query.kind.value))
 
-    def _redirects(self, query: Query, environ: Environ) -> bool:
-        """Return whether the first entry sends this request to the registry."""
-        # If the response to a HEAD lacks the digest or the size, containerd sends a GET to the same host, and no other.
-        # That GET accepts all types of manifests, and a download only its own.
-        accepts_all = query.kind is Kind.MANIFEST and environ.get("HTTP_ACCEPT", "").count(",") > 1
-        if not query.begins_pull and (accepts_all or isinstance(query.key.reference, Tag)):
-            return not is_local(query.key.registry)
-        if self.tag_rule.asks_registry(query):
-            return self._redirects_name(query, environ)
-        return self._redirects_retry(query, environ)
-
-    def _redirects_name(self, query: Query, environ: Environ) -> bool:
-        """Return whether to redirect the first request of a pull, and record that."""
-        if self.tag_rule.registries.hangs(query.key):
-            return False  # containerd 1.x would wait for ever, and 2.x for 30 s
+    def _record_redirect(self, query: Query) -> None:
         self.monitor.record_request(query)
-        if self.tag_rule.redirected(query.key, f"{environ['REMOTE_ADDR']} {environ.get('REMOTE_PORT')}"):
+        if self.tag_rule.record_redirect(query.key):
             record = RequestRecord(self.recorder, query, "HEAD")
             _bypass(query, record)
             record.first_byte()
             record.close()
-        return True
 
-    def _redirects_retry(self, query: Query, environ: Environ) -> bool:
-        """Return whether to redirect a request that has failed at the registry, so that the pod gets the true error.
-
-        The sources are asked as usual first. Otherwise each node of a failed rollout would download its own copy.
-        """
-        if not self._may_redirect(query, environ):
-            return False
-        # While the download runs, the request is a stranger's. It must not disturb the pull, or learn of it.
-        is_running = not query.begins_pull and self.tag_rule.pulls.is_downloading(query.key)
-        if not is_running and (retry := self.retries.take(query)) and not self._is_served(retry):
-            self.retries.redirected(query)
-        return self.retries.is_redirected(query)
-
-    def _may_redirect(self, query: Query, environ: Environ) -> bool:
-        # A range may be the first of several chunks. containerd would ask the same host for the others, and fail.
-        key = query.key
-        is_special = key.registry == PROBE_REGISTRY or is_local(key.registry)
-        return not ("HTTP_RANGE" in environ or is_special or self.tag_rule.registries.hangs(key))
-
-    def _is_served(self, query: Query) -> bool:
+    def _search(self, query: Query) -> bool:
         """Return whether a source would serve this request. If none would, this node may have become its root."""
         self.monitor.record_request(query)
-        is_name = isinstance(query.key.reference, Tag)
-        if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or (
-            not is_name and self.tag_rule.withholds(query)
-        ):
+        if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or self.tag_rule.withholds(query):
             return False
         for _, content in self._found(query):
             with suppress(SourceGone):
@@ -178,37 +152,13 @@ class ContentHandler:
                 return True
         return False
 
-    def _declined(self, query: Query) -> None:
-        self.tag_rule.not_found(query)
-        if query.entry is Entry.SECOND and not self.tag_rule.asks_registry(query):
-            self.retries.declined(query)
-
-    def _hint(self, query: Query, environ: Environ) -> str | None:
-        """Return where to redirect containerd instead of a 404, or None; see `app/upstream/hints.py`."""
-        key = query.key
-        version = major_version(environ.get("HTTP_USER_AGENT", ""))
-        if version is None or key.registry == PROBE_REGISTRY:  # the doctor's test image is in no registry
-            return None
-        is_download = query.is_download and isinstance(key.reference, Digest)
-        if not (is_download or (query.begins_pull and version >= 2)):
-            return None
-        if query.entry.follows_registry:
-            return hints.NEXT_HOST_HINT
-        if query.entry.redirects and self._may_redirect(query, environ):
-            return hints.NEXT_ATTEMPT_HINT
-        if is_download:
-            return hints.download_hint(key.registry, is_manifest=query.kind is Kind.MANIFEST)
-        # Anybody can read the first entry's hint, so it tells only of a registry that hangs.
-        may_tell = not query.entry.redirects or self.tag_rule.registries.hangs(key)
-        return hints.resolve_hint(key.registry, self.tag_rule.registries.last_report(key) if may_tell else None)
-
     def _adapted(self, query: Query, environ: Environ) -> Query:
         """Adapt a download to the client. This learns about containerd, so a stranger's request must not get here."""
         if query.forwarded_by is not None or query.client.is_measuring or not _is_full_get(environ):
             return query
         has_ns = bool(_ns(environ.get("QUERY_STRING", "")))
         user_agent = environ.get("HTTP_USER_AGENT", "")
-        return self._containerd.adapt(query, user_agent, has_range="HTTP_RANGE" in environ, has_ns=has_ns)
+        return self._containerd.adapt(query, user_agent, has_ns=has_ns)
 
     def _parse(self, environ: Environ) -> Query:
         """Raises `OciError`."""
@@ -222,27 +172,37 @@ class ContentHandler:
         entry = environ.get(ENTRY, Entry.PLAIN)
         if (user_agent := environ.get("HTTP_USER_AGENT", "")).startswith("rykte"):
             return Query(kind, key, client=Client(is_measuring=True), entry=entry)
+        is_head = environ["REQUEST_METHOD"] == "HEAD"
+        # A GET that repeats a HEAD accepts all types of manifests, and a download only its own.
+        accepts_all = kind is Kind.MANIFEST and environ.get("HTTP_ACCEPT", "").count(",") > 1
+        make_query = partial(
+            Query,
+            entry=entry,
+            containerd_major=major_version(user_agent),
+            has_range="HTTP_RANGE" in environ,
+            repeats_head=accepts_all and not is_head,
+        )
         if not _is_full_get(environ):
-            return Query(kind, key, begins_pull=bool(ns) and environ["REQUEST_METHOD"] == "HEAD", entry=entry)
+            return make_query(kind, key, begins_pull=bool(ns) and is_head)
         rest = _REST.fullmatch(environ.get("HTTP_RANGE", "bytes=0-"))
         client = Client(has_left=environ.get(CLIENT_LEFT, lambda: False), is_builder=user_agent.startswith(BUILDKIT))
-        return Query(kind, key, start=None if rest is None else int(rest[1]), client=client, entry=entry)
+        return make_query(kind, key, start=None if rest is None else int(rest[1]), client=client)
 
-    def _find(self, query: Query, environ: Environ, record: RequestRecord) -> OciResponse:
+    def _find(self, query: Query, environ: Environ, record: RequestRecord, ticket: Ticket | None) -> OciResponse:
         self.monitor.record_request(query)
-        self.tag_rule.requested(query)
+        self.tag_rule.record_request(query)
         reason = self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:
             record.refusal = reason
             record.is_left = query.forwarded_by is None
             raise unknown(query.kind, f"{query.key}: {reason}")
         is_own = query.forwarded_by is None
-        resolves = is_own and self.tag_rule.needs_choice(query)
-        choice = self.tag_rule.choose(query) if resolves else TagRoute.FIXED
-        if choice is TagRoute.REGISTRY or (is_own and not resolves and self.tag_rule.withholds(query)):
+        action = self.tag_rule.choose(query, ticket) if is_own and self.tag_rule.is_name(query) else None
+        is_declined = action not in RESOLVERS if action else is_own and self.tag_rule.withholds(query)
+        if is_declined:
             _bypass(query, record)
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
-        if choice is not TagRoute.FIXED and isinstance(query.key.reference, Tag):
+        if action not in (None, TagAction.RESOLVE_FIXED) and isinstance(query.key.reference, Tag):
             query = replace(query, latest=True)
         for source, content in self._found(query):
             record.found = source.name, content
@@ -251,8 +211,8 @@ class ContentHandler:
             except SourceGone as gone:
                 log.info("source could not deliver", key=str(query.key), source=source.name, reason=str(gone))
                 continue
-            if resolves:
-                self.tag_rule.resolved(query.key, choice, content.descriptor.digest, content.age_s)
+            if action:
+                self.tag_rule.record_resolution(query.key, action, content.descriptor.digest, content.age_s)
             if not response.body:
                 record.first_byte()
                 record.close()
@@ -284,6 +244,10 @@ class ContentHandler:
             record.refusal = "sending too much already (--upload-rate, --herd)"
             raise OciError(OciFault.BUSY) from None
         return OciResponse(status, headers, RecordedBody(body, record))
+
+
+def _describe(environ: Environ) -> dict[str, str]:
+    return {"method": environ["REQUEST_METHOD"], "path": environ["PATH_INFO"][:300]}
 
 
 def _is_full_get(environ: Environ) -> bool:

@@ -1,7 +1,8 @@
 """The outermost layer of the registry port. It finds a request's `Entry`, and responds to those that need no token.
 
 containerd sends a host's headers on to the target of a redirect. So the requests that are redirected have no token:
-those of the first entry, and those of containerd's checks (`app/upstream/check.py`). They get no content.
+those of the first entry, and those of containerd's checks (`app/upstream/check.py`). They get no content. Nor has
+containerd's login a token, since it comes to get one (`tickets.py`).
 """
 
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ from app.oci.key import is_check_registry
 from app.oci.media_types import OCI_MANIFEST
 from app.registry.content import ContentHandler
 from app.registry.oci import OciResponse, redirect_or_404
+from app.registry.tickets import Tickets, split_token
 from app.source import ENTRY, ResponseBody
 from app.upstream.check import RESOLVED, RegistryCheck
 
@@ -30,12 +32,14 @@ class EntryLayer:
 
     check: RegistryCheck
     content: ContentHandler
+    tickets: Tickets
     access_layer: AccessLayer
 
     def admits(self, environ: Mapping[str, Any]) -> bool:
         """See `AccessLayer.admits`."""
         entry, _ = Entry.of_path(environ["PATH_INFO"])
-        return entry.redirects or self.check.is_running(environ) or self.access_layer.admits(environ)
+        needs_no_token = entry.redirects or self.check.is_running(environ)
+        return needs_no_token or self.access_layer.admits({**environ, **split_token(environ)})
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> ResponseBody:
         entry, environ["PATH_INFO"] = Entry.of_path(environ["PATH_INFO"])
@@ -49,6 +53,10 @@ class EntryLayer:
             environ.pop(_FORWARDED_BY, None)
             response = self.content.respond_first(environ)
             start_response(response.status, response.headers)
+        elif self.tickets.is_login(environ):
+            response = self.tickets.log_in(environ)
+            start_response(response.status, response.headers)
         else:
+            environ.update(split_token(environ))
             return self.access_layer(environ, start_response)
-        return ()
+        return response.body

@@ -5,8 +5,7 @@ its own, the mirror would see outages that pulls don't have, and miss real ones.
 
 The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. The only host of that name is the mirror,
 which redirects containerd to the real tag. The pull always fails, and its error says what the registry has done. It
-sends no credential, and leaves nothing behind but an error in containerd's log. `app/hosts/routes.py` has the
-hosts.toml files for this.
+leaves nothing behind but an error in containerd's log. `app/hosts/routes.py` has the hosts.toml files for this.
 """
 
 import re
@@ -23,14 +22,24 @@ from gevent.pool import Group
 
 from app.access.access import Access, variable
 from app.content.store import ContentStore
-from app.content.values import StoreError
+from app.content.values import PullSecret, StoreError
 from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT, Registry
 from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, UNREADABLE, Route, UpstreamHost, decode_routes
 from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, Digest, Key, is_local
-from app.upstream.health import ANSWER_TIMEOUT_S
-from app.upstream.result import CheckReport, CheckResult, read_error, report
+from app.upstream.health import SHORT_CHECK_TIMEOUT_S
+from app.upstream.result import (
+    OWN_TIMEOUT,
+    UNKNOWN,
+    WORKS,
+    CheckReport,
+    CheckResult,
+    combine,
+    may_refuse_secret,
+    read_error,
+    report,
+)
 
 log = structlog.get_logger()
 
@@ -50,8 +59,6 @@ _CONTROL_TIMEOUT_S = 2.0
 #: containerd refuses longer image names. A check's host may be longer than the image's, so the check's name is cut to
 #: this length. That does no harm, since the redirect has the whole repository.
 _MAX_NAME_LENGTH = 255
-_WORKS = CheckReport(CheckResult.WORKS)
-_UNKNOWN = CheckReport(CheckResult.UNKNOWN)
 
 
 @dataclass(slots=True)
@@ -61,6 +68,7 @@ class _RunningCheck:
     registry: str
     targets: Mapping[str, str] = field(default_factory=lambda: {"manifests": _NOWHERE, "blobs": _NOWHERE})
     allows_headers: bool = False  # the hosts.toml of `registry` is known to set no header; see `_HARMLESS`
+    secret: PullSecret | None = None
     routes: str = ""  # the request's `ROUTES_HEADER`
     is_redirected: bool = False
     #: Whether the host to check is this mirror itself. Such a host is left out of the result. The mirror normally
@@ -79,40 +87,31 @@ class RegistryCheck:
     access: Access
     _running: dict[str, _RunningCheck] = field(default_factory=dict, init=False)  # by the random digest
 
-    def __call__(self, key: Key, timeout_s: float) -> CheckReport:
-        """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once.
-
-        The results are combined in this order:
-
-        1. If any host gives the digest, the registry works.
-        2. Otherwise a host decides that might still serve a real pull: it demands a credential, or its error is not
-           understood.
-        3. Otherwise the last host that responds decides. So the 404 of a cache does not hide a server error of the
-           registry behind it, and a host that a firewall blocks on purpose does not count as an outage.
-        """
+    def __call__(self, key: Key, timeout_s: float, secret: PullSecret | None = None) -> CheckReport:
+        """Return what the registry says about this tag or digest. Asks all hosts of its hosts.toml at once."""
         routes = self._routes()
+        if secret and not _address_for_secret(key, routes):  # the files may have changed while the request has waited
+            return UNKNOWN
         group = Group()
         try:
             hosts = _route_of(key.registry, routes).hosts
-            asks = [group.spawn(self._ask, host, key, routes, timeout_s) for host in hosts]
+            asks = [group.spawn(self._ask, host, key, routes, timeout_s, secret) for host in hosts]
             for each in gevent.iwait(asks):
                 found: CheckReport | None = each.get()
-                if found == _WORKS:
-                    return _WORKS
-                if found and found.result in (CheckResult.DENIES, CheckResult.ERRS):
-                    # After a refusal or an unknown error, wait for the other hosts, but only briefly, since one of them
-                    # may hang. Otherwise a cache's quick 401 would hide a host that gives the digest, and a tag in
-                    # `--fallback-tags` would get the old image.
-                    others = gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
-                    return _WORKS if any(it.get() == _WORKS for it in others) else found
+                if found == WORKS:
+                    break
+                if found and found.may_serve and not secret:
+                    # The other hosts can't make this an outage, and may hang. They get only a moment to give a digest,
+                    # without which a tag in `--fallback-tags` could get the old image.
+                    gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
+                    break
+            return combine([each.value for each in asks if each.value])
         finally:
             group.kill(block=False)
-        results = [each.get() for each in asks]
-        reports = [each for each in results if each is not None]
-        if not reports or _UNKNOWN in reports:
-            return _UNKNOWN
-        responses = [each for each in reports if each.result.is_response]
-        return responses[-1] if responses else reports[-1]
+
+    def protects_secret(self, key: Key, mirror_address: str) -> bool:
+        """Return whether a secret would be safe on its way from containerd to this `host:port`, and in a check."""
+        return mirror_address == _address_for_secret(key, self._routes())
 
     def works(self, timeout_s: float = _CONTROL_TIMEOUT_S) -> bool:
         """Return whether checks are possible for all registries. Sends no request to any registry."""
@@ -162,7 +161,8 @@ class RegistryCheck:
             return routes
         check = _RunningCheck(ROUTES_REGISTRY)
         self._run(check, "control", timeout_s)
-        return decode_routes(check.routes) or routes
+        readable = {name: each for name, each in routes.items() if each is not UNREADABLE}
+        return (decode_routes(check.routes) or routes) | readable
 
     def _arrives(
         self, routes: Mapping[str, Route], timeout_s: float = _CONTROL_TIMEOUT_S, target: str = _NOWHERE
@@ -173,22 +173,24 @@ class RegistryCheck:
         error = self._run(check, "control", timeout_s)
         return error is not None and read_error(error) is not CheckResult.SILENT
 
-    def _ask(self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float) -> CheckReport | None:
+    def _ask(
+        self, host: UpstreamHost, key: Key, routes: Mapping[str, Route], timeout_s: float, secret: PullSecret | None
+    ) -> CheckReport | None:
         """Check one host of a hosts.toml. Return None if that host is this mirror."""
         name = host.check_registry if host.check_registry in routes else CHECK_REGISTRY
         blob = host.url(key, "blobs") if isinstance(key.reference, Digest) else _NOWHERE
         targets = {"manifests": host.url(key, "manifests"), "blobs": blob}
-        check = _RunningCheck(name, targets, _route_of(name, routes).has_no_header)
+        check = _RunningCheck(name, targets, _route_of(name, routes).has_no_header, secret)
         error = self._run(check, key.repository, timeout_s)
         if check.is_circular:
             return None
         if error is None:
-            return _UNKNOWN
+            return UNKNOWN
         result = read_error(error, wants_certificate=host.wants_certificate)
         # The host works if containerd has gone on to request the manifest, since it needs the host's digest for that.
         # The exception is a 403, after which containerd 2 requests the manifest only to read the reason.
         if check.is_resolved and result is not CheckResult.DENIES:
-            return _WORKS
+            return WORKS
         # Report a certificate error as an unknown error if a real pull might accept the certificate. Otherwise a
         # registry that works for real pulls could count as down or untrusted. A real pull trusts more than this test
         # pull in two cases: the hosts.toml that gives test pulls this host's CA does not exist, or the registry is on
@@ -196,17 +198,19 @@ class RegistryCheck:
         may_trust_more = host.check_registry not in routes or is_local(key.registry)
         if result in (CheckResult.UNTRUSTED, CheckResult.EXPIRED) and may_trust_more:
             return CheckReport(CheckResult.ERRS)
-        if result is CheckResult.SILENT and not self._only_registry_hangs(routes):
-            return _UNKNOWN
+        if secret and result.is_failure and may_refuse_secret(error):
+            return report(CheckResult.ERRS, error)
+        if OWN_TIMEOUT in error and not self._only_registry_hangs(routes):
+            return UNKNOWN
         return report(result, error)
 
     def _only_registry_hangs(self, routes: Mapping[str, Route]) -> bool:
-        """Return whether a check's timeout is the registry's fault. It does not say which step has taken the time.
+        """Return whether our own timeout is the registry's fault. It does not say which step has taken the time.
 
         So two control checks must end in time. One fails, as after a refusal: containerd may hang, or a further host in
         the hosts.toml of `CHECK_REGISTRY`. The other one gets a digest: an image verifier may hang.
         """
-        return self._arrives(routes) and self._arrives(routes, ANSWER_TIMEOUT_S, RESOLVED)
+        return self._arrives(routes) and self._arrives(routes, SHORT_CHECK_TIMEOUT_S, RESOLVED)
 
     def _run(self, check: _RunningCheck, repository: str, timeout_s: float) -> str | None:
         """Let containerd pull the check's name, and return the error of that pull.
@@ -217,16 +221,25 @@ class RegistryCheck:
         name = f"{check.registry}/{repository}"[:_MAX_NAME_LENGTH].rstrip("/._-")
         self._running[digest] = check
         try:
-            error = self.store.try_pull(f"{name}@{digest}", timeout_s)
+            error = self.store.try_pull(f"{name}@{digest}", timeout_s, check.secret)
         except StoreError as problem:
             log.debug("containerd can't check a registry", reason=str(problem))
             return None
         finally:
             del self._running[digest]
-        log.debug("containerd has checked a registry", url=check.targets["manifests"], error=error[-300:])
+        # The error can quote the registry's response, which can quote the secret.
+        shown = report(read_error(error), error).error if check.secret else error[-300:]
+        log.debug("containerd has checked a registry", url=check.targets["manifests"], error=shown)
         # Discard the error if it is about a request to the mirror, or the registry would be blamed for it. Go's error
         # names the URL of a request that got no response, and only the mirror's URL has the random digest.
         return error if check.is_redirected and not re.search(rf'Head "[^"]*/{digest}', error) else None
+
+
+def _address_for_secret(key: Key, routes: Mapping[str, Route]) -> str | None:
+    """Return the mirror's loopback address if a check of this key may have a secret, or else None."""
+    hosts = _route_of(key.registry, routes).hosts
+    is_safe = bool(hosts) and all(each.has_default_tls for each in hosts)
+    return _route_of(CHECK_REGISTRY, routes).loopback_address if is_safe else None
 
 
 def _route_of(registry: str, routes: Mapping[str, Route]) -> Route:

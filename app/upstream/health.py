@@ -1,13 +1,8 @@
-"""What this node's pulls and containerd's checks have shown of one registry. Pure; times are of a monotonic clock.
+"""What this node's pulls and checks have shown of one registry. Pure; times are those of a monotonic clock.
 
-The registry is down for a tag only if all three hold:
-
-1. A real pull has received no digest. containerd shows that by coming to the mirror's entry behind the registry.
-2. Checks have failed for `MIN_OUTAGE_S` without a success in between: those of this tag, or all of the registry.
-3. A check of this very tag fails now.
-
-If the mirror is asked before the registry, a recent other pull stands in for the first condition; see `is_suspect`.
-`Registries` makes the checks. A *check* is a test pull without a credential; see `check.py`.
+Failed checks add up to an outage when they have lasted for `MIN_OUTAGE_S` without a success in between: those of one
+name, or all of the registry. Checks with a pull secret count only for that secret, since a registry can fail for one
+account and refuse another. `decision.py` says what an outage means for a request.
 """
 
 from dataclasses import dataclass
@@ -17,18 +12,20 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Key
 from app.upstream.result import CheckReport, CheckResult
 
-#: A working registry gives a digest within this many seconds. The kubelet's next attempt comes after 10 s at least.
-ANSWER_TIMEOUT_S = 5.0
 #: A failed pull counts for this long. It must last until the kubelet's next attempt, which comes after five minutes at
 #: most.
 FAILURE_TTL_S = 360.0
 #: Failures are an outage when they have lasted this long. A single error, or the restart of a registry, is none.
 MIN_OUTAGE_S = 10.0
-#: The time limit of a check. It is generous, because a check makes up to three requests, and a registry that is only
-#: slow because the uplink is full must not count as down.
-CHECK_TIMEOUT_S = 15.0
+#: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
+#: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
+CHECK_TIMEOUT_S = 100.0
+#: The time limit while the registry is known to hang. Otherwise each pull in that outage would wait for 30 s or more.
+SHORT_CHECK_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
+#: In place of `PullSecret.id`, for checks without any credential.
+ANONYMOUS = ""
 #: Maximum number of entries in each table.
 _MAX_ENTRIES = 256
 
@@ -39,112 +36,149 @@ class _Streak:
 
     first_at: float
     last_at: float
-    is_slow: bool  # the last one took more than `ANSWER_TIMEOUT_S`
+    duration_s: float  # of the last one
 
     @property
     def is_outage(self) -> bool:
         return self.last_at - self.first_at >= MIN_OUTAGE_S
 
-    def lasts_until(self, now: float) -> bool:
-        """Return whether the streak still counts.
+    def ttl_s(self, secret_id: str) -> float:
+        """Return for how long after its last check the streak still counts.
 
-        It expires after a long pause between checks, in which the registry may have worked. Otherwise two single errors
-        that are minutes apart would add up to an outage.
+        The registry may have worked in a longer pause, and a short error would then get a pod an old image. Only checks
+        without a secret are repeated in the background, so only their proof lasts until the next one has ended.
         """
-        ttl_s = 2 * OUTAGE_CHECK_INTERVAL_S + CHECK_TIMEOUT_S if self.is_outage else 2 * CHECK_INTERVAL_S
-        return now - self.last_at < ttl_s
+        if not self.is_outage:
+            return 2 * CHECK_INTERVAL_S
+        return 2 * OUTAGE_CHECK_INTERVAL_S + self.duration_s if secret_id == ANONYMOUS else MIN_OUTAGE_S
 
 
 class RegistryHealth:
     """See the module's description."""
 
     def __init__(self) -> None:
-        #: The latest check of each name, and when it ended, until a pull of the name gets a digest.
+        #: The latest check without a secret of each name, and when it ended, until a pull of the name gets a digest.
         self.reports: LimitedDict[Key, tuple[CheckReport, float]] = LimitedDict(_MAX_ENTRIES)
         #: When a real pull last received a digest, and when one was last found without.
         self.pulled_at = self.failed_at = -inf
         #: When the registry last gave a digest to a pull, or a response to a check that is no failure (such as a 404).
         self.responded_at = -inf
-        self._streaks: LimitedDict[Key | None, _Streak] = LimitedDict(_MAX_ENTRIES)  # None: the whole registry
         #: Whether the registry has ever delivered an image, to this node or another. A pod can invent any number of
         #: registries. Without this flag, invented registries would evict real ones from the tables, and be reported as
         #: down.
-        self.is_proven = False
+        self.has_delivered = False
+        # By name and secret. The name None stands for the whole registry.
+        self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_ENTRIES)
+        # The error of an outage that only pulls can see, and when one last saw it.
+        self._pull_outage: tuple[CheckReport | None, float] = None, -inf
+        # The attempts that have failed for a fallback tag: the name, the secret and the time of each, oldest first.
+        self._failures: list[tuple[Key, str, float]] = []
 
     @property
     def entries(self) -> int:
-        """The number of names and digests in all tables."""
-        return len(self.reports) + len(self._streaks)
+        """The number of entries in all tables."""
+        return len(self.reports) + len(self._streaks) + len(self._failures)
 
-    def pulled(self, name: Key, at: float) -> None:
+    def record_pull(self, name: Key, at: float) -> None:
         """Record that the registry has given a digest to a pull that began at this time.
 
         That ends an outage, unless another pull has failed since. A large download may end long after the outage began.
         """
-        self.is_proven = True
+        self.has_delivered = True
+        self._forget_failures(name)
         if at >= self.failed_at:  # equal if this very pull was found without a digest, and was only slow
             self.pulled_at = max(self.pulled_at, at)
-            self._responded(name, at)
+            self.responded_at = max(self.responded_at, at)
+            self.reports.pop(name, None)
+            self._pull_outage = None, -inf
+            for scope in [each for each in self._streaks if each[0] in (name, None)]:
+                del self._streaks[scope]
 
-    def checked(self, key: Key, result: CheckResult, began_at: float, now: float) -> None:
-        """Record the result of a check that had the time limit `CHECK_TIMEOUT_S`, or has ended within a shorter one."""
+    def record_check(self, key: Key, secret_id: str, report: CheckReport, began_at: float, now: float) -> None:
+        """Record the result of a check. Pass no timeout of a short one."""
+        result = report.result
         # Ignore a check that has no result, or that began before a real pull received a digest. The failure of such an
         # outdated check would bring back an outage that the pull has just ended.
         if result is CheckResult.UNKNOWN or began_at < self.pulled_at:
             return
+        if secret_id == ANONYMOUS:
+            self.reports[key] = report, now
+        if result is CheckResult.WORKS:
+            self._forget_failures(key)
         if not result.is_failure:
-            self._responded(key, now)
+            self.responded_at = now
+            for name in key, None:
+                self._streaks.pop((name, secret_id), None)
             return
-        # Date a timeout back, so that a single timeout is enough for an outage: the registry has failed for the whole
-        # length of the check. An error counts from now, since it shows only one moment, even if it took long to arrive.
-        first_at = now - MIN_OUTAGE_S if result is CheckResult.SILENT else now
+        # A timeout counts from the start of its check, since the registry has failed for all that time. An error shows
+        # only one moment, even if it took long to arrive.
+        first_at = began_at if result is CheckResult.SILENT else now
         # If the registry has responded for another name during the check, count the failure only for this name.
-        # Otherwise one broken repository, which a tenant may own, would count as an outage of the whole registry.
-        scopes = (key, None) if began_at >= self.responded_at else (key,)
-        for scope in scopes:
-            known = self._streak(scope, began_at)
+        # Otherwise one broken repository, which a tenant may own, would count as an outage of the whole registry. In an
+        # outage behind the login, it keeps responding to those without the secret.
+        is_general = began_at >= self.responded_at or secret_id != ANONYMOUS
+        for name in (key, None) if is_general else (key,):
+            known = self._streak(name, secret_id, began_at)
             since = min(first_at, known.first_at) if known else first_at
-            self._streaks[scope] = _Streak(since, now, is_slow=now - began_at > ANSWER_TIMEOUT_S)
+            self._streaks[name, secret_id] = _Streak(since, now, now - began_at)
+        if secret_id != ANONYMOUS and self.is_down(key, secret_id, now):
+            self.record_pull_outage(report, began_at, now)
+
+    def record_pull_outage(self, report: CheckReport, began_at: float, now: float) -> None:
+        """Record an outage that no background check can see. It shows in `outage_report`, and resolves no tag."""
+        if began_at >= self.pulled_at:
+            self.failed_at = max(self.failed_at, began_at)
+            self._pull_outage = report, now
+
+    def record_failure(self, name: Key, secret_id: str, now: float) -> None:
+        """Record that an attempt has failed for a fallback tag."""
+        self._failures = [*self._failures, (name, secret_id, now)][-_MAX_ENTRIES:]
+
+    def use_failure(self, name: Key, secret_id: str, now: float) -> None:
+        """Forget the oldest failure, so that each failed attempt allows only one retry from the cluster.
+
+        Otherwise a pod whose first secret gets a 404 would get the old image for ever, since the kubelet would never
+        try its second one.
+        """
+        self._failures.remove((name, secret_id, self.first_failure_at(name, secret_id, now)))
+
+    def first_failure_at(self, name: Key, secret_id: str | None, now: float) -> float:
+        """Return the time of the oldest failure that still counts, or `now`. Without `secret_id`, any secret counts."""
+        times = (at for key, its_id, at in self._failures if key == name and secret_id in (its_id, None))
+        return next((at for at in times if now - at < FAILURE_TTL_S), now)
 
     def is_suspect(self, name: Key, now: float) -> bool:
         """Return whether a real pull has recently failed, no later one has worked, and the checks are failing too.
 
-        Checks alone are not enough. They have no credential, so they can fail for ever while real pulls would work.
+        Checks without a secret are not enough, since they can fail for ever while real pulls would work.
         """
         has_failed = self.failed_at > self.pulled_at and now - self.failed_at < FAILURE_TTL_S
         return has_failed and self.is_failing(name, now)
 
     def is_failing(self, name: Key, now: float) -> bool:
-        """Return whether the latest check has failed: that of this name, or of the whole registry."""
-        return any(self._streak(scope, now) for scope in (name, None))
+        """Return whether the latest check without a secret has failed: that of this name, or of the whole registry."""
+        return any(self._streak(scope, ANONYMOUS, now) for scope in (name, None))
+
+    def is_down(self, key: Key | None, secret_id: str, now: float) -> bool:
+        """Return whether the checks with this secret show an outage: of the whole registry, or of this name."""
+        streaks = (self._streak(scope, secret_id, now) for scope in (key, None))
+        return any(each and each.is_outage for each in streaks)
 
     def hangs(self, name: Key, now: float) -> bool:
-        """Return whether the registry is down, and would keep a pull waiting."""
-        return self.is_suspect(name, now) and self.check_timeout_s(name, now) < CHECK_TIMEOUT_S
-
-    def is_down(self, key: Key | None, now: float) -> bool:
-        """Return whether the checks show an outage: of the whole registry, or of this tag or digest."""
-        return any(each and each.is_outage for each in (self._streak(key, now), self._streak(None, now)))
+        """Return whether the checks without a secret show an outage, and the latest one was slow."""
+        streak = self._streak(name, ANONYMOUS, now) or self._streak(None, ANONYMOUS, now)
+        return bool(streak and streak.duration_s > SHORT_CHECK_TIMEOUT_S) and self.is_down(name, ANONYMOUS, now)
 
     def outage_report(self, now: float) -> CheckReport | None:
-        """Return what the latest check has seen, if the whole registry is down."""
-        reports = [report for report, _ in self.reports.values()]
-        return reports[-1] if reports and self.is_down(None, now) else None
+        """Return the latest error if the whole registry is down, be it only behind its login."""
+        if self.reports and self.is_down(None, ANONYMOUS, now):
+            return next(reversed(self.reports.values()))[0]
+        report, at = self._pull_outage
+        return report if now - at < FAILURE_TTL_S else None
 
-    def check_timeout_s(self, tag: Key, now: float) -> float:
-        """Return the time limit for a check that a request waits for.
+    def _streak(self, name: Key | None, secret_id: str, now: float) -> _Streak | None:
+        streak = self._streaks.get((name, secret_id))
+        return streak if streak and now - streak.last_at < streak.ttl_s(secret_id) else None
 
-        It is short if the registry is known to hang. Otherwise each pull in the outage would wait `CHECK_TIMEOUT_S`.
-        """
-        streak = self._streak(tag, now) or self._streak(None, now)
-        return ANSWER_TIMEOUT_S if streak and streak.is_slow and self.is_down(tag, now) else CHECK_TIMEOUT_S
-
-    def _streak(self, scope: Key | None, now: float) -> _Streak | None:
-        streak = self._streaks.get(scope)
-        return streak if streak and streak.lasts_until(now) else None
-
-    def _responded(self, key: Key, now: float) -> None:
-        self.responded_at = max(self.responded_at, now)
-        self.reports.pop(key, None)
-        for scope in key, None:
-            self._streaks.pop(scope, None)
+    def _forget_failures(self, name: Key) -> None:
+        self._failures = [each for each in self._failures if each[0] != name]

@@ -11,7 +11,7 @@ containerd reports one error of all its hosts, and the mirror's 404 can hide tha
 A tag is redirected to the registry, so the first error is the registry's own. Other requests can't be: a peer may have
 the content. With a 404, their pull would read "not found" although the image exists, and programs that read this text
 would not retry it. So the mirror declines them by a redirect to `rykte:HINT`. containerd can't follow it, and goes on
-to the next host. It shows the hint only if the registry fails too. The next attempt is then redirected; see `Retries`.
+to the next host. It shows the hint only if the registry fails too. `retries.py` then redirects the next attempt.
 
 An error status with the hint as its reason phrase would read better. But containerd 2 would report that status instead
 of the registry's.
@@ -21,13 +21,6 @@ possible causes, in the words by which programs decide to retry. It never contai
 reveals only what anybody can learn there without a login.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-
-from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Tag
-from app.source import Query
-from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
 from app.upstream.result import CheckReport, CheckResult
 
 #: For a request that the first entry will redirect at the next attempt.
@@ -36,65 +29,6 @@ NEXT_ATTEMPT_HINT = (
 )
 #: For an entry whose error comes after another one, and so appears only in containerd's log.
 NEXT_HOST_HINT = "rykte: try the next host"
-#: Maximum number of requests that `Retries` remembers.
-_MAX_RETRIES = 1024
-
-
-@dataclass(slots=True)
-class _Declined:
-    query: Query
-    at: float
-    is_redirected: bool = False
-
-
-class Retries:
-    """The requests that the mirror has left to the registry, and whose content has not arrived since.
-
-    If containerd repeats one of them, it has failed there. The first entry may then redirect it, so that the pod gets
-    the registry's error.
-    """
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        """`clock` is monotonic."""
-        self._clock = clock
-        self._declined: LimitedDict[tuple[Digest | Tag, bool], _Declined] = LimitedDict(_MAX_RETRIES)
-
-    def declined(self, query: Query) -> None:
-        self._declined[_id(query)] = _Declined(query, self._clock())
-
-    def arrived(self, digest: Digest) -> None:
-        """Call this for each blob that the store gets."""
-        for begins_pull in False, True:
-            self._declined.pop((digest, begins_pull), None)
-
-    def take(self, query: Query) -> Query | None:
-        """Return the query to search with if this request has failed at the registry, or else None.
-
-        Anybody can send the request. So it is taken only once, and its client is the one that had the token.
-        """
-        known = self._find(query)
-        if known is None or known.is_redirected:
-            return None
-        del self._declined[_id(query)]
-        client = replace(known.query.client, has_left=query.client.has_left)
-        return replace(query, client=client) if self._clock() - known.at < FAILURE_TTL_S else None
-
-    def redirected(self, query: Query) -> None:
-        self._declined[_id(query)] = _Declined(query, self._clock(), is_redirected=True)
-
-    def is_redirected(self, query: Query) -> bool:
-        """Return whether this request has just been redirected. containerd repeats it after the registry's 401."""
-        known = self._find(query)
-        return known is not None and known.is_redirected and self._clock() - known.at < ANSWER_TIMEOUT_S
-
-    def _find(self, query: Query) -> _Declined | None:
-        known = self._declined.get(_id(query))
-        return known if known and known.query.key == query.key else None
-
-
-def _id(query: Query) -> tuple[Digest | Tag, bool]:
-    """A pull by digest requests its manifest twice, by HEAD and by GET, and that is no retry."""
-    return query.key.reference, query.begins_pull
 
 
 def resolve_hint(registry: str, last_check: CheckReport | None) -> str:
@@ -103,7 +37,7 @@ def resolve_hint(registry: str, last_check: CheckReport | None) -> str:
         return _unknown(registry, "login, certificate, proxy or timeout", "log")
     seen = f"rykte: fell back to {registry}, whose last check"
     if last_check.result is CheckResult.DENIES:
-        # A check has no credential, so it can't tell a wrong pull secret from a login that fails for everybody.
+        # This check has no secret, so it can't tell a wrong pull secret from a login that fails for everybody.
         causes = "the pull secret or the name may be wrong, or the login temporarily unavailable"
         return f"{seen} without a login got {last_check.error}; {causes} (see containerd's log)"
     return f"{seen} failed ({last_check.error})"

@@ -1,12 +1,11 @@
 """What a registry has done in a check, and how containerd's error shows that. Pure.
 
 The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/integration/test_check.py` pins them.
-
-A *check* is a test pull without a credential; see `check.py`.
 """
 
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from http.client import responses
 
@@ -32,11 +31,6 @@ class CheckResult(Enum):
         return self in (CheckResult.EXPIRED, CheckResult.FAILS, CheckResult.UNREACHABLE, CheckResult.SILENT)
 
     @property
-    def is_response(self) -> bool:
-        """Whether the host has responded. An untrusted certificate does not count, since a firewall may present it."""
-        return self not in (CheckResult.UNREACHABLE, CheckResult.SILENT, CheckResult.UNTRUSTED, CheckResult.UNKNOWN)
-
-    @property
     def is_refusal(self) -> bool:
         """Whether a pull would get nothing, even with the right credential."""
         return self.is_failure or self in (CheckResult.LACKS, CheckResult.LIMITS, CheckResult.UNTRUSTED)
@@ -51,8 +45,24 @@ class CheckReport:
 
     result: CheckResult
     error: str = ""
+    has_failing_host: bool = False  # this is one host's refusal, and the result of another one is a failure
+
+    @property
+    def has_vote(self) -> bool:
+        """Whether the host could ever serve a pull. k3s names an `https://` host behind each registry without TLS."""
+        return self.result is not CheckResult.UNTRUSTED and self.error not in _NO_TLS_ERRORS
+
+    @property
+    def may_serve(self) -> bool:
+        """Whether the host might serve another pull: it demands a credential, or its error is not understood."""
+        return self.has_vote and self.result in (CheckResult.DENIES, CheckResult.ERRS)
 
 
+WORKS = CheckReport(CheckResult.WORKS)
+UNKNOWN = CheckReport(CheckResult.UNKNOWN)
+#: The error of a check that our own time limit has ended. It does not say which step has taken the time.
+OWN_TIMEOUT = "context deadline exceeded"
+_NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
 EXPIRED_ERROR = "x509: certificate has expired"
 #: Patterns for containerd's error; the first match counts. The error contains the image's name, but a tenant can't
 #: choose the result with it: each pattern has a space, and a name has none.
@@ -60,13 +70,13 @@ _ERRORS = {
     r": 40[13]\b|pull access denied|no basic auth credentials": CheckResult.DENIES,
     r": 429\b": CheckResult.LIMITS,
     r"rejecting \d+ byte manifest": CheckResult.WORKS,
-    r"context deadline exceeded": CheckResult.SILENT,
+    rf"{OWN_TIMEOUT}|: i/o timeout$|: timeout awaiting response headers$": CheckResult.SILENT,
     # The pattern requires "is after", because Go uses the same first words for a certificate that is not valid yet.
     # Such an error points to a wrong clock, and would otherwise count as an outage.
     rf": {EXPIRED_ERROR} or is not yet valid: current time \S+ is after": CheckResult.EXPIRED,
     r": x509: ": CheckResult.UNTRUSTED,
     r": 5\d\d\b": CheckResult.FAILS,
-    r": (dial tcp|proxyconnect tcp|net/http: (TLS handshake )?timeout)": CheckResult.UNREACHABLE,
+    r": (dial tcp|proxyconnect tcp|net/http: TLS handshake timeout)": CheckResult.UNREACHABLE,
     # Go reports a proxy's refusal to connect with only the reason phrase.
     r": (Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
     # The atomic group keeps the time linear if a registry's text repeats these words.
@@ -80,7 +90,7 @@ _BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
 _PHRASES = (
     "x509: certificate signed by unknown authority",
     "x509: certificate has expired or is not yet valid",
-    "server gave HTTP response to HTTPS client",
+    *_NO_TLS_ERRORS,
     "pull access denied",
     "no basic auth credentials",
     "TLS handshake timeout",
@@ -122,3 +132,31 @@ def report(result: CheckResult, text: str) -> CheckReport:
     if status := re.search(r": ([45][0-9][0-9])(?: |$)", text):
         return CheckReport(result, f"{status[1]} {responses.get(int(status[1]), '')}".rstrip())
     return CheckReport(result, next((each for each in _PHRASES if each in text), _DEFAULT_ERRORS.get(result, "")))
+
+
+def may_refuse_secret(text: str) -> bool:
+    """Return whether this failure of a check with a secret may only be the token service's way to refuse the secret.
+
+    Real ones have responded 500 to a wrong password. A pod with an outdated first secret would then get an old image,
+    and one with an invented secret a private image. If the service is down, a check without a secret shows that.
+    """
+    return "failed to authorize" in text or OWN_TIMEOUT in text
+
+
+def combine(reports: Sequence[CheckReport]) -> CheckReport:
+    """Return the result of a check from those of a hosts.toml's hosts, which are in containerd's order.
+
+    1. If any host gives the digest, the registry works.
+    2. Otherwise a host decides that `may_serve`.
+    3. Otherwise the last host that responds decides. So the 404 of a cache does not hide a server error of the registry
+       behind it, and a host that a firewall blocks on purpose does not count as an outage.
+    """
+    if WORKS in reports:
+        return WORKS
+    if refusal := next((each for each in reports if each.may_serve), None):
+        return replace(refusal, has_failing_host=any(each.result.is_failure for each in reports))
+    if not reports or UNKNOWN in reports:
+        return UNKNOWN
+    votes = [each for each in reports if each.has_vote]
+    responses = [each for each in votes if each.result not in (CheckResult.UNREACHABLE, CheckResult.SILENT)]
+    return (responses or votes or reports)[-1]

@@ -1,48 +1,37 @@
-"""The tag rule: the registry decides what a tag means, and the cluster moves the bytes.
-
-The mirror's first entry redirects each tag to the registry. So pulls follow a tag that moves, and the registry checks
-the credential. If that request fails, containerd comes to the next entry; see `app/oci/entry.py`. The cluster resolves
-a tag only in three cases:
-
-- The tag never moves (`--fixed-tags`).
-- The tag is in `--fallback-tags`, this attempt and an earlier one have failed, and a check gets no digest either; see
-  `fallback.py`.
-- The registry is down; see `health.py`.
+"""Runs the table of `decision.py`: gathers its facts, does what it says, and records what the cluster has resolved.
 
 Some registries apply their policies only when a manifest is downloaded. Harbor, for example, blocks vulnerable images
 and records pulls at that moment. If peers served the manifests, pulls would bypass these policies. So a *policy
 registry* (`--policy-registry`) resolves all its names, digests too, unless it is down. Each pull then gets its
-manifests from whoever has resolved its name.
-
-A *check* is a test pull without a credential; see `check.py`. A name is *held* if this node or a peer may have it.
+manifests from whoever has resolved its name; see `TagRule.withholds`.
 """
 
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from enum import Enum
 from math import inf
+from typing import Literal, Protocol
 
 import gevent
 import structlog
 
 from app.content.store import ContentStore
-from app.content.values import Image, NotFound
+from app.content.values import Image, NotFound, PullSecret
 from app.directory.service import DirectoryService
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag, is_local
+from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag
 from app.pulls.record import TagResolution
 from app.pulls.table import Pulls
 from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.confirmations import Confirmations
-from app.upstream.fallback import FailedTags
-from app.upstream.health import ANSWER_TIMEOUT_S
-from app.upstream.registries import Registries
-from app.upstream.result import CheckResult
+from app.upstream.decision import MAX_WAIT_S, Facts, SecretState, TagAction, TagRequest, TagSetting, decide, has_failed
+from app.upstream.registries import Registries, id_of
+from app.upstream.result import UNKNOWN, CheckReport, CheckResult
+from app.upstream.retries import can_redirect
 from app.upstream.watch import PullWatcher
 
 log = structlog.get_logger()
@@ -55,19 +44,29 @@ _RESOLUTION_TTL_S = 60.0
 #: may have deleted that content, and then every retry would fail in the same way. So for this long, the tag is treated
 #: as a fallback tag, and the registry is asked first.
 _DEAD_END_TTL_S = 600.0
-#: Time between two looks at the concurrent requests of a fallback tag; see `FailedTags.may_become_due`.
-_FALLBACK_POLL_INTERVAL_S = 0.1
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
+#: The actions by which the cluster resolves a name, with their values of `TagResolution.resolver`.
+RESOLVERS: dict[TagAction, Literal["fixed", "outage", "fallback"]] = {
+    TagAction.RESOLVE_FIXED: "fixed",
+    TagAction.RESOLVE_OUTAGE: "outage",
+    TagAction.RESOLVE_FALLBACK: "fallback",
+}
+_CHECKS = (TagAction.CHECK, TagAction.ASK_FOR_SECRET, TagAction.REPEAT_CHECK)
 
 
-class TagRoute(Enum):
-    """Who resolves a name, and why. The values are those of `TagResolution.resolver`."""
+class _OutOfTime(BaseException):
+    """Ends a request's wait for checks, like `gevent.Timeout`."""
 
-    REGISTRY = "registry"
-    FIXED = "fixed"  # the first source that has the tag
-    FALLBACK = "fallback"  # the source whose digest the registry confirmed last
-    OUTAGE = "outage"  # the same
+
+class SecretSource(Protocol):
+    """The client of a waiting request."""
+
+    #: The `host:port` to which it would send a secret. Empty if it can't be asked, or there is a proxy in between.
+    mirror_address: str
+
+    def ask_for_secret(self) -> PullSecret:
+        """Wait for the secret of the request's pull."""
 
 
 @dataclass(eq=False)
@@ -88,9 +87,9 @@ class TagRule:
     #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
     #: stranger could make containerd send requests to any host.
     is_open: bool
+    checks_with_secret: bool
 
     def __post_init__(self) -> None:
-        self._failed = FailedTags()
         # Repository -> the name that the cluster last resolved, and when.
         self._resolved: LimitedDict[tuple[str, str], tuple[Key, float]] = LimitedDict(_MAX_TAGS)
         # The index or manifest that the cluster has resolved a name to -> when it last did so.
@@ -98,20 +97,20 @@ class TagRule:
         # Tag -> when it led to content that no node has.
         self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
 
-    def needs_choice(self, query: Query) -> bool:
-        """Return whether `choose` decides about this request: it has a tag, or begins a policy registry's pull."""
+    # -- questions --
+
+    def is_name(self, query: Query) -> bool:
+        """Return whether the table decides about this request: it has a tag, or begins a policy registry's pull."""
         is_by_digest = query.begins_pull and query.kind is Kind.MANIFEST
         return isinstance(query.key.reference, Tag) or (is_by_digest and self.admission.has_policy(query.key))
 
-    def asks_registry(self, query: Query) -> bool:
-        """Return whether the registry gets this name before the cluster.
-
-        The first entry shows the result to anybody, so it must not depend on whether a node has the name.
-        """
-        key = query.key
-        # containerd has its own rules for TLS on localhost, which a redirect would lose.
-        can_redirect = key.registry != PROBE_REGISTRY and not is_local(key.registry)
-        return self.needs_choice(query) and can_redirect and not self._is_fixed(key)
+    def redirects(self, query: Query) -> bool:
+        """Return whether the first entry sends this request to the registry, so that the registry resolves the name."""
+        if not (self.is_name(query) and can_redirect(query.key.registry)):
+            return False
+        # The holders are not looked up, so that not even the time of the response shows whether there is one.
+        request = self._describe(query.key, begins_pull=query.begins_pull, has_holder=False)
+        return decide(Entry.FIRST, request, Facts()) is TagAction.REDIRECT
 
     def withholds(self, query: Query) -> bool:
         """Return whether this request by digest must go to a policy registry, which has resolved its pull's name."""
@@ -121,84 +120,102 @@ class TagRule:
         # served that request, the pull would go on although the registry has refused it.
         return query.begins_pull or (query.kind is Kind.MANIFEST and not self._is_of_resolved_image(query.key))
 
-    def choose(self, query: Query) -> TagRoute:
-        """Decide who resolves this name. If the registry has failed, this may wait for checks."""
-        name = query.key
-        if self._is_fixed(name):
-            return TagRoute.FIXED
-        has_failed = self._has_failed(query)
-        failed_at = self.clock()
-        if has_failed and self._falls_back(name):
-            self._failed.failed(name, failed_at)
-        if not self._is_held(name):
-            return TagRoute.REGISTRY  # the cluster could not resolve the name, so no check is worth the wait
-        if has_failed and self._may_fall_back(name, failed_at):
-            # Look again after the check. Another attempt may have received a digest meanwhile.
-            is_lost = self.registries.gives_no_digest(name) and self._may_fall_back(name, failed_at)
-            return TagRoute.FALLBACK if is_lost else TagRoute.REGISTRY
-        return TagRoute.OUTAGE if self.registries.confirm_outage(name, has_failed=has_failed) else TagRoute.REGISTRY
+    def predict(self, tag: Key, has_holder: bool, is_down: bool = False) -> tuple[bool, str]:
+        """Return whether the cluster would resolve this tag according to the checks so far, and why.
 
-    def predict(self, tag: Key, is_held: bool, is_down: bool = False) -> tuple[TagRoute, str]:
-        """Return who would resolve this tag according to the checks so far, and why. Sends and records nothing.
-
-        `is_held`: some node could resolve the tag. `is_down`: other nodes have found the registry down.
+        `is_down`: other nodes have found the registry down.
         """
-        is_down |= self.registries.is_suspect(tag) and self.registries.is_down(tag)
-        last_check = self.registries.last_report(tag)
-        check_works = last_check is not None and last_check.result is CheckResult.WORKS
-        if is_held and self._is_fixed(tag):
-            return TagRoute.FIXED, "the tag matches --fixed-tags"
-        if is_held and self._failed.is_due(tag, self.clock()) and not check_works:
-            return TagRoute.FALLBACK, f"the last attempt got no digest from {tag.registry} (--fallback-tags)"
-        if is_held and is_down:
-            return TagRoute.OUTAGE, f"{tag.registry} is down"
+        now = self.clock()
+        is_down = is_down or self.registries.is_down(tag)
+        request = self._describe(tag, begins_pull=True, has_holder=has_holder)
+        action = decide(Entry.SECOND, request, Facts())
+        if action is TagAction.CHECK:
+            age_s = now - self.registries.health_of(tag).first_failure_at(tag, None, now)
+            check = CheckReport(CheckResult.FAILS if is_down else CheckResult.UNKNOWN)
+            action = decide(Entry.SECOND, request, Facts(check, is_outage=is_down, earlier_failure_age_s=age_s))
+        reasons = {
+            TagAction.RESOLVE_FIXED: "the tag matches --fixed-tags",
+            TagAction.RESOLVE_OUTAGE: f"{tag.registry} is down",
+            TagAction.RESOLVE_FALLBACK: f"the last attempt got no digest from {tag.registry} (--fallback-tags)",
+        }
+        if has_holder and action in reasons:
+            return True, reasons[action]
         if is_down:
-            why = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
-        elif is_held and self._matches(self.fixed, tag):
-            why = "the tag matches --fixed-tags, but it recently led to content that no node has"
-        else:
-            why = f"{tag.registry} checks the credential, and says which image the tag means now"
-        return TagRoute.REGISTRY, why
+            return False, f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
+        if has_holder and request.setting is TagSetting.FALLBACK and self.fixed.search(tag.image_name):
+            return False, "the tag matches --fixed-tags, but it recently led to content that no node has"
+        return False, f"{tag.registry} checks the credential, and says which image the tag means now"
 
-    def redirected(self, name: Key, connection: str) -> bool:
+    # -- commands --
+
+    def choose(self, query: Query, client: SecretSource | None) -> TagAction:
+        """Run the table for a name at an entry with the token. Return its last action, after `MAX_WAIT_S` at most."""
+        name = query.key
+        registries = self.registries
+        arrived_at = self.clock()
+        begins_pull = query.begins_pull and can_redirect(name.registry)
+        request = self._describe(name, begins_pull=begins_pull, has_holder=self._has_holder(name))
+        facts = Facts()
+        state = SecretState.OFF_LIMITS
+        secret = None
+        while (action := decide(query.entry, request, facts)) in _CHECKS:
+            check = UNKNOWN
+            with suppress(_OutOfTime), gevent.Timeout(max(0.0, arrived_at + MAX_WAIT_S - self.clock()), _OutOfTime):
+                if action is TagAction.CHECK:
+                    check = registries.check_request(name, has_failed=has_failed(query.entry, request))
+                    state = SecretState.NOT_ASKED if self._may_ask(name, client) else SecretState.OFF_LIMITS
+                elif action is TagAction.ASK_FOR_SECRET:
+                    assert client is not None  # see `_may_ask`
+                    secret = client.ask_for_secret()
+                    state = SecretState.ABSENT if secret.is_empty else SecretState.PRESENT
+                    check = registries.check_once(name, secret)
+                else:
+                    check = registries.repeat_check(name, secret)
+            now = self.clock()
+            health = registries.health_of(name)
+            age_s = arrived_at - health.first_failure_at(name, id_of(secret), now)
+            facts = Facts(check, state, health.is_down(name, id_of(secret), now), age_s)
+        if action is TagAction.RECORD_FAILURE:
+            registries.track(name).record_failure(name, id_of(secret), now)
+        elif action is TagAction.RESOLVE_FALLBACK:
+            health.use_failure(name, id_of(secret), now)
+        return action
+
+    def record_redirect(self, name: Key) -> bool:
         """Record that the first entry sends a pull to the registry. Return whether it is known to be a new one."""
-        self._failed.redirected(name, connection, self.clock())
-        return self.watcher.redirected(self.pulls.names.start_of(name), is_held=self._is_held(name))
+        return self.watcher.record_redirect(self.pulls.names.start_of(name), has_holder=self._has_holder(name))
 
-    def requested(self, query: Query) -> None:
+    def record_request(self, query: Query) -> None:
         """Call this first for each request that has the token."""
         key = query.key
         names_manifest = query.begins_pull and query.kind is Kind.MANIFEST
         if names_manifest and isinstance(key.reference, Digest) and key.registry != PROBE_REGISTRY:
             self.confirmations.seen(key.reference)
 
-    def resolved(self, name: Key, choice: TagRoute, digest: Digest, age_s: float | None) -> None:
+    def record_resolution(self, name: Key, action: TagAction, digest: Digest, age_s: float | None) -> None:
         """Record that the cluster resolves the name to this digest, which the registry confirmed `age_s` ago."""
-        self.pulls.resolved_by_cluster(name, TagResolution(choice.value, age_s))
-        self.registries.proven(name)
-        self._failed.used(name)
+        self.pulls.resolved_by_cluster(name, TagResolution(RESOLVERS[action], age_s))
+        self.registries.track(name).has_delivered = True
         if isinstance(name.reference, Tag):
             self.confirmations.add(name, digest, age_s)
         self._resolved[name.registry, name.repository] = name, self.clock()
         self._images[replace(name, reference=digest)] = self.clock()
-        if choice is not TagRoute.FIXED:
+        if action is not TagAction.RESOLVE_FIXED:
             self.metrics.outage_tags.inc()
             details = {"digest": str(digest), "confirmed_s_ago": None if age_s is None else round(age_s)}
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(name), **details)
 
-    def not_found(self, query: Query) -> None:
+    def record_decline(self, query: Query) -> None:
         """Record that an entry with the token declines this request, so that the client asks its next host."""
         key = query.key
         if query.begins_pull and query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
             self._watch(query)
-            if query.entry is Entry.PLAIN:
-                self._failed.declined(key, self.clock())
         if isinstance(key.reference, Digest) and query.is_download:
             name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
             if name is not None and self.clock() - at < _RESOLUTION_TTL_S:
                 self._dead_ends[name] = self.clock()
 
-    def recorded(self, tag: Key, image: Image) -> None:
+    def record_image(self, tag: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name. Returns at once."""
         if isinstance(tag.reference, Digest):
             return  # a digest needs no confirmation
@@ -209,39 +226,31 @@ class TagRule:
             self.confirmations.save(tag, digest)
         else:
             self.confirmations.add(tag, digest, self.clock() - began_at)
-            self._failed.worked(tag)
+            self.registries.track(tag).record_pull(tag, began_at)
 
-    def _has_failed(self, query: Query) -> bool:
-        """Return whether containerd comes with this request because the registry has failed it.
+    def _describe(self, name: Key, *, begins_pull: bool, has_holder: bool) -> TagRequest:
+        is_suspect = self.registries.health_of(name).is_suspect(name, self.clock())
+        return TagRequest(self._setting(name), begins_pull, has_holder, is_suspect, self.registries.hangs(name))
 
-        The first entry skips the redirect while the registry hangs, so a request then shows nothing new.
-        """
-        is_behind = query.entry is Entry.LAST or (query.entry is Entry.SECOND and not self.registries.hangs(query.key))
-        return is_behind and query.begins_pull and self.asks_registry(query)
-
-    def _may_fall_back(self, tag: Key, failed_at: float) -> bool:
-        """Return whether an earlier attempt has failed, and none has worked since. Waits for concurrent ones."""
-        while self._failed.may_become_due(tag, failed_at, self.clock()):
-            gevent.sleep(_FALLBACK_POLL_INTERVAL_S)
-        # After a failed request, containerd asks the registry again. While that pull runs, it has not failed.
-        is_undecided = self.pulls.leases.is_resolving(tag, failed_at - ANSWER_TIMEOUT_S, self.pulls.names.start_of(tag))
-        return self._failed.is_due(tag, failed_at) and not (is_undecided or self.pulls.has_registry_digest(tag))
+    def _may_ask(self, name: Key, client: SecretSource | None) -> bool:
+        address = client.mirror_address if client and self.checks_with_secret else ""
+        return bool(address) and self.registries.check.protects_secret(name, address)
 
     def _watch(self, query: Query) -> None:
         """Watch a pull that goes to the registry for its name."""
         key = query.key
-        needs_choice = self.needs_choice(query)
+        is_name = self.is_name(query)
         # Don't watch a pull by digest if this node has its manifest, unless the pull is from a policy registry. Such a
         # pull is declined only because its repository is private, and no result of a check would change that.
-        if not needs_choice and key.reference in self.store.contents:
+        if not is_name and key.reference in self.store.contents:
             return
-        is_held = needs_choice and self._is_held(key)
+        has_holder = is_name and self._has_holder(key)
         # Only a tag that some node has counts as proof that the registry exists. A pod can put a known digest behind
         # any name, and an invented registry would then count as a real one.
-        if is_held and isinstance(key.reference, Tag):
-            self.registries.proven(key)
-        if is_held or not self.is_open:
-            self.watcher.declined(self.pulls.names.start_of(key), is_held=is_held)
+        if has_holder and isinstance(key.reference, Tag):
+            self.registries.track(key).has_delivered = True
+        if has_holder or not self.is_open:
+            self.watcher.record_decline(self.pulls.names.start_of(key), has_holder=has_holder)
 
     def _is_of_resolved_image(self, manifest: Key) -> bool:
         """Return whether this is the index or a manifest of an image that the cluster has just resolved a name to.
@@ -257,17 +266,15 @@ class TagRule:
             top == digest or (isinstance(top, Digest) and digest in self.pulls.manifests.children(top)) for top in tops
         )
 
-    def _matches(self, pattern: re.Pattern[str], tag: Key) -> bool:
-        """Return whether `fixed` or `fallback` applies. Neither may take a decision away from a policy registry."""
-        return bool(pattern.search(tag.image_name)) and not self.admission.has_policy(tag)
+    def _setting(self, name: Key) -> TagSetting:
+        if self.admission.has_policy(name):
+            return TagSetting.POLICY
+        if self.fixed.search(name.image_name):
+            is_dead_end = self.clock() - self._dead_ends.get(name, -inf) < _DEAD_END_TTL_S
+            return TagSetting.FALLBACK if is_dead_end else TagSetting.FIXED
+        return TagSetting.FALLBACK if self.fallback.search(name.image_name) else TagSetting.DEFAULT
 
-    def _is_fixed(self, tag: Key) -> bool:
-        return self._matches(self.fixed, tag) and self.clock() - self._dead_ends.get(tag, -inf) >= _DEAD_END_TTL_S
-
-    def _falls_back(self, tag: Key) -> bool:
-        return self._matches(self.fallback, tag) or self._matches(self.fixed, tag)
-
-    def _is_held(self, tag: Key) -> bool:
+    def _has_holder(self, tag: Key) -> bool:
         """Return whether this node or a peer may have the tag or digest."""
         if isinstance(tag.reference, Digest):
             return tag.reference in self.store.contents or self.directory.has_candidate(tag.fingerprint)

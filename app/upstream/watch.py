@@ -1,10 +1,8 @@
 """Watches the pulls that ask the registry for a digest, to learn whether the registry works.
 
-If a pull gets its digest, the watcher records a success. If it has none after `ANSWER_TIMEOUT_S`, the watcher starts a
-check, since containerd does not always report a failure: version 1.x waits for a registry for ever, and some hosts.toml
-files have no entry behind the registry.
-
-A *check* is a test pull without a credential; see `check.py`. A *start* is the first request of a pull.
+If a pull gets its digest, the watcher records a success. If it has none after `CHECK_DELAY_S`, the watcher starts a
+check, since containerd does not always report a failure: before 2.3 it waits for a registry for ever, and some
+hosts.toml files have no entry behind the registry.
 """
 
 from collections.abc import Callable
@@ -15,24 +13,28 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask
 from app.limited_dict import LimitedDict
-from app.pulls.settings import LEASE_INTERVAL_S
+from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_INTERVAL_S
 from app.pulls.start import PullStart
-from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
+from app.upstream.health import CHECK_TIMEOUT_S
 from app.upstream.registries import Registries
+from app.upstream.result import WORKS, CheckReport, CheckResult
 
 log = structlog.get_logger()
 
+#: A working registry gives a digest within this time, so healthy pulls cause no check.
+CHECK_DELAY_S = 5.0
 #: Maximum number of watched pulls. Those whose name some node has are evicted last: a pod can invent any other name.
 _MAX_WATCHED = 512
 #: Maximum number of checks that watched pulls cause at the same time. Further ones wait.
 _MAX_CHECKS = 16
 #: Time between two looks while nothing is watched. A new pull wakes the task.
 _IDLE_INTERVAL_S = 3600.0
+_HANGS = CheckReport(CheckResult.SILENT, f"a pull has waited more than {CHECK_TIMEOUT_S:.0f} s for its digest")
 
 
 @dataclass(slots=True)
 class _Watched:
-    is_held: bool
+    has_holder: bool
     #: Whether the registry may have refused the pull. If the first entry has redirected it, containerd would say so.
     may_be_refused: bool = False
     has_check: bool = False
@@ -44,7 +46,7 @@ class PullWatcher:
     def __init__(self, registries: Registries, clock: Callable[[], float]) -> None:
         self._registries = registries
         self._clock = clock
-        self._watched: LimitedDict[PullStart, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.is_held)
+        self._watched: LimitedDict[PullStart, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
         self._checks = Group()
         self._task = BackgroundTask("watching names", self.look, retry_s=LEASE_INTERVAL_S)
 
@@ -56,7 +58,7 @@ class PullWatcher:
         self._task.stop()
         self._checks.kill()
 
-    def redirected(self, start: PullStart, *, is_held: bool) -> bool:
+    def record_redirect(self, start: PullStart, *, has_holder: bool) -> bool:
         """Watch a pull that the first entry has redirected. Return whether it is a new one.
 
         Anybody can send such a request. So it needs a lease, and only a name that some node may have can cause a check.
@@ -64,13 +66,13 @@ class PullWatcher:
         """
         is_new = bool(start.leases) and start not in self._watched
         if is_new:
-            self._add(start, _Watched(is_held))
+            self._add(start, _Watched(has_holder))
         return is_new
 
-    def declined(self, start: PullStart, *, is_held: bool) -> None:
+    def record_decline(self, start: PullStart, *, has_holder: bool) -> None:
         """Watch a pull that an entry with the token has left to the registry."""
         if start not in self._watched:
-            self._add(start, _Watched(is_held))
+            self._add(start, _Watched(has_holder))
         self._watched[start].may_be_refused = True
 
     def look(self) -> float:
@@ -88,18 +90,23 @@ class PullWatcher:
     def _is_settled(self, start: PullStart, watched: _Watched) -> bool:
         """Do what is due for this pull. Return whether nothing is left to do."""
         age_s = self._clock() - start.at
-        if start.resolution.resolver != "registry" or age_s > FAILURE_TTL_S:
+        if start.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:
             return True
         if start.has_digest:
-            self._registries.pulled(start.key, start.at)
+            self._registries.track(start.key).record_pull(start.key, start.at)
             return True
-        if age_s < ANSWER_TIMEOUT_S:
+        if age_s < CHECK_DELAY_S:
             return False
         if not watched.has_check and _lacks_digest(start, watched):
             if len(self._checks) < _MAX_CHECKS:
                 watched.has_check = True
                 self._checks.spawn(self._check, start)
             return False
+        # If the registry hangs behind its login, checks don't see it, and an older containerd never comes back with the
+        # secret. Without this, the status would say "up" while the pull blocks the node.
+        is_waiting = bool(start.leases) and all(each.is_alive and each.may_lack_digest for each in start.leases)
+        if is_waiting and age_s > CHECK_TIMEOUT_S and self._registries.last_report(start.key) != WORKS:
+            self._registries.track(start.key).record_pull_outage(_HANGS, start.at, self._clock())
         return not any(each.is_alive for each in start.leases)
 
     def _check(self, start: PullStart) -> None:
@@ -112,5 +119,5 @@ class PullWatcher:
 def _lacks_digest(start: PullStart, watched: _Watched) -> bool:
     """Return whether a check is worthwhile. It is not if the pull only waits for a download slot, or for a manifest."""
     if not watched.may_be_refused:
-        return watched.is_held and start.may_be_resolving
+        return watched.has_holder and start.may_be_resolving
     return not start.leases or any(each.may_lack_digest for each in start.leases)

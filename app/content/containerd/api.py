@@ -36,7 +36,16 @@ from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, StringValue
 
 from app.background import in_turns
 from app.content.containerd import containerd_pb2 as pb
-from app.content.values import ContentInfo, Descriptor, Image, NotFound, Sandbox, StoreError, StoreUnavailable
+from app.content.values import (
+    ContentInfo,
+    Descriptor,
+    Image,
+    NotFound,
+    PullSecret,
+    Sandbox,
+    StoreError,
+    StoreUnavailable,
+)
 from app.content.walk import bounded_type
 from app.oci.key import Digest
 
@@ -315,16 +324,16 @@ class ContainerdApi:
         request = pb.CriPullRequest(image=StringValue(value=name))
         self._call(_PULL_IMAGE, request, Empty, timeout_s)
 
-    def try_pull(self, name: str, timeout_s: float) -> str:
+    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:
         """Like `pull`, but return containerd's error, or "". Raises `StoreUnavailable` if it does not try the pull.
 
-        The pull has no credential, not even one of containerd's configuration. Any number of these calls may wait at
-        once: as futures, they share one thread.
+        Without `secret`, the pull has no credential, not even one of containerd's configuration. Any number of these
+        calls may wait at once: as futures, they share one thread.
 
         It ends as soon as containerd has resolved the name, which must have a digest. From 2.1 on, the manifest's
         download would then wait for one of the slots that all pulls share, for as long as other pulls hold them.
         """
-        request = pb.CriPullRequest(image=StringValue(value=name), auth=StringValue())
+        request = pb.CriPullRequest(image=StringValue(value=name), auth=_to_auth(secret))
         with self._translated():
             call = self._channel.unary_unary(
                 _PULL_IMAGE,
@@ -338,8 +347,9 @@ class ContainerdApi:
             except grpc.RpcError:
                 if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
                     raise
-                # Use Go's words for the time limit, whichever side notices it first.
-                return "context deadline exceeded" if call.code().name == "DEADLINE_EXCEEDED" else call.details()
+                # containerd's own timeouts have this code too, but name the request. For ours, use Go's words.
+                is_ours = call.code().name == "DEADLINE_EXCEEDED" and "failed to resolve" not in call.details()
+                return "context deadline exceeded" if is_ours else call.details()
             except grpc.FutureCancelledError as error:
                 raise StoreUnavailable(f"the connection to containerd at {self._socket_path} is closed") from error
             finally:
@@ -557,6 +567,14 @@ def _is_workload(pod: pb.CriSandbox) -> bool:
     """The DaemonSet controller sets this label. The kubelet names another source than `api` for a static pod."""
     is_static = pod.annotations.get("kubernetes.io/config.source", b"api") != b"api"
     return not is_static and "pod-template-generation" not in pod.labels
+
+
+def _to_auth(secret: PullSecret | None) -> pb.CriAuth | None:
+    if secret is None:
+        return pb.CriAuth()
+    if secret.is_empty:
+        return None
+    return pb.CriAuth(username=secret.username, password=secret.password, identity_token=secret.identity_token)
 
 
 def _has_ended(call: "grpc.Future[Empty]", wait_s: float) -> bool:

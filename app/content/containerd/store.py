@@ -36,6 +36,7 @@ from app.content.values import (
     Image,
     Ingest,
     NotFound,
+    PullSecret,
     Sandbox,
     StoreError,
     StoreUnavailable,
@@ -154,8 +155,8 @@ class ContainerdStore(ContentStore):
         except NotServed:
             return ()
 
-    def try_pull(self, name: str, timeout_s: float) -> str:
-        return self._api.try_pull(name, timeout_s)
+    def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:
+        return self._api.try_pull(name, timeout_s, secret)
 
     def locked_manifests(self) -> set[Digest]:
         return self._api.ingests("^(index|manifest)-sha[0-9]{3}:[0-9a-f]+$")

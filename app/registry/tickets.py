@@ -1,0 +1,149 @@
+"""Lets one decision about a tag span several HTTP requests of containerd. A random *ticket* connects them.
+
+There are two reasons to send containerd away, and have it come back:
+
+- **The decision needs the pod's pull secret.** The mirror responds 401, and names itself as the token service.
+  containerd posts the secret there, or sends a GET if the pod has none. It then repeats its request with the token that
+  it has received: its usual one, followed by the ticket. A Basic challenge would not do, since the password would
+  replace the usual token for the rest of the pull.
+- **The decision takes long.** From 2.3 on, containerd waits only 30 s for a response. So the mirror redirects the
+  request to the same entry, with the ticket in the query.
+
+Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
+"""
+
+import hmac
+import json
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import parse_qsl, urlencode
+
+import gevent
+from gevent import Greenlet
+from gevent.pool import Group
+from gevent.queue import Empty, Queue
+
+from app.content.values import PullSecret
+from app.registry.oci import OciResponse, redirect_or_404
+from app.source import Query
+
+#: Time between two redirects of a waiting request. Go follows ten redirects, which covers `MAX_WAIT_S`.
+REDIRECT_INTERVAL_S = 20.0
+#: containerd comes back within milliseconds. After this time its pull is over, and the mirror drops the secret.
+RETURN_TIMEOUT_S = 5.0
+#: Maximum size of a posted secret. The longest usual ones, of ECR and Google, have about 3,000 bytes. A longer one
+#: counts as none: a proxy may close the connection for a header above 8 KB, and a tenant could fake an outage with it.
+MAX_SECRET_BYTES = 6000
+_LOGIN_PATH = "/login/"
+_SEPARATOR = ".ticket-"
+_TICKET = "rykte.ticket"  # in WSGI's environment
+_PROXY_HEADERS = ("HTTP_VIA", "HTTP_FORWARDED", "HTTP_X_FORWARDED_FOR")
+
+
+@dataclass(eq=False)
+class Ticket:
+    """One request whose decision is running. It is the `SecretSource` of `app/upstream/rule.py`."""
+
+    id: str
+    query: Query
+    client: str  # containerd's address
+    token: str = field(repr=False)
+    mirror_address: str  # see `SecretSource`
+    awaits_login: bool = False
+    responses: "Queue[OciResponse]" = field(default_factory=Queue)
+    logins: "Queue[PullSecret]" = field(default_factory=Queue)
+
+    def ask_for_secret(self) -> PullSecret:
+        challenge = f'Bearer realm="http://{self.mirror_address}{_LOGIN_PATH}{self.id}",service="rykte"'
+        self.awaits_login = True
+        self.responses.put(OciResponse("401 Unauthorized", [("WWW-Authenticate", challenge), ("Content-Length", "0")]))
+        return self.logins.get()
+
+
+class Tickets:
+    """The running decisions. Each has an open request or has just had one, which limits their number."""
+
+    def __init__(self) -> None:
+        #: The tickets whose client is to come back, each with its decision, and the timer that ends the wait.
+        self._away: dict[str, tuple[Ticket, Greenlet[..., None], Greenlet[..., None]]] = {}
+        self._greenlets = Group()
+        self._id_key = secrets.token_hex(32).encode()
+
+    def stop(self) -> None:
+        """End all decisions. Idempotent."""
+        self._greenlets.kill()
+
+    def respond(self, query: Query, environ: Mapping[str, Any], decide: Callable[[Ticket], OciResponse]) -> OciResponse:
+        """Return the result of `decide`, or a response after which containerd repeats this HEAD request.
+
+        `decide` runs once, in a greenlet of its own, and must raise no `Exception`.
+        """
+        ticket, decision = self._resume(query, environ) or self._begin(query, environ, decide)
+        try:
+            response = ticket.responses.get(timeout=REDIRECT_INTERVAL_S)
+            if not ticket.awaits_login:
+                return response
+        except Empty:
+            response = redirect_or_404(f"?{urlencode({'ns': query.key.registry, 'ticket': ticket.id})}")
+        self._away[ticket.id] = ticket, decision, self._greenlets.spawn(self._expire, ticket.id)
+        return response
+
+    def is_login(self, environ: Mapping[str, Any]) -> bool:
+        """Return whether containerd comes with this request for its token. Each ticket allows that once."""
+        away = self._away.get(environ["PATH_INFO"].removeprefix(_LOGIN_PATH))
+        return away is not None and away[0].awaits_login and away[0].client == environ["REMOTE_ADDR"]
+
+    def log_in(self, environ: Mapping[str, Any]) -> OciResponse:
+        """Pass the secret to the waiting decision, and return the token. Call this only if `is_login`."""
+        ticket, _, _ = self._away[environ["PATH_INFO"].removeprefix(_LOGIN_PATH)]
+        ticket.awaits_login = False
+        ticket.logins.put(self._read_secret(environ))
+        token = f"{ticket.token}{_SEPARATOR}{ticket.id}"
+        body = json.dumps({"token": token, "access_token": token}).encode()
+        headers = [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
+        # An open connection would keep the bytes of its last request, and so the secret.
+        return OciResponse("200 OK", [*headers, ("Connection", "close")], (body,))
+
+    def _read_secret(self, environ: Mapping[str, Any]) -> PullSecret:
+        body = b""
+        with suppress(OSError), gevent.Timeout(RETURN_TIMEOUT_S, TimeoutError):
+            body = environ["wsgi.input"].read(MAX_SECRET_BYTES + 1)
+        form = dict(parse_qsl(body.decode(errors="replace"))) if len(body) <= MAX_SECRET_BYTES else {}
+        fields = [form.get(name, "") for name in ("username", "password", "refresh_token")]
+        return PullSecret(hmac.digest(self._id_key, json.dumps(fields).encode(), "sha256").hex(), *fields)
+
+    def _begin(
+        self, query: Query, environ: Mapping[str, Any], decide: Callable[[Ticket], OciResponse]
+    ) -> "tuple[Ticket, Greenlet[..., None]]":
+        scheme, _, token = environ.get("HTTP_AUTHORIZATION", "Bearer").partition(" ")
+        # containerd logs in only once in a pull. If its token has a ticket already, a 401 would only fail the request.
+        can_log_in = query.containerd_major is not None and scheme == "Bearer" and _TICKET not in environ
+        is_direct = not any(name in environ for name in _PROXY_HEADERS)
+        address = environ.get("HTTP_HOST", "") if can_log_in and is_direct else ""
+        ticket = Ticket(secrets.token_hex(16), query, environ["REMOTE_ADDR"], token, address)
+        return ticket, self._greenlets.spawn(lambda: ticket.responses.put(decide(ticket)))
+
+    def _resume(self, query: Query, environ: Mapping[str, Any]) -> "tuple[Ticket, Greenlet[..., None]] | None":
+        ticket_id = dict(parse_qsl(environ["QUERY_STRING"])).get("ticket") or environ.get(_TICKET, "")
+        if ticket_id not in self._away or self._away[ticket_id][0].query != query:
+            return None
+        ticket, decision, timer = self._away.pop(ticket_id)
+        timer.kill()
+        return ticket, decision
+
+    def _expire(self, ticket_id: str) -> None:
+        gevent.sleep(RETURN_TIMEOUT_S)
+        if away := self._away.pop(ticket_id, None):
+            away[1].kill()
+
+
+def split_token(environ: Mapping[str, Any]) -> dict[str, str]:
+    """Return the changes to the environment that take the ticket out of containerd's token, if it has one.
+
+    This needs no state, so the rest of a pull works even if the mirror restarts.
+    """
+    token, separator, ticket_id = environ.get("HTTP_AUTHORIZATION", "").partition(_SEPARATOR)
+    return {"HTTP_AUTHORIZATION": token, _TICKET: ticket_id} if separator else {}

@@ -1,0 +1,164 @@
+"""Who resolves an image's name: its registry, or the cluster. Pure.
+
+containerd asks the hosts of its hosts.toml in order, and goes to the next one only if a request has failed. The mirror
+is among these hosts up to three times, and a request's `Entry` says which of them is being asked:
+
+    usually                      FIRST, which redirects to the registry ► SECOND ► the registry again
+    with a cache or options      PLAIN ► the cache ► the registry (maybe through FIRST) ► LAST ► the registry again
+    with a single entry          PLAIN ► the cache ► the registry
+
+So a request at SECOND or LAST has just failed at the registry, but containerd does not say how. To find out, the mirror
+lets containerd repeat the request. That is a *check*. The first check has no secret. If the registry refuses it, the
+mirror asks containerd for the pod's pull secret, and checks again. If some node has the tag, the last check decides:
+
+| The check gets                                    | By default                | With `--fallback-tags`              |
+| ------------------------------------------------- | ------------------------- | ----------------------------------- |
+| a digest                                          | the registry resolves it  | the same                            |
+| failures for 10 s (see `Facts.check`)             | the cluster resolves it   | the same                            |
+| 401 or 403 for the pod's secret; no host is down  | the pod gets the error    | the same                            |
+| anything else, such as 404, 429, or no result     | the pod gets the error    | the cluster resolves the next retry |
+
+The kubelet tries a pod's secrets one after another, each in a pull of its own, and retries after 10 s or more if all
+have failed. A name that the mirror may not serve at all (`--private-registry`, `--registry-filter`) is redirected by
+FIRST like any other, and declined by the other entries before they get here.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from app.oci.entry import Entry
+from app.upstream.result import CheckReport, CheckResult
+
+#: A request waits at most this long in all. After that, its check counts as one without a result.
+MAX_WAIT_S = 120.0
+#: A failure must be this old to count as an earlier attempt. The kubelet waits 10 s before it retries, while a more
+#: recent failure may be that of a replica, or of the same attempt with another secret.
+MIN_RETRY_DELAY_S = 8.0
+
+
+class TagSetting(Enum):
+    """The option that applies to a name. If several match, the first one here wins."""
+
+    #: `--policy-registry`. Only these names get here with a digest too. All other digests need no registry.
+    POLICY = auto()
+    #: `--fixed-tags`. If such a tag has led to content that no node has, it counts as `FALLBACK` for ten minutes.
+    FIXED = auto()
+    FALLBACK = auto()  # `--fallback-tags`
+    DEFAULT = auto()
+
+
+class SecretState(Enum):
+    """What the mirror knows about the pod's pull secret."""
+
+    #: The mirror may not ask, so the pod counts as one without a secret. It may ask only with `--check-with-secret`,
+    #: only if containerd reaches it on loopback (no NodePort, proxy, or other node's mirror), and only if all hosts of
+    #: the registry use TLS without an option such as `ca`. Otherwise the secret could be read on its way.
+    OFF_LIMITS = auto()
+    NOT_ASKED = auto()  # the mirror may ask, and has not done so yet
+    ABSENT = auto()  # the pod has none, so checks use the credentials in containerd's configuration, as its pull did
+    PRESENT = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class TagRequest:
+    """What is known when the request arrives."""
+
+    setting: TagSetting = TagSetting.DEFAULT
+    #: Whether it is containerd's HEAD. A GET follows a HEAD whose response lacked the digest, or is another client's.
+    begins_pull: bool = True
+    #: Whether this node or a peer may have the name.
+    has_holder: bool = True
+    #: Whether another pull has failed at this registry in the last six minutes, none has worked since, and checks
+    #: without a secret are failing.
+    registry_is_suspect: bool = False
+    #: Whether, in addition, those checks have proved an outage, and the last one took more than 5 s.
+    registry_hangs: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What the mirror has learned while the request waits."""
+
+    #: This request's latest check, which asks all hosts of the registry's hosts.toml. It is a *failure* if it gets a
+    #: 5xx, no connection, an expired certificate or containerd's own timeout, and no host gives a digest or a 401/403.
+    #: If the token service fails only in a check with a secret, that is no failure: it may be refusing this secret.
+    check: CheckReport | None = None
+    secret: SecretState = SecretState.OFF_LIMITS
+    #: Whether checks like the latest one (with the same secret, or with none) have failed for 10 s in a row. Those of
+    #: other pulls from this registry count too. With a secret, that proof lasts for 10 s after its last check.
+    is_outage: bool = False
+    #: The age of this name's oldest `RECORD_FAILURE` with this secret on this node, within the last six minutes. Each
+    #: `RESOLVE_FALLBACK` uses one up, and a digest from the registry deletes them all.
+    earlier_failure_age_s: float = 0.0
+
+
+class TagAction(Enum):
+    """What the mirror does next. After the first three, it consults the table again with the new facts."""
+
+    CHECK = auto()  # check without a secret
+    ASK_FOR_SECRET = auto()  # get the pod's secret from containerd, and check with it
+    REPEAT_CHECK = auto()  # every 2 s, until the failures end or prove an outage
+
+    REDIRECT = auto()  # containerd asks the registry with the pod's secret, which the mirror does not see
+    DECLINE = auto()  # containerd asks its next host. In the end, the pod gets the registry's image or its error
+    RECORD_FAILURE = auto()  # decline, and remember that for the kubelet's next attempt
+
+    # The cluster resolves the name. If it turns out that no node has it, the mirror declines after all.
+    RESOLVE_FIXED = auto()  # to the digest of the first node that responds
+    RESOLVE_OUTAGE = auto()  # to the digest that the registry returned most recently
+    RESOLVE_FALLBACK = auto()  # the same
+
+
+#: By these results, a registry may turn away only those without a secret. Some hide private repositories by a 404.
+_REFUSALS = (CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS)  # 401 or 403, 404, 429
+
+
+def has_failed(entry: Entry, request: TagRequest) -> bool:
+    """Return whether this very request has failed at the registry. It has not if FIRST has skipped the redirect."""
+    return request.begins_pull and (entry is Entry.LAST or (entry is Entry.SECOND and not request.registry_hangs))
+
+
+def decide(entry: Entry, request: TagRequest, facts: Facts) -> TagAction:
+    """Return the action of the first row that applies."""
+    setting = request.setting
+    check = facts.check
+    if entry.redirects:
+        # Anybody can ask FIRST, so its response must not show whether a node has the name.
+        rows = [
+            # containerd sends this GET only to the host that has answered its HEAD.
+            (not request.begins_pull, TagAction.REDIRECT),
+            # If SECOND lacks the tag and the pull fails, `retries.py` redirects the retry to show the true error.
+            (setting is TagSetting.FIXED, TagAction.DECLINE),
+            # containerd would wait for 30 s, and before version 2.3 for ever.
+            (request.registry_hangs, TagAction.DECLINE),
+            (True, TagAction.REDIRECT),
+        ]
+    elif check is None:
+        rows = [
+            # A request at LAST has been at PLAIN, which has looked for a fixed tag already.
+            (setting is TagSetting.FIXED, TagAction.DECLINE if entry is Entry.LAST else TagAction.RESOLVE_FIXED),
+            (not request.has_holder, TagAction.DECLINE),
+            (has_failed(entry, request), TagAction.CHECK),
+            # A single entry never sees a failure of its own request, so that of an earlier pull has to do.
+            (request.registry_is_suspect, TagAction.CHECK),
+            (True, TagAction.DECLINE),
+        ]
+    else:
+        is_secret_refused = check.result is CheckResult.DENIES and facts.secret is SecretState.PRESENT
+        rows = [
+            (check.result is CheckResult.WORKS, TagAction.DECLINE),
+            (check.result.is_failure and facts.is_outage, TagAction.RESOLVE_OUTAGE),
+            (check.result.is_failure, TagAction.REPEAT_CHECK),
+            # The registry is not down, and has not seen this request yet.
+            (not has_failed(entry, request), TagAction.DECLINE),
+            # Behind its login, a policy registry's 5xx may be its way to block an image.
+            (setting is TagSetting.POLICY, TagAction.DECLINE),
+            (check.result in _REFUSALS and facts.secret is SecretState.NOT_ASKED, TagAction.ASK_FOR_SECRET),
+            (setting is TagSetting.DEFAULT, TagAction.DECLINE),
+            # Only fallback tags are left. If a host is down, the secret may be meant for that one.
+            (is_secret_refused and not check.has_failing_host, TagAction.DECLINE),
+            (facts.earlier_failure_age_s >= MIN_RETRY_DELAY_S, TagAction.RESOLVE_FALLBACK),
+            # Nobody waits here: containerd's own repetition, or the pod's next secret, may still get the new image.
+            (True, TagAction.RECORD_FAILURE),
+        ]
+    return next(action for applies, action in rows if applies)
