@@ -8,7 +8,6 @@ blob) and `blocks_in` (a step that blocks the hub for `block_s`). It prints the 
 
 import json
 import sys
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,16 +20,16 @@ from app.local.verification import Verifier
 from app.oci.key import Digest
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
+from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.server.master import serve
 from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
-from app.upstream.hints import Retries
 from lab.fakes.admin import fake_cluster
 from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import make_tag_rule
+from lab.fakes.upstream import make_retries, make_tag_rule
 
 
 def blob_of(size: int) -> bytes:
@@ -60,15 +59,17 @@ class FakeService:
         store = FakeStore()
         self.digest: Digest = store.put_blob(self.blob)
         self._ready = False
+        rule = make_tag_rule(store)
         content = ContentHandler(
             [make_local_source(store, Verifier(store, metrics))],
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
             make_probes(),
             make_uploads(metrics),
-            make_tag_rule(store),
-            Retries(time.monotonic),
+            rule,
+            make_retries(rule),
             NoMonitor(),
+            Tickets(),
         )
         app = create_app(content, metrics=metrics, node_name="fake", diagnose=dict)
         self.registry_app = FastLayer(content, app)

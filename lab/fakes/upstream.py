@@ -9,6 +9,7 @@ from random import Random
 from types import SimpleNamespace
 
 from app.content.store import ContentStore
+from app.content.values import PullSecret
 from app.oci.key import Key
 from app.pulls.table import Pulls
 from app.telemetry.metrics import Metrics
@@ -17,6 +18,7 @@ from app.upstream.confirmations import Confirmations
 from app.upstream.health import MIN_OUTAGE_S
 from app.upstream.registries import Registries
 from app.upstream.result import CheckReport, CheckResult
+from app.upstream.retries import Retries
 from app.upstream.rule import TagRule
 from app.upstream.watch import PullWatcher
 from lab.fakes.clock import FakeClock
@@ -24,6 +26,8 @@ from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 
 NO_TAG = "(?!)"
+#: The only address at which `FakeUpstream` lets the mirror ask for a secret.
+MIRROR_ADDRESS = "127.0.0.1:7950"
 
 
 @dataclass
@@ -34,23 +38,36 @@ class FakeUpstream:
     error: str = ""
     clock: FakeClock = field(default_factory=FakeClock)
     checked: list[Key] = field(default_factory=list)
+    #: By password, the result of a check with that secret. Other secrets get `result`.
+    logins: dict[str, CheckResult] = field(default_factory=dict)
+    passwords: list[str] = field(default_factory=list)  # of all checks with a secret
 
     def __post_init__(self) -> None:
-        self.registries = Registries(self._check, self.clock, Random(0), FakeStore())
+        self.registries = Registries(self, self.clock, Random(0), FakeStore())
         self.stop = self.registries.stop
 
     def go_down(self, tag: Key) -> None:
         """Let a pull of this tag fail, and let the checks show an outage."""
         self.result = CheckResult.SILENT
-        assert self.registries.confirm_outage(tag, has_failed=True)
+        self.registries.check_request(tag, has_failed=True)
+        assert self.registries.is_down(tag)
 
-    def _check(self, key: Key, timeout_s: float) -> CheckReport:
+    def protects_secret(self, _key: Key, mirror_address: str) -> bool:
+        return mirror_address == MIRROR_ADDRESS
+
+    def __call__(self, key: Key, timeout_s: float, secret: PullSecret | None = None) -> CheckReport:
         self.checked.append(key)
-        self.clock.now += min(timeout_s, MIN_OUTAGE_S) if self.result is CheckResult.SILENT else 0.0
-        return CheckReport(self.result, self.error)
+        result = self.result
+        if secret:
+            self.passwords.append(secret.password)
+            result = self.logins.get(secret.password, result)
+        self.clock.now += min(timeout_s, MIN_OUTAGE_S) if result is CheckResult.SILENT else 0.0
+        return CheckReport(result, self.error)
 
 
-def make_registry_check(pull: Callable[[str, float], str], certs_dir: Path, token: str | None = None) -> RegistryCheck:
+def make_registry_check(
+    pull: Callable[[str, float, PullSecret | None], str], certs_dir: Path, token: str | None = None
+) -> RegistryCheck:
     """Return a check whose containerd is the function `pull`. `token` is containerd's `Authorization` header."""
     access = SimpleNamespace(is_containerd=lambda header: header == token)
     return RegistryCheck(SimpleNamespace(try_pull=pull), lambda: certs_dir, access)
@@ -65,6 +82,7 @@ def make_tag_rule(
     upstream: FakeUpstream | None = None,
     is_open: bool = False,
     policy: tuple[str, ...] = (),
+    checks_with_secret: bool = True,
 ) -> TagRule:
     """Return a tag rule. By default all tags are fixed, because most tests are not about the rule.
 
@@ -88,4 +106,9 @@ def make_tag_rule(
         metrics=metrics,
         clock=clock,
         is_open=is_open,
+        checks_with_secret=checks_with_secret,
     )
+
+
+def make_retries(rule: TagRule) -> Retries:
+    return Retries(rule.registries, rule.pulls, rule.clock)
