@@ -21,6 +21,7 @@ from app.content.containerd.api import ContainerdApi
 from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
 from app.registry.content import ContentHandler
 from app.registry.entries import EntryLayer
+from app.registry.tickets import Tickets
 from app.server.listener import Listener
 from app.server.plain_head import peek_known
 from app.telemetry.metrics import Metrics
@@ -116,7 +117,7 @@ class Scene:
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
         self.check = make_registry_check(api.try_pull, self.node.containerd.certs)
         gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str, is_open=False)
-        layer = EntryLayer(self.check, cast(ContentHandler, None), gate)  # only checks come to this port
+        layer = EntryLayer(self.check, cast(ContentHandler, None), Tickets(), gate)  # only checks come to this port
         with self.node.namespace.entered():
             port = Listener(
                 ("127.0.0.1", REGISTRY_PORT),
@@ -218,7 +219,7 @@ def test_checks(shared_lab: Lab) -> None:
         assert check(tag("200"), 15).result is CheckResult.WORKS
 
         hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
-        hosts.write_text(hosts.read_text().replace("[host]", '[header]\nX-Key = "secret"\n[host]'))
+        hosts.write_text(f'server = "http://127.0.0.1:{REGISTRY_PORT}"\n[header]\nX-Key = "secret"\n[host]')
         assert (check(tag("503"), 60).result, check.works(30)) == (CheckResult.UNKNOWN, False)
 
         # As on Bottlerocket: the files have no token, and the name of the checks has a dead host behind the mirror.

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from app.upstream.health import ANSWER_TIMEOUT_S, MIN_OUTAGE_S
+from app.upstream.decision import MIN_RETRY_DELAY_S
+from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN
@@ -22,10 +23,10 @@ from tests.integration.scripted import (
     listed,
 )
 
-#: Without a login, the checks get a digest. With one, they don't, so only the attempts protect a fallback tag.
+#: A public repository gives every check a digest, and a private one only a check with the right secret.
 REPOSITORIES = "public", "private", f"public-{FALLBACK}", f"private-{FALLBACK}"
 #: After this pause, an earlier failure counts for `--fallback-tags`.
-_PAUSE_S = ANSWER_TIMEOUT_S + 1
+_PAUSE_S = MIN_RETRY_DELAY_S + 1
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from threading import Event
 
 import pytest
 
-from app.upstream.health import ANSWER_TIMEOUT_S
+from app.upstream.decision import MIN_RETRY_DELAY_S
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import Image
@@ -74,8 +74,8 @@ def assert_replicas_get(lab: Lab, reference: str, new: Image, slow_reference: st
         set_plan({layer.digest: HOLD for layer in slow.layers})
         calls = [node.start_pull(slow_reference, login=LOGIN)]
         eventually(lambda: "layer-" in node.containerd.ctr("content", "active"), 20, "the layers are requested")
-        # The second replica begins when the first one has been silent for longer than a registry needs for a tag.
-        for pause_s in (ANSWER_TIMEOUT_S + 2, 1):
+        # The second replica begins when the first one has waited long enough to pass for an earlier attempt.
+        for pause_s in (MIN_RETRY_DELAY_S + 1, 1):
             calls.append(node.start_pull(reference, login=LOGIN))
             time.sleep(pause_s)
         has_waited, failed_meanwhile = not calls[1].is_done(), listed_as_failed()

@@ -10,7 +10,8 @@ from functools import partial
 
 import pytest
 
-from app.upstream.health import ANSWER_TIMEOUT_S
+from app.upstream.decision import MIN_RETRY_DELAY_S
+from app.upstream.watch import CHECK_DELAY_S
 from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
 from lab.nodes.command import CommandFailed
 from lab.nodes.containerd import Release
@@ -196,7 +197,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         for logins in ("", "puller:wrong"), ("puller:wrong", ""):
             for node, login in zip(nodes, logins, strict=False):
                 assert not node.try_pull("team/private:main", login=login).ok
-            time.sleep(ANSWER_TIMEOUT_S)  # an earlier failure counts only after this time
+            time.sleep(MIN_RETRY_DELAY_S)  # an earlier failure counts only after this time
         for name in "team/private:main", unknown:
             assert re.search("no basic auth credentials|401 Unauthorized", nodes[1].try_pull(name).message)
         assert nodes[1].try_pull(unknown, login=LOGIN).message.endswith("not found")  # no hint hides a status
@@ -266,7 +267,7 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
         attempts = [(puller, "limited", False), (lenient, "limited", True), (lenient, "secret", False)]
         for node, name, _ in attempts:
             assert not node.try_pull(f"team/{name}:latest").ok
-        time.sleep(ANSWER_TIMEOUT_S)  # an earlier failure counts only after this time
+        time.sleep(MIN_RETRY_DELAY_S)  # an earlier failure counts only after this time
         for node, name, works in attempts:
             assert node.try_pull(f"team/{name}:latest").ok is works
             assert node.has_whole(images[name]) is works
@@ -321,7 +322,7 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], part: str) -> No
     with tenant.containerd.locking(ref):
         delayed = tenant.start_pull(reference, 180)
         eventually(lambda: for_tag(shared_lab.upstream.requests(), repository), 10, "the tag is resolved")
-        time.sleep(ANSWER_TIMEOUT_S + 1)
+        time.sleep(CHECK_DELAY_S + 1)
         new = push(shared_lab, repository, "new")
         holder.pull(reference)
         with behind_front_door(shared_lab) as set_plan:

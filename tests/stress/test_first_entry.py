@@ -9,7 +9,8 @@ from itertools import count
 import gevent
 import pytest
 
-from app.upstream.health import ANSWER_TIMEOUT_S
+from app.upstream.decision import MIN_RETRY_DELAY_S
+from app.upstream.watch import CHECK_DELAY_S
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -73,7 +74,7 @@ def test_a_moved_tag(shared_lab: Lab) -> None:
                 for repository in repositories:
                     name, new = registry.push(repository, f"new-{number}")
                     assert attempt(flooded, name).image_id == new.config.digest
-                time.sleep(ANSWER_TIMEOUT_S + 1)
+                time.sleep(MIN_RETRY_DELAY_S + 1)
     assert [each for each in registry.received if "invented" in each.path] == []
     assert flooded.rykte.sample("rykte_pulls_total", outcome="failed") == 0
 
@@ -87,7 +88,7 @@ def test_a_delayed_pull(shared_lab: Lab) -> None:
             with flood(shared_lab, flooded, registry.name):
                 delayed = gevent.spawn(attempt, flooded, name, timeout_s=300)
                 eventually(lambda: any(it.path.startswith("/token") for it in registry.received), 30, "it has begun")
-                time.sleep(ANSWER_TIMEOUT_S + 1)
+                time.sleep(CHECK_DELAY_S + 1)
             _, new = registry.push("delayed", "new")
             hold(holder, name, new, third)
         assert delayed.get().image_id == old.config.digest
