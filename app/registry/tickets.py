@@ -35,7 +35,7 @@ REDIRECT_INTERVAL_S = 20.0
 #: containerd comes back within milliseconds. After this time its pull is over, and the mirror drops the secret.
 RETURN_TIMEOUT_S = 5.0
 #: Maximum size of a posted secret. The longest usual ones, of ECR and Google, have about 3,000 bytes. A longer one
-#: counts as none: a proxy may close the connection for a header above 8 KB, and a tenant could fake an outage with it.
+#: counts as none: a proxy may respond 502 to a header above 8 KB, and a tenant could fake an outage with that.
 MAX_SECRET_BYTES = 6000
 _LOGIN_PATH = "/login/"
 _SEPARATOR = ".ticket-"

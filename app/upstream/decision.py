@@ -50,9 +50,9 @@ class TagSetting(Enum):
 class SecretState(Enum):
     """What the mirror knows about the pod's pull secret."""
 
-    #: The mirror may not ask, so the pod counts as one without a secret. It may ask only with `--check-with-secret`,
-    #: only if containerd reaches it on loopback (no NodePort, proxy, or other node's mirror), and only if all hosts of
-    #: the registry use TLS without an option such as `ca`. Otherwise the secret could be read on its way.
+    #: The mirror may not ask, so the pod counts as one without a secret. It may ask only with `--check-with-secret`
+    #: (the default), only if containerd reaches it on loopback (no NodePort, proxy, or other node's mirror), and only
+    #: if all hosts of the registry use TLS without an option such as `ca`. Otherwise the secret could be read.
     OFF_LIMITS = auto()
     NOT_ASKED = auto()  # the mirror may ask, and has not done so yet
     ABSENT = auto()  # the pod has none, so checks use the credentials in containerd's configuration, as its pull did
@@ -69,7 +69,7 @@ class TagRequest:
     #: Whether this node or a peer may have the name.
     has_holder: bool = True
     #: Whether another pull has failed at this registry in the last six minutes, none has worked since, and checks
-    #: without a secret are failing.
+    #: without a secret are failing. A pull that has no digest after 5 s counts as failed too; see `watch.py`.
     registry_is_suspect: bool = False
     #: Whether, in addition, those checks have proved an outage, and the last one took more than 5 s.
     registry_hangs: bool = False
@@ -81,7 +81,8 @@ class Facts:
 
     #: This request's latest check, which asks all hosts of the registry's hosts.toml. It is a *failure* if it gets a
     #: 5xx, no connection, an expired certificate or containerd's own timeout, and no host gives a digest or a 401/403.
-    #: If the token service fails only in a check with a secret, that is no failure: it may be refusing this secret.
+    #: In a check with a secret, a token service's error or a broken connection is "anything else" in the table above,
+    #: since it may be a way to refuse this secret.
     check: CheckReport | None = None
     secret: SecretState = SecretState.OFF_LIMITS
     #: Whether checks like the latest one (with the same secret, or with none) have failed for 10 s in a row. Those of
@@ -103,7 +104,7 @@ class TagAction(Enum):
     DECLINE = auto()  # containerd asks its next host. In the end, the pod gets the registry's image or its error
     RECORD_FAILURE = auto()  # decline, and remember that for the kubelet's next attempt
 
-    # The cluster resolves the name. If it turns out that no node has it, the mirror declines after all.
+    # The cluster resolves the name, whatever secret the pod has. If no node has it after all, the mirror declines.
     RESOLVE_FIXED = auto()  # to the digest of the first node that responds
     RESOLVE_OUTAGE = auto()  # to the digest that the registry returned most recently
     RESOLVE_FALLBACK = auto()  # the same

@@ -135,12 +135,13 @@ def report(result: CheckResult, text: str) -> CheckReport:
 
 
 def may_refuse_secret(text: str) -> bool:
-    """Return whether this failure of a check with a secret may only be the token service's way to refuse the secret.
+    """Return whether this failure of a check with a secret may only be a way to refuse that secret.
 
-    Real ones have responded 500 to a wrong password. A pod with an outdated first secret would then get an old image,
-    and one with an invented secret a private image. If the service is down, a check without a secret shows that.
+    Real token services have responded 500 to a wrong password, and a proxy may close the connection for an odd one. A
+    pod with an outdated first secret would then get an old image, and one with an invented secret a private image. If
+    the token service or the proxy is down, a check without a secret shows that.
     """
-    return "failed to authorize" in text or OWN_TIMEOUT in text
+    return bool(re.search(f"failed to authorize|{OWN_TIMEOUT}|{_BROKEN}", text))
 
 
 def combine(reports: Sequence[CheckReport]) -> CheckReport:

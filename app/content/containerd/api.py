@@ -344,7 +344,9 @@ class ContainerdApi:
                 pause_s = _MIN_PULL_POLL_INTERVAL_S
                 while not _has_ended(call, pause_s) and not self.ingests(name.rpartition("@")[2]):
                     pause_s *= 1.5
-            except grpc.RpcError:
+            except grpc.RpcError as failure:
+                # The call is its own exception. Its traceback would keep this frame, and so the secret, in a cycle.
+                failure.__traceback__ = None
                 if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
                     raise
                 # containerd's own timeouts have this code too, but name the request. For ours, use Go's words.

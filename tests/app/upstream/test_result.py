@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.upstream.result import CheckResult, read_error, report
+from app.upstream.result import CheckResult, may_refuse_secret, read_error, report
 
 _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
 _DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
@@ -78,3 +78,11 @@ def test_a_host_that_wants_a_certificate() -> None:
 def test_the_error_of_a_later_step(step: str, result: str) -> None:
     """Only an error in resolving is the registry's. Its own text can't make one look like a later step."""
     assert read_error(f'rpc error: failed to pull and unpack image "x": {step}') is CheckResult[result]
+
+
+@pytest.mark.parametrize(
+    "error", ["EOF", "unexpected EOF", "read tcp 10.0.0.1:1->10.0.0.2:443: read: connection reset"]
+)
+def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
+    """A proxy may hang up on a tenant's invented password, which must not count as an outage."""
+    assert may_refuse_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
