@@ -43,7 +43,7 @@ PULLS := tests/integration/test_pull.py tests/integration/test_check.py
 PULLS_AND_TAGS := tests/integration/test_pull.py tests/integration/test_tags.py
 # Those that the job `versions` repeats with 1.7 and 2.4 too. With 1.6, it repeats all.
 FAULTS := tests/integration/test_faults.py
-BY_VERSION := $(FAULTS) $(patsubst %,tests/integration/test_%.py,keeping check config_path parallel_pulls errors no_old_image)
+BY_VERSION := $(FAULTS) $(patsubst %,tests/integration/test_%.py,keeping check config_path parallel_pulls errors no_old_image logins)
 E2E := $(call files_in,e2e)
 SERF := $(call files_in,serf)
 # The tests that run with Debian's Serf agent, and again with the current one.

@@ -2,7 +2,7 @@
 
 The messages follow the Kubernetes CRI API (runtime/v1, Apache-2.0). Both requests have an ImageSpec in field 1, with
 the name in its field 1. The credential of a pull is an AuthConfig in field 2, with the user in field 1 and the password
-in field 2. The response to a pull has the id of the image.
+in field 2, or an identity token in field 5. The response to a pull has the id of the image.
 """
 
 import os
@@ -41,7 +41,7 @@ class Call:
     """A call in the background. Several can run at the same time."""
 
     def __init__(self, socket: Path, method: str, image: str, timeout_s: float, login: str = "") -> None:
-        """`login` is USER:PASSWORD for the registry."""
+        """`login` is USER:PASSWORD for the registry, or an identity token."""
         self._told = f"{method} {image}"
         self._timeout_s = timeout_s
         self._outcomes: list[Outcome] = []
@@ -71,8 +71,8 @@ class Call:
 def _request(method: str, image: str, login: str) -> tuple[str, bytes]:
     """Return the gRPC path of the method, and the encoded request."""
     user, colon, password = login.partition(":")
-    credential = _field(1, user.encode()) + _field(2, password.encode())
-    message = _field(1, _field(1, image.encode())) + (_field(2, credential) if colon else b"")
+    credential = _field(1, user.encode()) + _field(2, password.encode()) if colon else _field(5, login.encode())
+    message = _field(1, _field(1, image.encode())) + (_field(2, credential) if login else b"")
     return f"/runtime.v1.ImageService/{method}", message
 
 

@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any, Self
 
 import gevent
+from gevent.event import Event
 from gevent.pywsgi import WSGIServer
 
 from lab.nodes.command import run
@@ -35,9 +36,19 @@ TRUSTED, UNTRUSTED = "trusted", "untrusted"
 FALLBACK = "fallback"
 #: This repository is in `--policy-registry`.
 POLICY = "private-policy"
-_BASIC = f"Basic {base64.b64encode(LOGIN.encode()).decode()}"
+#: The token service accepts this in place of `LOGIN`.
+IDENTITY_TOKEN = "identity"
+#: The `Authorization` of a client that has received its token with a right secret, and without any.
+MEMBER, GUEST = "Bearer member", "Bearer guest"
+#: In place of a fault's status: the registry never responds.
+HANG = 0
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 _PORTS = count(6000)
+
+
+def basic(login: str) -> str:
+    """Return the `Authorization` header for USER:PASSWORD."""
+    return f"Basic {base64.b64encode(login.encode()).decode()}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +59,7 @@ class Received:
     method: str
     path: str
     headers: dict[str, str]
+    body: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +85,8 @@ class ScriptedRegistry:
         self.faults: dict[str, int] = {}
         #: The same, but each of these is used only once.
         self.single_faults: dict[str, int] = {}
+        #: The status for all requests with this `Authorization`, which is empty if they have none.
+        self.login_faults: dict[str, int] = {}
         self._lab = lab
         self._contents: dict[str, _Reply] = {}
         self._tls = {}
@@ -116,22 +130,29 @@ class ScriptedRegistry:
 
     def _serve(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         headers = {name: value for name, value in environ.items() if name.startswith("HTTP_")}
-        request = Received(environ["REMOTE_ADDR"], environ["REQUEST_METHOD"], environ["PATH_INFO"], headers)
+        body = environ["wsgi.input"].read()
+        request = Received(environ["REMOTE_ADDR"], environ["REQUEST_METHOD"], environ["PATH_INFO"], headers, body)
         self.received.append(request)
         reply = self._reply(request)
+        if reply.status == HANG:
+            Event().wait()
         length = "Content-Length", str(len(reply.body))
         start_response(f"{reply.status} {responses[reply.status]}", [*reply.headers.items(), length])
         return [] if request.method == "HEAD" else [reply.body]
 
     def _reply(self, request: Received) -> _Reply:
         path, given = request.path, request.headers.get("HTTP_AUTHORIZATION", "")
+        if given in self.login_faults:
+            return _Reply(self.login_faults[given])
         if path.startswith("/token"):
-            if request.method == "POST" or given not in ("", _BASIC):
+            if f"refresh_token={IDENTITY_TOKEN}".encode() in request.body:
+                return _Reply(200, body=b'{"access_token": "member"}')
+            if request.method == "POST" or given not in ("", basic(LOGIN)):
                 return _Reply(404 if request.method == "POST" else 401)
             return self._fault(path) or _Reply(200, body=json.dumps({"token": "member" if given else "guest"}).encode())
-        if "basic" in path and given != _BASIC:
+        if "basic" in path and given != basic(LOGIN):
             return _Reply(401, {"WWW-Authenticate": 'Basic realm="test"'})
-        if "basic" not in path and not given.startswith("Bearer member" if "private" in path else "Bearer "):
+        if "basic" not in path and not given.startswith(MEMBER if "private" in path else "Bearer "):
             realm = f"{'https' if self._tls else 'http'}://{self.name}/token/{path.split('/')[2]}"
             error = ',error="insufficient_scope"' if given else ""
             return _Reply(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'})
@@ -192,6 +213,23 @@ def hold(holder: Node, name: str, image: Image, *others: Node) -> None:
         return is_confirmed and all(holder.name in node.rykte.holders(digest) for digest in image.digests)
 
     eventually(lambda: all(map(is_served, others)), 20, f"{holder.name} serves {name}")
+
+
+def start_pod(node: Node, name: str, logins: Sequence[str], timeout_s: float = 90) -> Outcome:
+    """Make one attempt as the kubelet does: try the pod's secrets in turn, until a pull works."""
+    for login in logins:
+        outcome = attempt(node, name, login, timeout_s)
+        if outcome.ok:
+            break
+    return outcome
+
+
+def move_tag(registry: ScriptedRegistry, repository: str, holder: Node, node: Node) -> tuple[str, dict[str, str]]:
+    """Give the holder a tag's old image, and the registry a new one. Return the name, and a word for each image id."""
+    name, old = registry.push(repository, "old")
+    hold(holder, name, old, node)
+    _, new = registry.push(repository, "new")
+    return name, {old.config.digest: "old", new.config.digest: "new", "": "error"}
 
 
 def listed(node: Node, name: str) -> list[tuple[str, str | None]]:

@@ -1,0 +1,113 @@
+"""Only containerd's own time limits tell a slow registry from a silent one. Each scenario waits for those limits."""
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from app.upstream.decision import MIN_RETRY_DELAY_S
+from lab.nodes.command import run
+from lab.nodes.containerd import Release
+from lab.nodes.lab import Lab
+from lab.nodes.upstream import LOGIN
+from tests.integration.scripted import (
+    FALLBACK,
+    HANG,
+    HOST,
+    MEMBER,
+    ScriptedRegistry,
+    at_once,
+    chart_lab,
+    install,
+    move_tag,
+    start_pod,
+)
+
+#: A second address of the registry's machine, at which all packets are dropped.
+_DEAD = "10.77.0.251"
+_PULL_TIMEOUT_S = 240
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    """One node finds the dead address first for the registry, and another one has it as its name server."""
+    with chart_lab(release, ("holder", "usual", "two-addresses", "slow-dns")) as lab:
+        machine = lab.upstream.namespace
+        run("ip", "-n", machine.name, "address", "add", f"{_DEAD}/24", "dev", "eth0")
+        machine.swallow("udp", 53)
+        for node, name, text in (
+            ("two-addresses", "hosts", f"{_DEAD} {HOST}\n{(lab.directory / 'hosts').read_text()}"),
+            ("slow-dns", "resolv.conf", f"nameserver {_DEAD}\nsearch .\noptions timeout:2 attempts:1\n"),
+            ("slow-dns", "nsswitch.conf", "hosts: dns files\n"),
+        ):
+            file = lab.directory / node / name
+            file.write_text(text)
+            mount = ["sh", "-c", f'mount --bind {file} /etc/{name} && exec "$@"', "sh"]
+            lab.nodes[node].containerd.process.command[:0] = mount
+        install(lab)
+        yield lab
+
+
+@pytest.mark.containerd("containerd-1.7", "containerd-2.4")
+def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
+    """A slow registry still resolves its tags and refuses strangers, while a peer's image bridges a silent one."""
+    scenarios = [a_dead_address, a_dead_address_and_no_secret, a_slow_name_server, dropped_packets]
+    if release.label == "containerd-2.4":  # before 2.3, the pod's own request would wait for ever
+        scenarios += [a_hang, a_hang_behind_the_login]
+
+    def play(number: int) -> None:
+        with ScriptedRegistry(shared_lab) as registry:
+            shared_lab.upstream.namespace.swallow("tcp", registry.port, "-d", _DEAD)
+            scenarios[number](shared_lab, registry)
+
+    at_once(play, range(len(scenarios)))
+
+
+class Workload:
+    """Pods with a private image whose tag has moved since the holder has pulled it."""
+
+    def __init__(self, lab: Lab, registry: ScriptedRegistry, node: str, repository: str = "private") -> None:
+        self._node = lab.nodes[node]
+        self._name, self._words = move_tag(registry, repository, lab.nodes["holder"], self._node)
+
+    def start(self, *logins: str) -> str:
+        """Start a pod with these secrets, and return what it gets: `new`, `old` or `error`."""
+        return self._words[start_pod(self._node, self._name, logins, _PULL_TIMEOUT_S).image_id]
+
+
+def a_dead_address(lab: Lab, registry: ScriptedRegistry) -> None:
+    """Each connection takes 15 s, after which Go tries the second address."""
+    assert Workload(lab, registry, "two-addresses").start(LOGIN) == "new"
+
+
+def a_dead_address_and_no_secret(lab: Lab, registry: ScriptedRegistry) -> None:
+    assert Workload(lab, registry, "two-addresses").start("") == "error"
+
+
+def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
+    """The lookup outlasts the first entry's `dial_timeout`, so even the request with the right secret fails there."""
+    workload = Workload(lab, registry, "slow-dns", f"basic-{FALLBACK}")
+    for pause_s in 0, MIN_RETRY_DELAY_S:
+        time.sleep(pause_s)
+        assert workload.start("puller:wrong", LOGIN) == "new"
+
+
+def dropped_packets(lab: Lab, registry: ScriptedRegistry) -> None:
+    workload = Workload(lab, registry, "usual")
+    lab.upstream.namespace.swallow("tcp", registry.port)
+    assert [workload.start(LOGIN) for _ in range(2)] == ["old", "old"]
+
+
+def a_hang(lab: Lab, registry: ScriptedRegistry) -> None:
+    """The check outlasts containerd's wait for the mirror, so the request survives only by the mirror's redirects."""
+    workload = Workload(lab, registry, "usual")
+    registry.login_faults[""] = HANG
+    assert workload.start(LOGIN) == "old"
+    registry.login_faults.clear()
+    assert workload.start(LOGIN) == "new"
+
+
+def a_hang_behind_the_login(lab: Lab, registry: ScriptedRegistry) -> None:
+    workload = Workload(lab, registry, "usual")
+    registry.login_faults[MEMBER] = HANG
+    assert workload.start(LOGIN) == "old"
