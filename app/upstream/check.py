@@ -3,7 +3,7 @@
 The mirror's pod has other name servers, proxies, certificates and egress rules than containerd. With an HTTP client of
 its own, the mirror would see outages that pulls don't have, and miss real ones.
 
-The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. The only host of that name is the mirror,
+The mirror pulls `check.rykte.invalid/REPOSITORY@RANDOM_DIGEST` over CRI. That name leads only to the mirror,
 which redirects containerd to the real tag. The pull always fails, and its error says what the registry has done. It
 leaves nothing behind but an error in containerd's log. `app/hosts/routes.py` has the hosts.toml files for this.
 """
@@ -52,6 +52,7 @@ _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION
 #: the manifest, containerd requests the digest as a blob. If the mirror responded 404 to that request, containerd could
 #: report the mirror's 404 instead of the registry's error.
 _NOWHERE = "end:"
+_CONTAINERD_1 = re.compile(r"containerd/v?1\.")
 #: In place of a redirect's target: the mirror confirms the random digest, so that containerd takes its next steps.
 RESOLVED = "resolved:"
 #: The time limit of a *control* check, which only goes from containerd to the mirror. It usually takes 20 ms.
@@ -135,7 +136,10 @@ class RegistryCheck:
         if check is None:
             return None
         if entry.follows_registry:
-            return _NOWHERE  # the first entry has led to the registry already
+            # The first entry has led to the registry already. containerd 1 asks for a blob only if all hosts respond
+            # 404 for the manifest, so any other error would make each layer look missing.
+            needs_404 = check.targets["blobs"] != _NOWHERE and _CONTAINERD_1.match(environ.get("HTTP_USER_AGENT", ""))
+            return None if needs_404 and entry is Entry.LAST else _NOWHERE
         check.routes = environ.get(variable(ROUTES_HEADER), "")
         is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))
         # A first entry in a file with the token has a `dial_timeout`. A slow connection would look like an outage.

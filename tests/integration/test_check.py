@@ -184,6 +184,8 @@ def test_checks(shared_lab: Lab) -> None:
             parse_image_name(f"{HOST}:{PLAIN}/layer@{BLOB}"): CheckResult.WORKS,
             parse_image_name(f"{HOST}:{PLAIN}/404@{BLOB}"): CheckResult.LACKS,
             parse_image_name(f"{HOST}:{PLAIN}/503@{BLOB}"): CheckResult.FAILS,
+            parse_image_name(f"{HOST}:{PLAIN}/basic@{BLOB}"): CheckResult.DENIES,
+            parse_image_name(f"{HOST}:{CLOSED}/any@{BLOB}"): CheckResult.UNREACHABLE,
         }
         running = {key: gevent.spawn(check, key, 60) for key in expected}
         results = {str(key): each.get().result for key, each in running.items()}
