@@ -79,7 +79,7 @@ def test_a_failure_without_a_network(cut_at_s: float, failures: int, fails: bool
 @pytest.mark.parametrize(("image", "fails"), [("app", False), ("", True)])
 def test_a_slow_pull_after_a_wrong_secret(image: str, fails: bool) -> None:
     """It is only a miss if the wrong secret has cost the deadline, which needs an attempt with a digest."""
-    attempt = Attempt("app", 5, has_right_secret=False, ending=Ending.NEXT_SECRET, image=image)
+    attempt = Attempt("app", 5, ending=Ending.NEXT_SECRET, image=image)
     assert _judge(_outcome(_SLOW_HOLDER, seconds=60, attempts=[attempt])) == ({MissKind.TIME}, fails)
 
 

@@ -5,7 +5,7 @@ the node's parts. It replaces only what is outside:
 
 - `kernel.py`: the clock, the event loop and processes
 - `network.py`: sockets and links
-- `containerd.py` and `registry.py`: the two other programs of a pull; `hosts.py` has the hosts.toml
+- `containerd.py` with `client.py`, and `registry.py`: the two other programs of a pull; `hosts.py` has the hosts.toml
 - `membership.py`: the gossip engine, since the real one needs a thread
 
 `scenario.py` describes a run, and `world.py` carries it out. Code takes no time here.

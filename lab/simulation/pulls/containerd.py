@@ -1,13 +1,9 @@
 """A model of containerd: its pulls, the files of its content store, and its gRPC API.
 
-What it does was measured with the real releases:
+`client.py` sends its requests. What it does was measured with the real releases:
 
 - It asks the hosts of its hosts.toml in order, and the next one after any error or a status other than 2xx. If none
   resolves a digest as a manifest, it asks for it as a blob.
-- It follows a redirect to a URL of HTTP, with the pod's secret. Any other target is an error. The model has no TLS.
-- Each attempt has its own connections and its own login for each host. It sends the secret only after a 401, and
-  repeats the whole request then, as after a 429. containerd 2 also repeats it after one server error of the last host.
-- Only containerd 2 applies `dial_timeout`, also behind a redirect, and limits the wait for a response.
 - If a body ends early, it asks again for the rest. Four early ends without a byte between them fail the pull. So do a
   reset connection and wrong bytes.
 - It creates the file of a download before it sends the request, and writes it in pieces of 1 MiB.
@@ -39,7 +35,6 @@ from random import Random
 from socket import SO_RCVLOWAT, SOL_SOCKET
 from types import SimpleNamespace
 from typing import Any
-from urllib.parse import urlsplit
 
 import gevent
 import grpc
@@ -50,13 +45,13 @@ from gevent.socket import socket, wait_read
 from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
-from app.oci.key import CHECK_REGISTRY
 from lab.simulation.pulls import registry
-from lab.simulation.pulls.hosts import MIRROR, HostEntry
+from lab.simulation.pulls.client import HostClient
+from lab.simulation.pulls.hosts import MIRROR, HostEntry, check_entries
 from lab.simulation.pulls.kernel import LOOP, Process
 from lab.simulation.pulls.network import Machine
-from lab.simulation.pulls.registry import Blob, read_head
-from lab.simulation.pulls.scenario import ORDERS, PLATFORMS, Attempt, Host, PullResult
+from lab.simulation.pulls.registry import Blob
+from lab.simulation.pulls.scenario import ORDERS, PLATFORMS, Attempt, Host, PullResult, Secret
 
 NAMESPACE = "k8s.io"
 _PIECE_BYTES = 1 << 20
@@ -67,12 +62,6 @@ _UNPACKED_RATIO = 2.5
 _UNPACK_STEP_BYTES = 16 << 20
 _MAX_SHUFFLED_LAYERS = 8
 _MAX_EARLY_ENDS = 3
-#: containerd sends a request to one host at most this often.
-_MAX_REQUESTS = 5
-#: containerd 2 asks the next host if the head of a response takes this long.
-_HEAD_S = 30.0
-#: The time limit of containerd's dialer.
-_CONNECT_S = 30.0
 #: The time between a blob's file and its record in the database.
 _RECORD_S = 0.005
 #: A pull that finds a download locked tries again after a random pause. Its limit doubles from the first to the second.
@@ -155,28 +144,6 @@ class Writer:
 
 
 @dataclass
-class Response:
-    connection: socket
-    #: Who has responded. After a redirect, that is not the host that was asked.
-    address: tuple[str, int]
-    head: str
-    #: Takes the connection back after the body.
-    idle: list[socket]
-
-    @property
-    def status(self) -> int:
-        return int(self.head.split(maxsplit=2)[1])
-
-    def field(self, name: str) -> str:
-        found = re.search(f"\n{name}: ([^\r]*)", self.head, re.IGNORECASE)
-        return found[1] if found else ""
-
-    def release(self) -> None:
-        """Keep the connection for the attempt's next request."""
-        self.idle.append(self.connection)
-
-
-@dataclass
 class Lease:
     created_at: dict[str, int]
     #: The digests of stored blobs, and the refs of downloads.
@@ -190,21 +157,9 @@ class Job:
     result: PullResult
     attempt: Attempt
     lease: Lease
+    client: HostClient
     #: For each digest: set when the blob is in the content store.
     stored: defaultdict[str, Event] = field(default_factory=lambda: defaultdict(Event))
-    #: The open connections, by the host that was asked and the address that they lead to.
-    idle: defaultdict[tuple[HostEntry, tuple[str, int]], list[socket]] = field(
-        default_factory=lambda: defaultdict(list)
-    )
-    #: The hosts at which the registry has asked for the secret.
-    logins: set[HostEntry] = field(default_factory=set)
-    #: Where the latest request has gone.
-    last_asked: tuple[str, int] = MIRROR
-
-    def close(self) -> None:
-        for connections in self.idle.values():
-            for each in connections:
-                each.close()
 
     @property
     def repository(self) -> str:
@@ -218,8 +173,7 @@ class Containerd:
         self.host, self.root, self.process = host, root, Process(f"containerd {machine.address}", machine)
         self._entries = entries
         self._rng = rng
-        self._is_2 = not host.containerd.startswith("1.")
-        self._is_new = not host.containerd.startswith(("1.", "2.0."))
+        self._is_new = host.release >= (2, 1)
         self._shared_slots = Slots(_SLOTS) if self._is_new else nullcontext()
         self._locks: defaultdict[str, Slots] = defaultdict(Slots)
         self.contents: dict[str, pb.Info] = {}
@@ -230,6 +184,7 @@ class Containerd:
         self.ingests: dict[str, None] = {}
         self._lease_ids = count()
         self.checks = 0
+        self.checks_with_secret = 0
         self._fsyncs = Slots()
         self._unpacked: set[str] = set()
         self._flushed_at = 0.0  # when the disk will have written all that is in the page cache
@@ -250,7 +205,9 @@ class Containerd:
 
         `images` are all that exist. Raises `PullFailed`. Kill the greenlet to cancel the pull.
         """
-        with self._lease() as lease, closing(Job(result, attempt, lease)) as job:
+        client = HostClient(self.host, self._entries, attempt.repository, attempt.secret)
+        with self._lease() as lease, closing(client):
+            job = Job(result, attempt, lease, client)
             digest = self._resolve(job, now_s)
             attempt.image = next(name for name, top in images.items() if top.digest == digest)
             attempt.resolved_s = now_s()
@@ -279,11 +236,16 @@ class Containerd:
         is_digest = "@" in job.attempt.name
         entries = [each for each in self._entries if each.resolves or is_digest]
         for kind, entry in product(["manifests", "blobs"] if is_digest else ["manifests"], entries):
-            if response := self._request(job, entry, "HEAD", f"{kind}/{reference}"):
+            began_s = now_s()
+            response = job.client.request(entry, "HEAD", f"{kind}/{reference}")
+            job.attempt.has_mirror_login = bool(job.client.tokens)
+            if job.client.last_asked == MIRROR:
+                job.attempt.mirror_wait_s = max(job.attempt.mirror_wait_s, now_s() - began_s)
+            if response:
                 response.release()
                 job.attempt.is_resolved_by_mirror = response.address == MIRROR
                 return response.field("Docker-Content-Digest")
-            if job.last_asked == registry.ADDRESS:
+            if job.client.last_asked == registry.ADDRESS:
                 job.attempt.refused_s = min(job.attempt.refused_s, now_s())
         raise PullFailed("no host resolves the image")
 
@@ -343,24 +305,21 @@ class Containerd:
     def _file_of(self, blob: Blob) -> Path:
         return self.root / "blobs/sha256" / blob.digest.partition(":")[2]
 
-    def check(self, name: str) -> str:
+    def check(self, name: str, secret: Secret) -> str:
         """Pull a name of the mirror's check, and return the error. `tests/integration/test_check.py` pins it."""
-        with self._lease() as lease:
-            return self._check(name, lease)
+        repository, _, digest = name.partition("@")
+        self.checks += not repository.endswith("/control")
+        self.checks_with_secret += secret is not Secret.NONE
+        client = HostClient(self.host, check_entries(self.host), repository, secret)
+        with self._lease() as lease, closing(client):
+            for entry in client.entries:
+                if response := client.request(entry, "HEAD", f"manifests/{digest}"):
+                    response.release()
+                    return self._end_check(digest, lease)
+        return f'failed to pull and unpack image "{name}": failed to resolve reference "{name}": {client.first_error}'
 
-    def _check(self, name: str, lease: Lease) -> str:
-        repository, _, digest = name.removeprefix(f"{CHECK_REGISTRY}/").partition("@")
-        self.checks += repository != "control"
-        url = f"http://{MIRROR[0]}:{MIRROR[1]}/v2/{repository}/manifests/{digest}?ns={CHECK_REGISTRY}"
-        try:
-            status, url = _head(url)
-            if status == 307 and not url.startswith("http"):
-                return "failed to resolve reference: unsupported protocol scheme"
-            status = _head(url)[0] if status == 307 else status
-        except OSError as error:
-            return f'failed to resolve reference: Head "{url}": dial tcp: {error}'
-        if status != 200:
-            return f"failed to resolve reference: {'not found' if status == 404 else f'status: {status} Fault'}"
+    def _end_check(self, digest: str, lease: Lease) -> str:
+        """Return the error of a check whose name is resolved."""
         if self.host.verifies_s:
             gevent.sleep(self.host.verifies_s)
             return 'failed to pull and unpack image "check": image verifier: dial tcp: no such host'
@@ -410,7 +369,7 @@ class Containerd:
     def _bypass(self, job: Job, layers: list[Blob]) -> None:
         """Download the layers as a remote snapshotter does."""
         for layer in layers:
-            if (response := self._request(job, self._entries[-1], "GET", layer.path)) is None:
+            if (response := job.client.request(self._entries[-1], "GET", layer.path)) is None:
                 raise PullFailed(f"the registry does not send {layer.digest}")
             with response.connection:
                 for pieces in _read(response.connection, layer.size):
@@ -478,7 +437,7 @@ class Containerd:
         blob, start = writer.blob, writer.received
         fields = f"Range: bytes={start}-\r\n" if start or self.host.chunks else ""
         with self._shared_slots, ExitStack() as ending:
-            if (response := self._request(job, entry, "GET", blob.path, fields)) is None:
+            if (response := job.client.request(entry, "GET", blob.path, fields)) is None:
                 return None
             ending.callback(response.connection.close)
             skipped = start if response.status == 200 else 0  # the host has ignored the range
@@ -506,66 +465,6 @@ class Containerd:
         self._flushed_at = max(self._flushed_at, LOOP.time) + written_bytes / self.host.disk
         if (wait_s := self._flushed_at - LOOP.time - self.host.cached / self.host.disk) > 0:
             gevent.sleep(wait_s)
-
-    def _request(self, job: Job, entry: HostEntry, method: str, path: str, fields: str = "") -> Response | None:
-        """Ask one host, and read the head of the response. Return None unless the host has the content."""
-        query = "" if registry.NAME in entry.api else f"?ns={registry.NAME}"
-        url = f"{entry.api}/{job.repository}/{path}{query}"
-        previous = None
-        for _ in range(_MAX_REQUESTS):
-            response = self._send(job, entry, method, url, entry.fields + fields)
-            if response and response.status == 307 and response.field("Location").startswith(("http://", "https://")):
-                response = self._send(job, entry, method, response.field("Location"), fields)
-            if response is None or (status := response.status) < 300:
-                return response
-            if status == 401 and response.field("WWW-Authenticate"):
-                job.logins.add(entry)
-            elif status in (500, 503, 504) and self._is_2 and entry is self._entries[-1] and status != previous:
-                previous = status
-            elif status != 429:
-                break
-        return None
-
-    def _send(self, job: Job, entry: HostEntry, method: str, url: str, fields: str) -> Response | None:
-        """Send one request. Return None after an error. After a 2xx, the caller owns the connection."""
-        name, _, target = url.partition("://")[2].partition("/")
-        host, _, port = name.partition(":")
-        address = job.last_asked = host, int(port)
-        lines = f"{method} /{target} HTTP/1.1\r\nHost: {name}\r\nUser-Agent: containerd/v{self.host.containerd}\r\n"
-        if address == registry.ADDRESS and entry in job.logins:
-            lines += registry.LOGIN if job.attempt.has_right_secret else registry.WRONG_LOGIN
-        idle = job.idle[entry, address]
-        is_reused = bool(idle)
-        with ExitStack() as ending:
-            connection = ending.enter_context(idle.pop() if is_reused else socket())
-            try:
-                if not is_reused:
-                    connection.settimeout((self._is_2 and entry.dial_timeout_s) or _CONNECT_S)
-                    connection.connect(address)
-                connection.settimeout(_HEAD_S if self._is_2 else None)
-                connection.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)
-                connection.sendall(f"{lines}{fields}\r\n".encode())
-                response = Response(connection, address, read_head(connection), idle)
-            except OSError as error:
-                if is_reused and not isinstance(error, TimeoutError):
-                    return self._send(job, entry, method, url, fields)
-                return None
-            if response.status < 300:
-                ending.pop_all()
-            elif method == "HEAD" or response.field("Content-Length") == "0":
-                ending.pop_all()
-                response.release()
-        return response
-
-
-def _head(url: str) -> tuple[int, str]:
-    """Send a HEAD request without a credential. Return the status and `Location`. Raises `OSError`."""
-    parts = urlsplit(url)
-    with socket() as connection:
-        connection.connect((parts.hostname, parts.port))
-        connection.sendall(f"HEAD {url.partition(parts.netloc)[2]} HTTP/1.1\r\nHost: {parts.netloc}\r\n\r\n".encode())
-        head = read_head(connection)
-    return int(head.split()[1]), "".join(re.findall(r"Location: (\S+)", head))
 
 
 def _read(connection: socket, count: int, offset: int = 0) -> Iterator[list[memoryview]]:
@@ -621,11 +520,12 @@ class Channel:
         The pull runs in containerd's process. Otherwise a killed mirror would keep its lease and its slot for ever.
         """
         containerd, mirror, refusal = self.containerd, LOOP.process, AsyncResult()
+        secret = Secret(request.auth.password) if request.auth.username == registry.USER else Secret.NONE
 
         def run() -> None:
             error = _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
             with gevent.Timeout(timeout, False):
-                error = _Refusal(grpc.StatusCode.UNKNOWN, containerd.check(request.image.value))
+                error = _Refusal(grpc.StatusCode.UNKNOWN, containerd.check(request.image.value, secret))
             mirror.call_later(0.0, refusal.set, error)
 
         def result(wait_s: float) -> None:

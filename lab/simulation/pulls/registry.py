@@ -1,5 +1,6 @@
 """The simulated registry, and the images in it."""
 
+import base64
 import hashlib
 import json
 import re
@@ -13,19 +14,23 @@ from gevent.socket import socket
 
 from lab.simulation.pulls.kernel import LOOP, Process
 from lab.simulation.pulls.network import TAIL_BYTES, ZEROS, Machine
-from lab.simulation.pulls.scenario import PLATFORMS, STALLS_BODY, Image, RegistryFault, Scenario
+from lab.simulation.pulls.scenario import PLATFORMS, STALLS_BODY, Image, RegistryFault, Scenario, Secret
 
 ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
-#: The header field with which containerd logs in.
-LOGIN = "Authorization: Basic cHVsbGVyOnJpZ2h0\r\n"
-WRONG_LOGIN = "Authorization: Basic cHVsbGVyOndyb25n\r\n"
+USER = "puller"
 _OCI = "application/vnd.oci.image."
 INDEX, MANIFEST = f"{_OCI}index.v1+json", f"{_OCI}manifest.v1+json"
 _CONFIG = f"{_OCI}config.v1+json"
 _MIB = 1 << 20
 #: The states of SHA-256 after 0, 1, 2, … MiB of zeros.
 _HASHES = [hashlib.sha256()]
+
+
+def login_field(secret: Secret) -> str:
+    """Return the header field with which containerd logs in."""
+    credential = base64.b64encode(f"{USER}:{secret.value}".encode()).decode()
+    return f"Authorization: Basic {credential}\r\n"
 
 
 def hash_of_zeros(count: int) -> "hashlib._Hash":
@@ -153,7 +158,9 @@ class Registry:
         if self._first_byte_s:
             gevent.sleep(self._first_byte_s)
         stall = None
-        for fault in [each for each in self.faults if re.search(each.path, path)]:
+        is_admitted = not self._needs_login or login_field(Secret.RIGHT) in request
+        faults = [each for each in self.faults if is_admitted or not each.is_behind_login]
+        for fault in [each for each in faults if re.search(each.path, path)]:
             self.faults[fault] += 1
             if (self.faults[fault] - 1) % fault.every == 0:
                 if fault.status == STALLS_BODY:
@@ -163,7 +170,7 @@ class Registry:
                     gevent.sleep(0.1)
                 client.sendall(b"HTTP/1.1 %d Fault\r\nContent-Length: 0\r\n\r\n" % (fault.status or 504))
                 return
-        if self._needs_login and LOGIN not in request:
+        if not is_admitted:
             client.sendall(b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n")
             return
         if (blob := self._paths.get(path)) is None:

@@ -84,6 +84,11 @@ class Host:
     #: How long its image verifier takes for each pull that has a digest. It rejects all checks. 0 for no verifier.
     verifies_s: float = 0.0
 
+    @property
+    def release(self) -> tuple[int, ...]:
+        """The major and the minor version of its containerd."""
+        return tuple(map(int, self.containerd.split(".")[:2]))
+
 
 @dataclass(frozen=True)
 class Image:
@@ -111,6 +116,14 @@ class Image:
         return [(f"{name} {number}", size) for name, sizes in parts for number, size in enumerate(sizes)]
 
 
+class Secret(Enum):
+    """A pod's pull secret. The value is its password."""
+
+    RIGHT = "right-password"
+    WRONG = "wrong-password"
+    NONE = ""
+
+
 @dataclass(frozen=True)
 class Pull:
     """`host` is an index of `Scenario.hosts`. A pull that is cancelled or fails is repeated.
@@ -124,10 +137,13 @@ class Pull:
     by_tag: bool = False
     #: Which of the image's tags a pull by tag uses.
     tag_number: int = 0
-    #: In each attempt, the kubelet tries this many wrong secrets before the right one, without a pause.
+    #: In each attempt, the kubelet tries this many wrong secrets before `secret`, without a pause.
     wrong_secrets: int = 0
     #: An image verifier rejects this many attempts. They have their digest then, and download nothing.
     rejections: int = 0
+    secret: Secret = Secret.RIGHT
+    #: The pod is deleted after this many failed attempts.
+    max_failures: float = inf
 
     @property
     def accepted_s(self) -> float:
@@ -177,6 +193,8 @@ class RegistryFault:
     for_s: float
     path: str = ""
     every: int = 1
+    #: Whether it hits only the requests that have passed the login.
+    is_behind_login: bool = False
 
 
 @dataclass(frozen=True)
@@ -203,7 +221,7 @@ class Scenario:
     #: If this is set, it replaces `uplink` at `rollout_at_s`. The pulls before that time prepare the cluster.
     later_uplink: float | None = None
     rollout_at_s: float = 0.0
-    #: The registry refuses requests without a credential. Each pull has one, but no check has.
+    #: The registry refuses requests without `Secret.RIGHT`, and asks for Basic authentication.
     needs_login: bool = False
     #: An operator watches each mirror's list of pulls, and reads it again in the end; see `Outcome.listings`.
     is_watched: bool = False
@@ -278,13 +296,17 @@ class Attempt:
 
     name: str
     began_s: float
-    has_right_secret: bool = True
+    secret: Secret = Secret.RIGHT
     #: Whether the verifier will reject the image.
     is_rejected: bool = False
     #: When a request for its name has first failed at the registry. A later host may still have resolved it.
     refused_s: float = inf
     resolved_s: float = inf
     is_resolved_by_mirror: bool = False
+    #: Whether the mirror has asked for its secret.
+    has_mirror_login: bool = False
+    #: The longest time that one entry of the mirror has kept the request for its name, with all redirects.
+    mirror_wait_s: float = 0.0
     ended_s: float = inf
     ending: Ending = Ending.CANCELLED
     #: The image that it has got by resolving its name, as `Image.name`.
@@ -363,6 +385,8 @@ class Outcome:
     crossed_bytes: int = 0
     #: How often the mirrors have let containerd check the registry.
     checks: int = 0
+    #: How many of these checks had a pod's secret.
+    checks_with_secret: int = 0
     sufferings: list[Suffering] = field(default_factory=list)
     #: By the number of the host, if the scenario `is_watched`.
     listings: dict[int, Listing] = field(default_factory=dict)
@@ -381,7 +405,8 @@ class Outcome:
 def scenario_of(seed: int) -> Scenario:
     """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
 
-    A quarter of the seeds have busy hosts; see `_with_busy_hosts`. One in 28 has crawling holders.
+    A quarter of the seeds have busy hosts; see `_with_busy_hosts`. One in 28 has crawling holders. One in eight of
+    those with a login has an outage behind it.
     """
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
@@ -391,7 +416,15 @@ def scenario_of(seed: int) -> Scenario:
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
     if seed % 28 == 26:  # only even seeds have a deadline
         return _with_crawling_holders(scenario, rng)
-    return _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
+    scenario = _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
+    return _with_outage_behind_login(scenario) if needs_login and seed % 8 == 7 else scenario
+
+
+def _with_outage_behind_login(scenario: Scenario) -> Scenario:
+    """Once the holders have their images, requests for a tag with the right secret get a server error for 15 s."""
+    at_s = min((each.at_s for each in scenario.pulls if each.at_s), default=0.0)
+    outage = RegistryFault(500, at_s, 15, "/manifests/[^:]+$", is_behind_login=True)
+    return replace(scenario, registry_faults=[*scenario.registry_faults, outage])
 
 
 def _with_set_ups(scenario: Scenario, rng: Random) -> Scenario:

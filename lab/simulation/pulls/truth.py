@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
-from lab.simulation.pulls.scenario import Attempt, Ending, Listing, Mishap, Outcome, RegistryFault
+from lab.simulation.pulls.scenario import Attempt, Ending, Listing, Mishap, Outcome, RegistryFault, Secret
 
 #: With these, a host can't reach the registry.
 _OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
@@ -63,6 +63,8 @@ def _meets_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
 
 def _is_outage(fault: RegistryFault, attempt: Attempt) -> bool:
     """Return whether each request for this name gets a server error or no response. A refusal is no outage."""
+    if fault.is_behind_login and attempt.secret is not Secret.RIGHT:
+        return False
     repository, _, tag = attempt.name.partition("/")[2].partition(":")
     is_hit = fault.every == 1 and bool(re.search(fault.path, f"/v2/{repository}/manifests/{tag}"))
     return is_hit and (fault.status is None or fault.status >= 500)

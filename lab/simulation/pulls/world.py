@@ -55,6 +55,7 @@ from lab.simulation.pulls.scenario import (
     PullResult,
     RegistryFault,
     Scenario,
+    Secret,
     Suffering,
 )
 
@@ -169,8 +170,8 @@ class Computer:
         self._number, self.listing = number, Listing()
         self.machine = Machine(_address(number), host.link, host.receives, host.options.get("zone", ""))
         self.machine.latency_s, self.machine.has_firewall = host.latency_s, host.has_firewall
-        certs_dir = world.folder / host.layout.value / "certs.d"
-        entries = write_hosts(certs_dir, host.layout, _TOKEN)
+        certs_dir = world.folder / host.layout.value / host.containerd / "certs.d"
+        entries = write_hosts(certs_dir, host, _TOKEN)
         entries = entries if world.scenario.has_mirrors else entries[-1:]
         self.containerd = Containerd(host, self.machine, folder / "content", entries, Random(world.rng.random()))
         options = {
@@ -213,6 +214,8 @@ class Computer:
             self._attempts.append(attempt := gevent.spawn(self._attempt, result))
             if attempt.get() is True:
                 break
+            if len(result.failures) >= result.pull.max_failures:
+                return
         result.seconds = LOOP.time - began
         self._world.note(self.name, f"has {result.pull.image}, {result.registry_bytes} bytes from the registry")
 
@@ -231,19 +234,17 @@ class Computer:
         """Pull with each secret in turn until one works. Raises the last one's `PullFailed`."""
         for _ in range(result.pull.wrong_secrets):
             try:
-                return self._pull_once(result, has_right_secret=False)
+                return self._pull_once(result, Secret.WRONG)
             except PullFailed as error:
                 self._world.note(self.name, f"tries the next secret for {result.pull.image}: {error}")
                 result.attempts[-1].ending = Ending.NEXT_SECRET
                 self.containerd.process.call_later(_GARBAGE_S, self.containerd.collect_garbage)
-        return self._pull_once(result, has_right_secret=True)
+        return self._pull_once(result, result.pull.secret)
 
-    def _pull_once(self, result: PullResult, *, has_right_secret: bool) -> None:
+    def _pull_once(self, result: PullResult, secret: Secret) -> None:
         world = self._world
         is_rejected = len(result.failures) < result.pull.rejections
-        result.attempts.append(
-            attempt := Attempt(world.name_of(result.pull), world.now_s(), has_right_secret, is_rejected)
-        )
+        result.attempts.append(attempt := Attempt(world.name_of(result.pull), world.now_s(), secret, is_rejected))
         try:
             self.containerd.pull(result, attempt, world.registry.images, world.now_s)
             attempt.ending = Ending.DONE
@@ -433,6 +434,7 @@ class World(logging.Handler):
             self.outcome.listings = {number: each.read_listing() for number, each in enumerate(watched)}
         self.outcome.crossed_bytes = NETWORK.crossed_bytes
         self.outcome.checks = sum(each.containerd.checks for each in self._computers)
+        self.outcome.checks_with_secret = sum(each.containerd.checks_with_secret for each in self._computers)
         return self.outcome
 
     def now_s(self) -> float:
