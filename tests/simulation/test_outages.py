@@ -22,6 +22,7 @@ from lab.simulation.pulls.scenario import (
     PullResult,
     RegistryFault,
     Scenario,
+    Secret,
 )
 
 #: When the second host begins to pull. By then, the first one has all images.
@@ -46,11 +47,12 @@ def run(
     containerd: str = NEW,
     layout: Layout = Layout.REDIRECT,
     options: Mapping[str, str | list[str]] = {},
+    secret: Secret = Secret.RIGHT,
 ) -> tuple[list[PullResult], Outcome]:
     """Let the second host pull one image by its tag at each of `starts_s`. Return these pulls."""
     images = [Image(f"app{number}", [1000]) for number in range(len(starts_s))]
     pulls = [Pull(0, image.name, by_tag=True) for image in images]
-    pulls += [Pull(1, image.name, at_s, by_tag=True) for image, at_s in zip(images, starts_s, strict=True)]
+    pulls += [Pull(1, it.name, at_s, by_tag=True, secret=secret) for it, at_s in zip(images, starts_s, strict=True)]
     hosts = [Host(containerd, options=options, layout=layout)] * 2
     outcome = simulator.run(Scenario(hosts, images, pulls, faults, patience_s=120, registry_faults=registry_faults))
     print(*outcome.log, sep="\n")  # pytest shows it if the test fails
@@ -98,11 +100,11 @@ def test_a_long_outage(simulator: Simulator, layout: Layout) -> None:
 
 
 @all_layouts
-@both_releases
-def test_a_registry_that_hangs(simulator: Simulator, release: str, layout: Layout) -> None:
-    """While a pull hangs, the checks prove the outage. Later pulls work, although 1.x would wait for ever."""
-    hangs = RegistryFault(None, 10, 90)
-    pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + 21, 60, 101], containerd=release, layout=layout)
+@pytest.mark.parametrize(("release", "proof_s"), [(OLD, 106), (NEW, 36)])
+def test_a_registry_that_hangs(simulator: Simulator, release: str, proof_s: float, layout: Layout) -> None:
+    """While a pull hangs, a check's timeout proves the outage. Later pulls work, although 1.x would wait for ever."""
+    hangs = RegistryFault(None, 10, 190)
+    pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + proof_s, 160, 201], containerd=release, layout=layout)
     assert attempts(pulls[1:]) == [(1, "cluster"), (1, "cluster"), (1, "registry")]
     assert max(each.seconds for each in pulls[1:]) < 6
 
@@ -153,7 +155,7 @@ def test_a_single_503(simulator: Simulator, release: str, options: Mapping[str, 
     [
         [RegistryFault(502, AT_S, 0.5)],
         [RegistryFault(503, AT_S, 9.9)],
-        [RegistryFault(None, AT_S, 14)],
+        [RegistryFault(None, AT_S, 29)],
         [RegistryFault(500, AT_S, FOREVER_S, every=3)],
         [RegistryFault(502, AT_S, 6), RegistryFault(502, AT_S + 15, 3), RegistryFault(502, AT_S + 59.9, 1)],
         *([RegistryFault(status, 10, 80)] for status in (401, 403, 404, 429)),
@@ -178,9 +180,9 @@ def test_a_broken_repository(simulator: Simulator) -> None:
     ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.ENCLOSE), (True, Layout.REDIRECT)]
 )
 def test_fallback_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
-    """The second attempt of a fallback tag works after any refusal, unless it is private."""
+    """Without a secret, the second attempt of a fallback tag works after any refusal, unless it is private."""
     options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
-    pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout)
+    pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout, secret=Secret.NONE)
     assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
 
 
