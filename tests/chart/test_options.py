@@ -10,7 +10,7 @@ from app.config.config import OPTIONS, Config
 from app.config.option import Option
 from lab.docs.chart_readme import at
 from tests.chart.conftest import CHART, Render, only
-from tests.chart.matrix import SERF
+from tests.chart.matrix import NODE_PORT, SERF
 
 #: For each option: the chart's value, an example that is not the default, and the text that the program then gets.
 VALUES: dict[str, tuple[str, Any, str]] = {
@@ -29,6 +29,7 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--resolve-tags": ("resolveTags", False, "false"),
     "--fixed-tags": ("fixedTags", ":v", ":v"),
     "--fallback-tags": ("fallbackTags", ":v", ":v"),
+    "--check-with-secret": ("checkWithSecret", False, "false"),
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
     "--policy-registry": ("policyRegistries", ["*", "reg.test:5000/team"], "* reg.test:5000/team"),
@@ -105,6 +106,22 @@ def test_defaults_are_the_same(render, flag):
         assert not option.default
     else:
         assert option.parse(text) == option.parse(option.default)
+
+
+@pytest.mark.parametrize("kind", SCHEMA["properties"]["access"]["properties"]["kind"]["enum"])
+@pytest.mark.parametrize(
+    ("values", "asking_kinds"),
+    [
+        ({}, ("hostPort", "hostNetwork")),
+        ({"checkWithSecret": False}, ()),
+        ({"containerd.hosts.mirrorURL": "http://127.0.0.1:8000"}, ()),
+    ],
+)
+def test_a_secret_stays_on_its_node(render, kind, values, asking_kinds):
+    """A mirror asks for no pull secret if that is turned off, or if a NodePort or a proxy could pass the secret on."""
+    access = NODE_PORT if kind == "nodePort" else {"access.kind": kind}
+    found = variables(render, access | values)
+    assert found["RYKTE_CHECK_WITH_SECRET"] == ("true" if kind in asking_kinds else "false")
 
 
 def test_default_host_port_is_not_5000():
