@@ -121,8 +121,8 @@ class Status(Document, frozen=True):
 
     `reason` says why it is not ready. `from_peers_at` is when containerd last received a body from a peer. `findings`
     is null before the doctor's first diagnosis. `sharing` names the nodes with which it shares running downloads.
-    `registries` has the state of each, and `members` a count by state. `registry_errors` has the error of the latest
-    registry check for those that are down.
+    `registries` has the state of each, and `members` a count by state. `registry_errors` has the latest error of
+    those that are down, from a registry check or a pull that hangs.
     """
 
     node: str

@@ -281,10 +281,7 @@ def _each_node_once(responses: list[tuple[Address, DiagnosisInfo]]) -> list[Diag
 
 
 def _outages(nodes: Sequence[DiagnosisInfo]) -> Iterator[Block]:
-    if outages := Outage.merge((each.outages, each.unreachable) for each in nodes):
-        yield from outage_lines(outages)
-        yield Paragraph("The affected nodes get its images only from peers, and the tags may be outdated.", indent=2)
-        yield Paragraph("Fix: Check the registry, and the network between it and the nodes.", indent=2)
+    return outage_lines(Outage.merge((each.outages, each.unreachable) for each in nodes))
 
 
 def _text(seen: DiagnosisInfo) -> Iterator[Block]:

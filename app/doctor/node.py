@@ -8,7 +8,6 @@ from app.directory.directory import FILTER_TTL_S
 from app.doctor.diagnosis import Finding, Result, Skipped, Topic, blamed, join_names
 from app.net.address import Address
 from app.peers.tags import latest_starts, node_name, registry_port
-from app.upstream.result import EXPIRED_ERROR
 from gossip.membership import Member, MemberState
 
 #: A node may take this long after its start to find its cluster. Until then, it is no fault if it is not ready.
@@ -114,13 +113,12 @@ class InspectedNode:
             yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown", about)
 
     def _judge_registries(self) -> Iterator[Finding]:
-        """Name an expired certificate. Registries that have never worked are left out, since any pod can name one."""
+        """Name the registries that are down. Those that have never worked are left out, since any pod can name one."""
         errors = self.status.get("registry_errors", {})
-        expired = [
-            name for name in errors if errors[name] == EXPIRED_ERROR and self.status["registries"][name] == "down"
-        ]
-        if expired:
-            yield Finding("registry-certificate-expired", f"the certificate of {join_names(expired)} has expired")
+        down = [name for name, state in self.status.get("registries", {}).items() if state == "down"]
+        if down:
+            described = [f"{name} ({errors[name]})" if name in errors else name for name in down]
+            yield Finding("registry-down", join_names(described))
 
     def judge_store(self) -> Iterator[Finding]:
         """Yield the faults that the node reports about its store. Don't call this if containerd is silent."""

@@ -37,7 +37,7 @@ log = structlog.get_logger()
 #: Seconds until the first diagnosis. By then the registry port is open, and the first members are known.
 _FIRST_DIAGNOSIS_DELAY_S = 3.0
 _DIAGNOSIS_INTERVAL_S = 600.0
-#: After the first diagnosis, which is still incomplete, and while there are errors or problems with peers.
+#: After the first diagnosis, which is still incomplete, and while there are errors, outages or peers' problems.
 _SHORT_INTERVAL_S = 60.0
 _URGENT_INTERVAL_S = 10.0  # while such a problem is new, since most of them last only for seconds
 #: A new fault counts only if it is found again after this pause. On a busy node, any request of the doctor can time out
@@ -182,6 +182,8 @@ def _faults(diagnosis: Diagnosis) -> set[tuple[str, str]]:
 
 def _is_urgent(finding: Finding) -> bool:
     """Return whether a node should notice soon that this finding is over."""
+    if finding.name == "registry-down":  # otherwise `status` would name it for ten minutes after the outage
+        return True
     is_of_peers = finding.fault.topic is Topic.PEERS or bool(finding.about)
     return finding.fault.severity is Severity.ERROR or (finding.fault.severity is Severity.WARNING and is_of_peers)
 

@@ -217,7 +217,7 @@ class Metrics:
 
         def collect() -> Iterable[Metric]:
             down = ((name, state == "down") for name, state in states().items() if state != "unreachable")
-            text = "1 while registry checks show an outage of a registry that is known to have worked."
+            text = "1 while a registry that is known to have worked fails or hangs, even if only behind its login."
             yield _family(GaugeMetricFamily, "registry_down", text, registry=down)
 
         self.registry.register(_AtScrape(collect))

@@ -27,17 +27,15 @@ groups:
             No new pod starts on this node, unless it tolerates the taint. Check that the Deployment that removes the
             taint exists and is ready. `kubectl rykte doctor` names the fix.
       - alert: RykteRegistryOutage
-        # A tenant can stop a registry of its own, so the second line makes sure that the cluster covers an outage.
-        expr: |
-          count by (job, registry) (rykte_registry_down == 1)
-          and on (job) sum by (job) (increase(rykte_outage_tags_total[30m])) > 0
+        # This does not wait for tags that the cluster resolves, because a pull that hangs never gets that far.
+        expr: count by (job, registry) (rykte_registry_down == 1)
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.registry }} is down, and the cluster serves its images"
+          summary: "{{ $labels.registry }} is down for {{ $value }} of the nodes"
           description: >-
-            Images that a node has can still be pulled, but their tags may be outdated. Pulls of other images fail.
-            Check the registry, and the network between it and the nodes.
+            Pulls from it may fail or hang, and tags that the cluster resolves may be outdated. It may fail only behind
+            its login. `kubectl rykte doctor` names the nodes and the error. Check the registry, and the network to it.
       - alert: RyktePullsFailing
         # The kubelet repeats a failed pull every five minutes. So the first line ignores one pod with a broken image,
         # and the second line ignores a few such pods in a busy cluster.
@@ -84,7 +82,7 @@ groups:
             Images that a filter excludes look the same.
       - alert: RykteDoctorFinding
         # Excludes findings with an alert of their own, different versions (normal during an update), and notices (no fault).
-        expr: rykte_doctor_findings{name!~"mirror-not-asked|blobs-damaged|gossip-foreign|versions-differ|mirror-open|mirror-in-transition|pulls-before-mirror|layers-discarded|images-over-budget|peer-failed|snapshotter-remote|docker-outages-unnoticed|hosts-single-entry|registry-certificate-expired"} == 1
+        expr: rykte_doctor_findings{name!~"mirror-not-asked|blobs-damaged|gossip-foreign|versions-differ|mirror-open|mirror-in-transition|pulls-before-mirror|layers-discarded|images-over-budget|peer-failed|snapshotter-remote|docker-outages-unnoticed|hosts-single-entry|registry-down"} == 1
         for: 20m
         labels: {severity: warning}
         annotations:

@@ -63,26 +63,31 @@ tests:
               description: >-
                 No new pod starts on this node, unless it tolerates the taint. Check that the Deployment that removes the
                 taint exists and is ready. `kubectl rykte doctor` names the fix.
-  - name: an outage that the cluster covers
+  - name: an outage, although the cluster resolves no tag
     interval: 1m
     input_series:
       - series: rykte_registry_down{job="rykte", instance="n1", registry="docker.io"}
-        values: 0x4 1x60
+        values: 0x4 1x20 0x20
       - series: rykte_registry_down{job="rykte", instance="n2", registry="docker.io"}
-        values: 0x4 1x60
+        values: 0x4 1x20 0x20
+      # down for only a minute
       - series: rykte_registry_down{job="rykte", instance="n1", registry="quay.io"}
-        values: 0x64
+        values: 0x8 1 1 0x30
       - series: rykte_outage_tags_total{job="rykte", instance="n1"}
-        values: 0x4 1x60
-    promql_expr_test:
-      - expr: count by (registry) (ALERTS{alertname="RykteRegistryOutage", alertstate="firing"})
+        values: 0x45
+    alert_rule_test:
+      - alertname: RykteRegistryOutage
         eval_time: 10m
-        exp_samples:
-          - {labels: '{registry="docker.io"}', value: 1}
-      # nobody has needed the registry for half an hour
-      - expr: ALERTS{alertname="RykteRegistryOutage"}
-        eval_time: 40m
-        exp_samples: []
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rykte, registry: docker.io}
+            exp_annotations:
+              summary: docker.io is down for 2 of the nodes
+              description: >-
+                Pulls from it may fail or hang, and tags that the cluster resolves may be outdated. It may fail only behind
+                its login. `kubectl rykte doctor` names the nodes and the error. Check the registry, and the network to it.
+      - alertname: RykteRegistryOutage
+        eval_time: 27m
+        exp_alerts: []
   - name: pulls that fail
     interval: 1m
     input_series:

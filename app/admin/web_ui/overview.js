@@ -37,7 +37,7 @@ function outage(down) {
       <div>
         <h2>${first.registry} is down for ${count(first.nodes, "node")}</h2>
         ${others.length ? html`<p><strong>Also down: ${others.map((each) => each.registry).join(", ")}</strong></p>` : nothing}
-        <p>The affected nodes get its images only from peers, and the tags may be outdated. Check the registry, and the network between it and the nodes.</p>
+        <p>Pulls from it may fail or hang, and tags that the cluster resolves may be outdated. Check the registry with a pull secret, since it may fail only behind its login, and check the network to it.</p>
       </div>
     </div>
   `;

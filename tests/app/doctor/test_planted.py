@@ -190,9 +190,9 @@ def _status(**values: Any) -> Plant:
 
 
 def _with_errors() -> Plant:
-    """Let three registries fail. Only the first one has worked before, and has an expired certificate."""
-    states = {"a.test": "down", "b.test": "down", "invented.test": "unreachable"}
-    errors = {**dict.fromkeys(states, "x509: certificate has expired"), "b.test": "502 Bad Gateway"}
+    """Let three registries fail. One has never worked, and the error of another one is not understood."""
+    states = {"a.test": "down", "b.test": "unreachable", "c.test": "up", "d.test": "down"}
+    errors = dict.fromkeys(("a.test", "b.test"), "502 Bad Gateway")
     return _status(registries=states, registry_errors=errors)
 
 
@@ -426,7 +426,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "discard": (_exports("/a", discards=True, then=_store(keeps_layers=False)), "layers-discarded", "is off", ()),
     "dropped": (_store(dropped_layers=3), "layers-dropped", "dropped 3", ()),
     "no zone": (_member(zone="b"), "zone-missing", "n1 has no zone, but its peers are in b", ()),
-    "expired certificate": (_with_errors(), "registry-certificate-expired", "of a.test has", ()),
+    "outage": (_with_errors(), "registry-down", "a.test (502 Bad Gateway), d.test", ()),
     "over budget": (_store(over_budget=["a.test/big:1"]), "images-over-budget", "a.test/big:1", ()),
     "discard unseen": (_store(keeps_layers=False, incomplete_images=6), "layers-discarded", "6 images", ()),
     "classic store": (_docker(Driver="overlay2", DriverStatus=None), "docker-store-classic", "overlay2", ()),

@@ -128,6 +128,12 @@ def test_errors_are_looked_at_again_sooner(bench: Bench) -> None:
         assert bench.run(Finding("cpu-throttled", ""), Finding("peer-failed", "", ("n2",))) == 600
 
 
+def test_the_end_of_an_outage_is_noticed_soon(bench: Bench) -> None:
+    """While a registry is down, the doctor looks again sooner than for other notices."""
+    bench.run()
+    assert bench.run(Finding("registry-down", "a.test")) < bench.run(Finding("mirror-open", ""))
+
+
 def test_faults_explain_why_a_node_is_not_ready(bench: Bench) -> None:
     """Faults that can keep a node out of its cluster are listed below the reason why it is not ready."""
     bench.run(_KEYS, _UNSET, _VERSIONS)
