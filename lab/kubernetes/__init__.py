@@ -14,7 +14,7 @@ The network plugin only routes, so nothing enforces a NetworkPolicy.
 
   cluster.py     the whole cluster: network, DNS, nodes, an operator's commands, start and clean-up
   kubeadm.py     kubeadm's configuration, and the add-ons
-  registry.py    the registry of the system's images
+  registry.py    the registry of the system's images; private_registry.py: one that can fail behind its login
   node.py        one node: its power, its commands, and pulls by its containerd
   disk.py        the files of a new node
   machine.py     boots a node; cgroups.py: its part of the machine's cgroups

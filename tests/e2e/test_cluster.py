@@ -30,6 +30,7 @@ from lab.kubernetes.disk import PLAIN_HTTP
 from lab.kubernetes.helm import CHART, rendered
 from lab.kubernetes.images import data_image, pause_image, program_image, usurping_image
 from lab.kubernetes.node import Node
+from lab.kubernetes.private_registry import PRIVATE, PrivateRegistry
 from lab.kubernetes.registry import VENDOR
 from lab.kubernetes.release import IMAGE, NAMESPACE, OWN_IMAGE, REPOSITORY, TAG, Release
 from lab.nodes import leftovers
@@ -145,6 +146,15 @@ def wait_for_pull_error(cluster: Cluster, pod: str, cause: str) -> None:
         return True
 
     eventually(is_shown, 30, f"the events of the pod {pod} say: {cause}")
+
+
+def create_pull_secret(cluster: Cluster, name: str, registry: str) -> None:
+    """Create a Secret with `LOGIN` in the namespace `default`."""
+    login = {"auths": {registry: dict(zip(("username", "password"), LOGIN.split(":"), strict=True))}}
+    secret = {"metadata": {"name": name}, "type": "kubernetes.io/dockerconfigjson"}
+    cluster.api.post(
+        f"{CORE}/namespaces/default/secrets", {**secret, "stringData": {".dockerconfigjson": json.dumps(login)}}
+    )
 
 
 def pull(node: Node, image: str) -> None:
@@ -321,6 +331,49 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
             ("outage", "n3", right, "dial tcp .*: connection refused"),
         )
     expect(("wrong-public", "n2", wrong, ": not found\n"))
+
+
+def test_an_outage_behind_a_login(cluster: Cluster, mirrors: Release) -> None:
+    """With the chart's defaults, only a pod with the secret gets a peer's copy, and the commands show the outage."""
+    mirrors.install_plain()
+    registry = PrivateRegistry(pause_image(b"behind a login"))
+    image = f"{PRIVATE}/test/behind-login:1"
+    create_pull_secret(cluster, "private", PRIVATE)
+    secrets = [{"name": "private"}]
+    with registry.serving(cluster.system):
+        cluster.run_pod("holder", "n1", image, imagePullSecrets=secrets)
+        eventually(partial(cluster.pod_runs, "holder"), 60, "the pod on n1 runs")
+        eventually(partial(mirrors.knows, "n2", image), 30, "n2 knows who has the image")
+
+        registry.is_down = True
+        started = time.monotonic()
+        cluster.run_pod("entitled", "n2", image, imagePullSecrets=secrets)
+        eventually(partial(cluster.pod_runs, "entitled"), 60, "the pod with the secret runs")
+        print(f"the pod with the secret runs after {time.monotonic() - started:.1f} s")
+        # The mirror of n2 has just proven the outage, but that proof must not count for a pod without the secret.
+        cluster.run_pod("stranger", "n2", image, container={"imagePullPolicy": "Always"})
+        wait_for_pull_error(cluster, "stranger", "no basic auth credentials")
+        eventually(partial(cluster.pod_lacks_image, "stranger"), 30, "the pod without the secret waits")
+        assert "Failed to pull image" not in cluster.run("kubectl", "describe", "pod", "entitled")
+
+        for command, wanted in {
+            "status": f"outage: {PRIVATE} is down for 1 node",
+            "status --node n2": f"{PRIVATE} is down (500 Internal Server Error)",
+            "doctor": f"n2: {PRIVATE} (500 Internal Server Error)",
+            "pulls pod/stranger -n default": "no basic auth credentials",
+        }.items():
+            said = cluster.paste(f"kubectl rykte {command}")
+            print(said)
+            assert wanted in " ".join(said.split()), said
+        assert "notice: registry-down: n2" in mirrors.test()
+        assert cluster.pod_lacks_image("stranger")
+        cluster.run("kubectl", "delete", "pods", "holder", "entitled", "stranger", "--wait=false")
+
+        registry.is_down = False
+        cluster.run_pod("after", "n2", image, imagePullSecrets=secrets, container={"imagePullPolicy": "Always"})
+        eventually(partial(cluster.pod_runs, "after"), 60, "a pull works again")
+        eventually(lambda: mirrors.ask("n2", "status")["registries"][PRIVATE] == "up", 30, "the outage has ended")
+        cluster.run("kubectl", "delete", "pod", "after", "--wait=false")
 
 
 def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
@@ -532,11 +585,7 @@ def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster,
     mirrors.install(privateRegistries=[REGISTRY])
     content = pause_image(b"private")
     image = cluster.push(content, "test/private")
-    login = {"auths": {REGISTRY: dict(zip(("username", "password"), LOGIN.split(":"), strict=True))}}
-    secret = {"metadata": {"name": "login"}, "type": "kubernetes.io/dockerconfigjson"}
-    cluster.api.post(
-        f"{CORE}/namespaces/default/secrets", {**secret, "stringData": {".dockerconfigjson": json.dumps(login)}}
-    )
+    create_pull_secret(cluster, "login", REGISTRY)
     with cluster.upstream.login_needed():
         cluster.run_pod("with-secret", "n1", image, imagePullSecrets=[{"name": "login"}])
         eventually(partial(cluster.pod_runs, "with-secret"), 60, "the pod with the secret runs")
