@@ -66,7 +66,11 @@ class Ticket:
 class Tickets:
     """The running decisions. Each has an open request or has just had one, which limits their number."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self, redirect_interval_s: float = REDIRECT_INTERVAL_S, return_timeout_s: float = RETURN_TIMEOUT_S
+    ) -> None:
+        self._redirect_interval_s = redirect_interval_s
+        self._return_timeout_s = return_timeout_s
         #: The tickets whose client is to come back, each with its decision, and the timer that ends the wait.
         self._away: dict[str, tuple[Ticket, Greenlet[..., None], Greenlet[..., None]]] = {}
         self._greenlets = Group()
@@ -83,7 +87,7 @@ class Tickets:
         """
         ticket, decision = self._resume(query, environ) or self._begin(query, environ, decide)
         try:
-            response = ticket.responses.get(timeout=REDIRECT_INTERVAL_S)
+            response = ticket.responses.get(timeout=self._redirect_interval_s)
             if not ticket.awaits_login:
                 return response
         except Empty:
@@ -135,7 +139,7 @@ class Tickets:
         return ticket, decision
 
     def _expire(self, ticket_id: str) -> None:
-        gevent.sleep(RETURN_TIMEOUT_S)
+        gevent.sleep(self._return_timeout_s)
         if away := self._away.pop(ticket_id, None):
             away[1].kill()
 

@@ -8,7 +8,7 @@ import pytest
 
 from app.deadline.delivery import DeliveryChecks
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANSWER_TIMEOUT_S, CHECK_INTERVAL_S, FAILURE_TTL_S
+from app.upstream.health import CHECK_INTERVAL_S, FAILURE_TTL_S
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import FakeUpstream
 
@@ -52,7 +52,7 @@ def test_can_deliver(
     resolved_at = upstream.clock() if last_pull else -inf
     if last_pull is False:
         upstream.registries.check_unresolved(TAG, upstream.clock())
-    upstream.clock.now += ANSWER_TIMEOUT_S
+    upstream.clock.now += 5  # the digest no longer stands in for a running check
     assert [delivery.can_deliver(MANIFEST, resolved_at) for _ in range(2)] == [False, False]
     gevent.idle()
     assert delivery.can_deliver(MANIFEST, resolved_at) is can_deliver
@@ -65,7 +65,7 @@ def test_an_earlier_digest_does_not_show_that_the_registry_is_up(
 ) -> None:
     """If checks can't tell, as during an upgrade, only the pull's own digest counts, and only for some minutes."""
     upstream.result = CheckResult.UNKNOWN
-    upstream.registries.pulled(TAG, upstream.clock())
+    upstream.registries.track(TAG).record_pull(TAG, upstream.clock())
     resolved_at = upstream.clock() - FAILURE_TTL_S if is_own else -inf
     assert not delivery.can_deliver(MANIFEST, resolved_at)
     gevent.idle()

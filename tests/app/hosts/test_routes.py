@@ -7,7 +7,7 @@ import pytest
 
 from app.hosts.files import HostsFiles, read_routes
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, decode_routes, parse_route
+from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, check_settings, decode_routes, parse_route
 from app.oci.entry import Entry
 from app.oci.key import CHECK_REGISTRY, parse_image_name
 from lab.fakes.upstream import make_registry_check
@@ -24,7 +24,7 @@ def apis(registry: str, certs: Path) -> list[str]:
     """Return where the checks of this registry are redirected to."""
     urls = []
 
-    def pull(name: str, _timeout_s: float) -> str:
+    def pull(name: str, _timeout_s: float, _secret: object) -> str:
         environ = {"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}
         urls.append(check.redirect(environ, Entry.PLAIN) or "")
         return "status: 502 Bad Gateway"
@@ -99,7 +99,8 @@ def test_a_check_trusts_what_the_pull_trusts(tmp_path: Path) -> None:
     hosts = routes["a.test"].hosts + routes["_default"].hosts
     files = [tomllib.loads((tmp_path / each.check_registry / "hosts.toml").read_text()) for each in hosts]
     assert files == [
-        {"server": OURS, "host": {}, **it} for it in ({"skip_verify": True}, {"ca": "../a.test/ca.crt"}, {})
+        {"server": f"{OURS}/last/v2", "host": {OURS: it}}
+        for it in ({"skip_verify": True}, {"ca": "../a.test/ca.crt"}, {})
     ]
     (tmp_path / "a.test/hosts.toml").write_text("[host]")
     add(tmp_path)
@@ -113,8 +114,37 @@ def test_the_routes_of_many_registries(tmp_path: Path) -> None:
             tmp_path, f"r{number}.test", f'ca = "a.crt"\n[host."https://u:secret@c{number}"]\nheader.K = "secret"'
         )
     add(tmp_path)
-    text = tomllib.loads((tmp_path / ROUTES_REGISTRY / "hosts.toml").read_text())["header"][ROUTES_HEADER]
+    text = tomllib.loads((tmp_path / ROUTES_REGISTRY / "hosts.toml").read_text())["host"][OURS]["header"][ROUTES_HEADER]
     assert len(text) < 8000
     assert decode_routes(text) == read_routes(tmp_path, TOKEN.__eq__)
     assert "secret" not in str(decode_routes(text))
     assert decode_routes(text[1:]) is None
+
+
+@pytest.mark.parametrize("containerd", [1, 2])
+@pytest.mark.parametrize(
+    ("host", "is_loopback"),
+    [("127.0.0.1", True), ("[::1]", True), ("localhost", True), ("10.0.0.1", False), ("127.0.0.1.test", False)],
+)
+def test_the_loopback_address(containerd: int, host: str, is_loopback: bool) -> None:
+    """The file that the mirror writes for checks has one only if the mirror is on loopback."""
+    route = parse_route(CHECK_REGISTRY, check_settings(f"http://{host}:7950", containerd).encode(), TOKEN.__eq__)
+    assert route.loopback_address == (f"{host}:7950" if is_loopback else None)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        'ca = "a.crt"',
+        'CA = "a.crt"',
+        'client = "a.pem"',
+        "skip_verify = false",
+        f'[host."{OURS}"]\nSkip_Verify = true',
+        '[host."http://cache"]',
+        '[host."http://127.0.0.1:5000"]',
+        "[host",
+    ],
+)
+def test_a_file_that_could_leak_a_secret(rest: str) -> None:
+    """A file with a TLS option, with another host or with a mistake has no loopback address."""
+    assert parse_route(CHECK_REGISTRY, f'server = "{OURS}"\n{rest}'.encode(), TOKEN.__eq__).loopback_address is None

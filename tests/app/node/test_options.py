@@ -200,6 +200,14 @@ def resolves_at_rate_limit(scene: Scene, options: Options) -> bool:
     return scene.simulate(scenario).pulls[1].is_resolved_by_mirror
 
 
+def resolves_behind_login(scene: Scene, options: Options) -> bool:
+    """Return whether the cluster resolves a tag while the registry responds with 500 to the right secret."""
+    pulls = [Pull(0, "app", by_tag=True), Pull(1, "app", 3, by_tag=True)]
+    faults = [RegistryFault(500, 2, 20, is_behind_login=True)]
+    scenario = Scenario([Host(options=options)] * 2, _SMALL, pulls, registry_faults=faults, needs_login=True)
+    return scene.simulate(scenario).pulls[1].is_resolved_by_mirror
+
+
 @dataclass(frozen=True)
 class Row:
     """With the options `usual`, `observe` returns `before`. If the row's option gets `value`, it returns `after`."""
@@ -255,6 +263,7 @@ ROWS = {
     "--resolve-tags": Row("false", resolves_for_peer, True, False),
     "--fixed-tags": Row(":1", served, ["manifest", "layer"], _ALL),
     "--fallback-tags": Row(".", resolves_at_rate_limit, False, True),
+    "--check-with-secret": Row("false", resolves_behind_login, True, False),
     "--default-registry": Row("registry.example", status_without_registry, 404, 200),
     "--mirrored-registry": Row(["other.example"], served, _ALL, [], _FIXED),
     "--registry-filter": Row(["/team/"], served, _ALL, [], _FIXED),

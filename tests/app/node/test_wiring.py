@@ -212,10 +212,10 @@ def test_status_during_an_outage(scene: Scene) -> None:
 def test_registry_of_a_stored_image_counts_as_real(scene: Scene) -> None:
     """A restarted mirror reports an outage, and not a mistyped name, if its node has an image from that registry."""
     images = [*_SMALL, Image("new", [1000])]
-    faults = [Fault(Mishap.CRASH, 1, 1, host=0), Fault(Mishap.BLOCK, 3, 70, host=0)]
+    faults = [Fault(Mishap.CRASH, 1, 1, host=0), Fault(Mishap.BLOCK, 3, 80, host=0)]
     pulls = [Pull(0, "app"), Pull(0, "new", 6, by_tag=True)]
-    outcome = scene.simulate(Scenario([Host()], images, pulls, faults, looks_s=[65], patience_s=60))
-    assert outcome.inspected[65, "n0"]["status"]["registries"] == {registry.NAME: "down"}
+    outcome = scene.simulate(Scenario([Host()], images, pulls, faults, looks_s=[75], patience_s=60))
+    assert outcome.inspected[75, "n0"]["status"]["registries"] == {registry.NAME: "down"}
 
 
 def test_each_part_is_started_and_stopped(scene: Scene) -> None:

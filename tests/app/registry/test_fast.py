@@ -13,13 +13,12 @@ from app.local.verification import Verifier
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
+from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from app.upstream.hints import Retries
-from lab.fakes.clock import FakeClock
 from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
 from lab.images import build_image
 from tests.app.registry.iterable import iterable
 
@@ -67,9 +66,10 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         "uploads": make_uploads(metrics),
         "monitor": NoMonitor(),
         "tag_rule": make_tag_rule(store),
-        "retries": Retries(FakeClock()),
+        "tickets": Tickets(),
         **more,
     }
+    settings["retries"] = make_retries(settings["tag_rule"])
     return ContentHandler([make_local_source(store, Verifier(store, metrics))], recorder, **settings), metrics
 
 

@@ -20,16 +20,15 @@ from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_I
 from app.registry.content import ContentHandler
 from app.registry.probes import DOCTOR_PATH
 from app.registry.record import RequestRecorder
+from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span, WsgiApp
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
-from app.upstream.hints import Retries
 from app.upstream.rule import TagRule
-from lab.fakes.clock import FakeClock
 from lab.fakes.permissive import NoMonitor, make_admission, make_local_source, make_probes, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
 from lab.images import TestImage, build_image
 from tests.app.registry.iterable import iterable
 
@@ -142,8 +141,9 @@ class Registry:
             make_probes(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
-            Retries(FakeClock()),
+            make_retries(rule),
             NoMonitor(),
+            Tickets(),
         )
         app = create_app(handler, metrics=self.metrics, node_name="node-1", diagnose=diagnose)
         behind: WsgiApp = FastLayer(handler, app.wsgi_app) if self.fast else app.wsgi_app

@@ -4,16 +4,21 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
-from app.content.values import StoreUnavailable
+from app.content.values import PullSecret, StoreUnavailable
+from app.hosts.routes import check_settings
 from app.oci.entry import Entry
-from app.oci.key import Key, parse_image_name
+from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
 from app.upstream.check import RESOLVED
 from app.upstream.result import CheckResult
-from lab.fakes.upstream import make_registry_check
+from lab.fakes.upstream import MIRROR_ADDRESS, make_registry_check
+from tests.app.hosts.test_routes import write_hosts
 
 TAG = parse_image_name("a.test/team/app:v1")
 LATE, REFUSED = "context deadline exceeded", 'Head "http://a.test/v2": dial tcp 10.0.0.1:80: connection refused'
+SECRET = PullSecret("id", "user", "hunter2")
+CHECK_FILE = check_settings(f"http://{MIRROR_ADDRESS}", 2)
 ERRORS = {
     "200": "failed to copy: not found",
     "401": "status: 401 Unauthorized",
@@ -30,6 +35,7 @@ class Containerd:
     def __init__(self, certs: Path, respond: Callable[[str], str], headers: Mapping[str, str] = {}) -> None:
         self.check = make_registry_check(self._pull, certs)
         self.targets: list[str | None] = []
+        self.secrets: list[PullSecret | None] = []
         self.environ: dict[str, str] = {}
         self._respond, self._headers = respond, headers
 
@@ -37,7 +43,8 @@ class Containerd:
         environ = self.environ | {"REQUEST_METHOD": method}
         return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)}, entry)
 
-    def _pull(self, name: str, _timeout_s: float) -> str:
+    def _pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
+        self.secrets.append(secret)
         key = parse_image_name(name)
         path = f"/v2/{key.repository}/manifests/{key.reference}"
         self.environ = {"PATH_INFO": path, "HTTP_HOST": "mirror", "HTTP_ACCEPT": "*/*", **self._headers}
@@ -125,7 +132,7 @@ def test_a_request_for_the_manifest(tmp_path: Path) -> None:
 def test_without_cri(tmp_path: Path) -> None:
     """If containerd can't pull over CRI, a check says nothing."""
 
-    def refuse(_name: str, _timeout_s: float) -> str:
+    def refuse(_name: str, _timeout_s: float, _secret: object) -> str:
         raise StoreUnavailable("UNIMPLEMENTED")
 
     check = make_registry_check(refuse, tmp_path)
@@ -186,9 +193,73 @@ def test_a_long_name_can_be_checked(tmp_path: Path) -> None:
     """The name of a check is valid, also if that of the image has nearly the maximum length."""
     names = []
 
-    def pull(image: str, _timeout_s: float) -> str:
+    def pull(image: str, _timeout_s: float, _secret: object) -> str:
         names.append(image.partition("@")[0])
         return ""
 
     make_registry_check(pull, tmp_path)(Key.parse("r.io", "a" * 234 + "/service", "v1"), 1.0)
     assert names == ["check.rykte.invalid/" + "a" * 234]
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [
+        (ERRORS["502"], CheckResult.FAILS),
+        (ERRORS["401"], CheckResult.DENIES),
+        ("net/http: timeout awaiting response headers", CheckResult.SILENT),
+        (f"failed to authorize: {ERRORS['502']}", CheckResult.ERRS),
+        (LATE, CheckResult.ERRS),
+    ],
+)
+def test_a_check_with_a_secret(tmp_path: Path, error: str, result: CheckResult) -> None:
+    """An error that may be the token service's is no failure. No log or report has a secret that the error quotes."""
+    write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
+    containerd = Containerd(tmp_path, lambda _url: f"{SECRET.password}: {error}")
+    with capture_logs() as lines:
+        report = containerd.check(TAG, 1.0, SECRET)
+    assert (report.result, containerd.secrets) == (result, [SECRET])
+    assert lines
+    assert SECRET.password not in repr((lines, report, SECRET))
+
+
+def test_a_token_service_that_is_down(tmp_path: Path) -> None:
+    """Its error is a failure if a check without a secret gets it."""
+    containerd = Containerd(tmp_path, lambda _url: f"failed to authorize: {ERRORS['502']}")
+    assert containerd.check(TAG, 1.0).result is CheckResult.FAILS
+
+
+@pytest.mark.parametrize("address", [MIRROR_ADDRESS, "127.0.0.1:30021", "10.0.0.2:7950", ""])
+def test_where_containerd_may_send_a_secret(tmp_path: Path, address: str) -> None:
+    """Only the address in the check's file is safe. Another one may be a NodePort, or another node's mirror."""
+    write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
+    assert Containerd(tmp_path, str).check.protects_secret(TAG, address) is (address == MIRROR_ADDRESS)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.test", 'server = "http://a.test"'),
+        ("a.test", '[host."http://cache"]'),
+        ("a.test", 'ca = "a.crt"'),
+        ("a.test", 'client = "a.pem"'),
+        ("a.test", "skip_verify = true"),
+        ("a.test", None),
+        ("_default", '[host."http://cache"]'),
+        (CHECK_REGISTRY, f'ca = "a.crt"\n{CHECK_FILE}'),
+        (CHECK_REGISTRY, 'server = "http://10.0.0.2:7950"'),
+        (CHECK_REGISTRY, ""),
+        (CHECK_REGISTRY, None),
+    ],
+)
+def test_files_that_allow_no_secret(tmp_path: Path, name: str, text: str | None) -> None:
+    """The mirror neither asks for a secret nor uses one if it could be read on its way, or if a file is unreadable."""
+    if name != CHECK_REGISTRY:
+        write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
+    if text is None:
+        (tmp_path / name / "hosts.toml").mkdir(parents=True)
+    else:
+        write_hosts(tmp_path, name, text)
+    containerd = Containerd(tmp_path, lambda _url: ERRORS["502"])
+    assert not containerd.check.protects_secret(TAG, MIRROR_ADDRESS)
+    assert containerd.check(TAG, 1.0, SECRET).result is CheckResult.UNKNOWN
+    assert not any(containerd.secrets)

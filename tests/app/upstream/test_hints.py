@@ -1,19 +1,7 @@
-"""The texts that stand in for the mirror's 404, and the requests whose retry is redirected."""
+"""The texts that stand in for the mirror's 404."""
 
-from dataclasses import replace
-
-import pytest
-
-from app.oci.key import Digest, Key
-from app.source import Kind, Query
-from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
-from app.upstream.hints import NEXT_ATTEMPT_HINT, Retries, download_hint, resolve_hint
+from app.upstream.hints import NEXT_ATTEMPT_HINT, download_hint, resolve_hint
 from app.upstream.result import CheckReport, CheckResult
-from lab.fakes.clock import FakeClock
-
-DIGEST = Digest.of(b"manifest")
-DOWNLOAD = Query(Kind.MANIFEST, Key("a.test", "app", DIGEST), start=0)
-HEAD = Query(Kind.MANIFEST, DOWNLOAD.key, begins_pull=True)
 
 
 def test_a_cause_that_nobody_has_seen() -> None:
@@ -42,39 +30,3 @@ def test_the_hint_for_a_first_attempt() -> None:
     """It has the words by which programs such as Airflow decide to retry."""
     assert all(each in NEXT_ATTEMPT_HINT for each in ("Too Many Requests", "Service Unavailable", "timeout"))
     assert "not found" not in NEXT_ATTEMPT_HINT
-
-
-@pytest.mark.parametrize(("pause_s", "is_retry"), [(0, True), (300, True), (FAILURE_TTL_S, False)])
-def test_a_retry_counts_once(pause_s: float, is_retry: bool) -> None:
-    """A declined request that comes again has failed. A stranger can't make the mirror search for it many times."""
-    retries = Retries(clock := FakeClock())
-    assert not retries.take(DOWNLOAD)
-    retries.declined(DOWNLOAD)
-    clock.now += pause_s
-    assert [retries.take(DOWNLOAD), retries.take(DOWNLOAD)] == [DOWNLOAD if is_retry else None, None]
-
-
-@pytest.mark.parametrize("other", [HEAD, replace(DOWNLOAD, key=Key("b.test", "app", DIGEST))])
-def test_another_request_is_no_retry(other: Query) -> None:
-    """Neither the other method is one, nor the same digest in another registry."""
-    retries = Retries(FakeClock())
-    retries.declined(DOWNLOAD)
-    assert [retries.take(other), retries.take(DOWNLOAD)] == [None, DOWNLOAD]
-
-
-@pytest.mark.parametrize("query", [HEAD, DOWNLOAD])
-def test_content_that_has_arrived(query: Query) -> None:
-    """Its request has not failed."""
-    retries = Retries(FakeClock())
-    retries.declined(query)
-    retries.arrived(DIGEST)
-    assert not retries.take(query)
-
-
-def test_a_redirect_lasts_for_the_login() -> None:
-    """containerd repeats the request after a 401. The attempt after that asks the peers again."""
-    retries = Retries(clock := FakeClock())
-    retries.redirected(DOWNLOAD)
-    assert (retries.take(DOWNLOAD), retries.is_redirected(DOWNLOAD)) == (None, True)
-    clock.now += ANSWER_TIMEOUT_S
-    assert not retries.is_redirected(DOWNLOAD)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from app.upstream.result import CheckResult, may_refuse_secret, read_error, report
+from app.upstream.result import UNKNOWN, WORKS, CheckReport, CheckResult, combine, may_refuse_secret, read_error, report
 
 _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
 _DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
@@ -12,8 +12,8 @@ _DATES = "x509: certificate has expired or is not yet valid: current time 2026-0
     ("error", "result"),
     [
         ("net/http: TLS handshake timeout", CheckResult.UNREACHABLE),
-        ("net/http: timeout awaiting response headers", CheckResult.UNREACHABLE),
-        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.UNREACHABLE),
+        ("net/http: timeout awaiting response headers", CheckResult.SILENT),
+        ("dial tcp 10.0.0.1:443: i/o timeout", CheckResult.SILENT),
         ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.UNREACHABLE),
         ("Service Unavailable", CheckResult.UNREACHABLE),
         ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.UNREACHABLE),
@@ -86,3 +86,37 @@ def test_the_error_of_a_later_step(step: str, result: str) -> None:
 def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
     """A proxy may hang up on a tenant's invented password, which must not count as an outage."""
     assert may_refuse_secret(f'failed to resolve reference "x": Head "https://a.test/v2/app/manifests/v1": {error}')
+
+
+def _report(error: str) -> CheckReport:
+    text = f"{_HEAD.format('v1')}: {error}"
+    return report(read_error(text), text)
+
+
+@pytest.mark.parametrize("error", ["503 Service Unavailable", "dial tcp 10.0.0.1:80: i/o timeout", "not found"])
+@pytest.mark.parametrize(
+    "useless",
+    [
+        "http: server gave HTTP response to HTTPS client",
+        "tls: first record does not look like a TLS handshake",
+        "x509: certificate signed by unknown authority",
+    ],
+)
+def test_a_host_without_a_vote(useless: str, error: str) -> None:
+    """A host that can never serve a pull hides no other host's result, and is no outage on its own."""
+    reports = [_report(useless), _report(error)]
+    assert combine(reports) == combine(reports[::-1]) == _report(error)
+    assert not combine(reports[:1]).result.is_failure
+
+
+@pytest.mark.parametrize("other", [WORKS, UNKNOWN, _report("401 Unauthorized"), _report("words of a later release")])
+def test_a_host_that_may_work(other: CheckReport) -> None:
+    """Beside such a host, a server error is no failure of the check."""
+    reports = [other, _report("502 Bad Gateway")]
+    assert combine(reports).result is combine(reports[::-1]).result is other.result
+
+
+@pytest.mark.parametrize(("other", "is_failing"), [("502 Bad Gateway", True), ("not found", False)])
+def test_a_refusal_beside_a_failing_host(other: str, is_failing: bool) -> None:
+    """The result says that another host is down, since the secret may be meant for that one."""
+    assert combine([_report("401 Unauthorized"), _report(other)]).has_failing_host is is_failing

@@ -1,7 +1,7 @@
 """Whether the registry or the cluster resolves a tag, and which changes of a record confirm a tag."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
@@ -9,14 +9,15 @@ import gevent
 import pytest
 from structlog.testing import capture_logs
 
-from app.content.values import Image
+from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
 from app.oci.key import PROBE_REGISTRY, Key, parse_image_name
 from app.source import Client, Kind, Query
+from app.upstream.decision import MAX_WAIT_S, TagAction
 from app.upstream.result import CheckResult
-from app.upstream.rule import TagRoute
+from app.upstream.rule import RESOLVERS
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import NO_TAG, FakeUpstream, make_tag_rule
+from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image, build_index
 
 NAME = "docker.io/library/nginx:main"
@@ -24,6 +25,19 @@ TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:
 OLD, NEW = build_image([b"one"]), build_image([b"two"])
 BY_DIGEST = replace(TAG, reference=OLD.digest)
 POLICY = ("docker.io/library/",)
+
+
+@dataclass
+class Pod:
+    """The `SecretSource` of a pull. An empty password stands for a pod without a secret."""
+
+    password: str
+    mirror_address: str = MIRROR_ADDRESS
+    is_asked: bool = False
+
+    def ask_for_secret(self) -> PullSecret:
+        self.is_asked = True
+        return PullSecret(f"id of {self.password}", "user", self.password)
 
 
 class Bench:
@@ -43,26 +57,26 @@ class Bench:
         number = next(self._numbers)
         self.store.pulls[lease or f"brief {number}"] = self.clock.now, set()
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.FIRST)
-        if self.rule.asks_registry(query) and not self.upstream.registries.hangs(tag):
+        if self.rule.redirects(query):
             self.pulls.requested(query)
-            self.rule.redirected(tag, str(number))
+            self.rule.record_redirect(tag)
 
-    def arrive(self, tag: Key = TAG, entry: Entry = Entry.SECOND) -> TagRoute:
-        """Request the tag at an entry with the token."""
+    def arrive(self, tag: Key = TAG, entry: Entry = Entry.SECOND, pod: Pod | None = None) -> str:
+        """Request the tag at an entry with the token, and return who resolves it."""
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
         self.pulls.requested(query)
-        self.rule.requested(query)
-        choice = self.rule.choose(query)
-        if choice is TagRoute.REGISTRY:
-            self.rule.not_found(query)
+        self.rule.record_request(query)
+        action = self.rule.choose(query, pod)
+        if action not in RESOLVERS:
+            self.rule.record_decline(query)
         else:
-            self.rule.resolved(tag, choice, OLD.digest, 50.0)
-        return choice
+            self.rule.record_resolution(tag, action, OLD.digest, 50.0)
+        return RESOLVERS.get(action, "registry")
 
-    def attempt(self, tag: Key = TAG, lease: str | None = None) -> TagRoute:
+    def attempt(self, tag: Key = TAG, lease: str | None = None, pod: Pod | None = None) -> str:
         """Make an attempt that gets no digest from the registry."""
         self.redirect(tag, lease)
-        return self.arrive(tag)
+        return self.arrive(tag, pod=pod)
 
     def wait(self, seconds: float = 10.0) -> None:
         self.store.pulls = {name: each for name, each in self.store.pulls.items() if "brief" not in name}
@@ -87,14 +101,14 @@ class Bench:
             next(reversed(self.store.pulls.values()))[1].add(image.digest)
         query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0, client=Client(is_containerd=True))
         self.pulls.requested(query)
-        self.rule.requested(query)
+        self.rule.record_request(query)
         self.pulls.poll_leases()
         return query
 
     def record(self, image: TestImage) -> float | None:
         """Let containerd store the tag, and return the age of its confirmation."""
         self.pulls.named(TAG, record := Image(NAME, image.target, self.clock.now))
-        self.rule.recorded(TAG, record)
+        self.rule.record_image(TAG, record)
         return self.rule.confirmations.age_s(TAG, record)
 
 
@@ -110,26 +124,25 @@ def make() -> Iterator[Make]:
         each.upstream.stop()
 
 
-@pytest.mark.parametrize(
-    ("fixed", "choice"), [(".", TagRoute.FIXED), ("nginx:m", TagRoute.FIXED), ("v[0-9]", TagRoute.REGISTRY)]
-)
-def test_fixed_tags(make: Make, fixed: str, choice: TagRoute) -> None:
+@pytest.mark.parametrize(("fixed", "choice"), [(".", "fixed"), ("nginx:m", "fixed"), ("v[0-9]", "registry")])
+def test_fixed_tags(make: Make, fixed: str, choice: str) -> None:
     """The cluster resolves fixed tags, and the registry all others, even if this node has them."""
     bench = make(fixed)
-    assert bench.rule.predict(TAG, is_held=True)[0] is bench.arrive(entry=Entry.PLAIN) is choice
+    assert bench.rule.predict(TAG, has_holder=True)[0] is (choice == "fixed")
+    assert bench.arrive(entry=Entry.PLAIN) == choice
     assert bench.upstream.checked == []
 
 
 def test_an_expired_certificate(make: Make) -> None:
     """It is an outage like a 5xx, and has a name. An unknown CA is none."""
-    for result, route in (CheckResult.EXPIRED, TagRoute.OUTAGE), (CheckResult.UNTRUSTED, TagRoute.REGISTRY):
+    for result, route in (CheckResult.EXPIRED, "outage"), (CheckResult.UNTRUSTED, "registry"):
         bench = make()
         bench.upstream.go_down(UNHELD)
         bench.upstream.result, bench.upstream.error = result, "x509"
-        assert bench.attempt() is route
-        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route is TagRoute.OUTAGE else {})
+        assert bench.attempt() == route
+        assert bench.upstream.registries.errors() == ({"docker.io": "x509"} if route == "outage" else {})
         report = bench.upstream.registries.last_report(BY_DIGEST)  # this name has had no check of its own
-        assert (report and report.error) == ("x509" if route is TagRoute.OUTAGE else None)
+        assert (report and report.error) == ("x509" if route == "outage" else None)
 
 
 def test_an_outage(make: Make) -> None:
@@ -137,32 +150,39 @@ def test_an_outage(make: Make) -> None:
     bench = make()
     bench.upstream.go_down(UNHELD)
     with capture_logs() as lines:
-        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == [TagRoute.OUTAGE, TagRoute.REGISTRY]
+        assert [bench.attempt(tag) for tag in (TAG, UNHELD)] == ["outage", "registry"]
     assert [line["confirmed_s_ago"] for line in lines] == [50]
 
 
 @pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
-@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, TagRoute.REGISTRY), ("nginx", TagRoute.FALLBACK)])
-def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: TagRoute) -> None:
+@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, "registry"), ("nginx", "fallback")])
+def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: str) -> None:
     """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
     bench, choices = make(fallback=fallback), []
     bench.upstream.result = result
     for _ in range(3):
-        predicted, _ = bench.rule.predict(TAG, is_held=True)
+        predicted, _ = bench.rule.predict(TAG, has_holder=True)
         choices.append(bench.attempt())
-        assert predicted is choices[-1]
+        assert predicted is (choices[-1] == "fallback")
         bench.wait()
-    assert choices == [TagRoute.REGISTRY, second, TagRoute.REGISTRY]
+    assert choices == ["registry", second, "registry"]
 
 
-@pytest.mark.parametrize("sign", ["download", "record", "none"])
-def test_a_fallback_tag_follows_the_registry(make: Make, sign: str) -> None:
+@pytest.mark.parametrize(
+    ("refusal", "sign"),
+    [
+        *((CheckResult.DENIES, each) for each in ("download", "record", "none")),
+        (CheckResult.LACKS, "download"),
+        (CheckResult.LACKS, "record"),
+    ],
+)
+def test_a_fallback_tag_follows_the_registry(make: Make, refusal: CheckResult, sign: str) -> None:
     """A pod's second secret works, so the tag stays with the registry. A build or a rejected image leaves no sign."""
     bench = make(fallback=".")
-    bench.upstream.result = CheckResult.DENIES
+    bench.upstream.result = refusal
     for _ in range(3):
-        assert bench.attempt() is TagRoute.REGISTRY
-        bench.clock.now += 0.1
+        assert bench.attempt(pod=Pod("wrong")) == "registry"
+        bench.wait(0.1)
         bench.redirect()
         if sign != "none":
             bench.download(NEW) if sign == "download" else bench.record(OLD)
@@ -173,10 +193,11 @@ def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
     """After a connection that was too slow for the first entry, containerd asks the registry again, and may succeed."""
     bench, choices = make(fallback="."), []
     bench.upstream.result = CheckResult.DENIES
+    bench.upstream.logins["right"] = CheckResult.WORKS
     for lease in "first", "second":
-        choices.append(bench.attempt(lease=lease))
+        choices.append(bench.attempt(lease=lease, pod=Pod("right")))
         bench.wait()
-    assert choices == [TagRoute.REGISTRY] * 2
+    assert choices == ["registry"] * 2
 
 
 def test_no_fallback_beside_a_download(make: Make) -> None:
@@ -185,29 +206,92 @@ def test_no_fallback_beside_a_download(make: Make) -> None:
     bench.upstream.result = CheckResult.DENIES
     bench.begin_slow_pull(TAG, NEW)
     for _ in range(3):
-        assert bench.attempt() is TagRoute.REGISTRY
+        assert bench.attempt(pod=Pod("wrong")) == "registry"
         bench.wait()
 
 
-@pytest.mark.parametrize(("other_fails", "choice"), [(True, TagRoute.FALLBACK), (False, TagRoute.REGISTRY)])
-def test_a_fallback_waits_for_a_replica(make: Make, other_fails: bool, choice: TagRoute) -> None:
-    """The replica's request is still at the registry, and may get a digest."""
+@pytest.mark.parametrize(
+    ("password", "pause_s", "choice"),
+    [("same", 8, "fallback"), ("same", 7, "registry"), ("same", 360, "registry"), ("other", 8, "registry")],
+)
+def test_which_failure_is_an_earlier_attempt(make: Make, password: str, pause_s: float, choice: str) -> None:
+    """Neither that of a replica is one, nor an old one, nor one with another secret."""
     bench = make(fallback=".")
     bench.upstream.result = CheckResult.LIMITS
-    bench.attempt(), bench.attempt()
-    bench.wait()
-    bench.redirect(), bench.redirect()
-    waiting = gevent.spawn(bench.arrive)
-    assert not gevent.wait([waiting], timeout=0.05)
-    if other_fails:
-        assert bench.arrive() is choice
-    else:
-        bench.clock.now += 5
-    assert waiting.get() is choice
+    bench.attempt(pod=Pod("same"))
+    bench.wait(pause_s)
+    assert bench.attempt(pod=Pod(password)) == choice
 
 
-@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, TagRoute.REGISTRY), (Entry.LAST, TagRoute.FALLBACK)])
-def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: Entry, second: TagRoute) -> None:
+@pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SECOND, Entry.LAST])
+@pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
+def test_the_tag_is_checked_in_an_outage(make: Make, result: CheckResult, entry: Entry) -> None:
+    """Even in an outage, a tag stays with the registry unless its own check fails."""
+    bench = make()
+    bench.upstream.go_down(UNHELD)
+    bench.upstream.result = result
+    assert bench.arrive(entry=entry) == "registry"
+
+
+@pytest.mark.parametrize("refusal", [CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS])
+def test_an_outage_behind_the_login(make: Make, refusal: CheckResult) -> None:
+    """Only the pod whose secret gets through to the failure gets the image."""
+    bench = make()
+    bench.upstream.result = refusal
+    bench.upstream.logins["right"] = CheckResult.SILENT
+    assert [bench.attempt(pod=Pod(each)) for each in ("right", "wrong", "")] == ["outage", "registry", "registry"]
+    assert bench.upstream.registries.summary() == {"docker.io": "down"}
+
+
+@pytest.mark.parametrize(
+    ("options", "address", "entry", "tag"),
+    [
+        ({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.SECOND, TAG),
+        ({"policy": POLICY}, MIRROR_ADDRESS, Entry.SECOND, TAG),
+        ({}, "10.0.0.2:7950", Entry.SECOND, TAG),
+        ({}, "", Entry.SECOND, TAG),
+        ({}, MIRROR_ADDRESS, Entry.PLAIN, TAG),
+        ({}, MIRROR_ADDRESS, Entry.SECOND, UNHELD),
+    ],
+)
+def test_when_the_mirror_does_not_ask(
+    make: Make, options: dict[str, Any], address: str, entry: Entry, tag: Key
+) -> None:
+    """It asks for no secret that is forbidden, unsafe or useless, although the registry demands one."""
+    bench, pod = make(**options), Pod("right", address)
+    bench.upstream.result = CheckResult.DENIES
+    assert (bench.arrive(tag, entry, pod), pod.is_asked) == ("registry", False)
+
+
+@pytest.mark.parametrize(
+    ("password", "address", "second"),
+    [("wrong", MIRROR_ADDRESS, "registry"), ("", MIRROR_ADDRESS, "fallback"), ("wrong", "", "fallback")],
+)
+def test_a_fallback_tag_behind_a_login(make: Make, password: str, address: str, second: str) -> None:
+    """A refused secret stays refused. A pod that the mirror can't ask counts as one without a secret."""
+    bench = make(fallback=".")
+    bench.upstream.result = CheckResult.DENIES
+    for choice in "registry", second:
+        assert bench.attempt(pod=Pod(password, address)) == choice
+        bench.wait()
+
+
+def test_the_wait_is_limited(make: Make) -> None:
+    """If the time is up before the failures prove an outage, the request goes to the registry."""
+
+    class SlowPod(Pod):
+        def ask_for_secret(self) -> PullSecret:
+            bench.clock.now += MAX_WAIT_S
+            return super().ask_for_secret()
+
+    bench = make()
+    bench.upstream.result = CheckResult.DENIES
+    bench.upstream.logins["right"] = CheckResult.FAILS
+    assert (bench.attempt(pod=SlowPod("right")), bench.upstream.passwords) == ("registry", ["right"])
+
+
+@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, "registry"), (Entry.LAST, "fallback")])
+def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: Entry, second: str) -> None:
     """A request before the registry never makes a tag fall back, however its pull ends."""
     bench, choices = make(fallback="."), []
     bench.upstream.result = CheckResult.LIMITS
@@ -216,15 +300,15 @@ def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: En
         choices.append(bench.arrive(entry=entry))
         bench.wait()
         bench.store.pulls.clear()
-    assert choices == [TagRoute.REGISTRY, second]
+    assert choices == ["registry", second]
 
 
 def test_the_first_attempt_in_an_outage(make: Make) -> None:
     """The request waits until the checks have proved the outage. One for a tag that no node has does not wait."""
     bench = make()
     bench.upstream.result = CheckResult.SILENT
-    assert (bench.attempt(UNHELD), bench.upstream.checked) == (TagRoute.REGISTRY, [])
-    assert bench.attempt() is TagRoute.OUTAGE
+    assert (bench.attempt(UNHELD), bench.upstream.checked) == ("registry", [])
+    assert bench.attempt() == "outage"
 
 
 @pytest.mark.parametrize("fallback", [NO_TAG, "."])
@@ -233,7 +317,7 @@ def test_a_single_error(make: Make, fallback: str) -> None:
     bench = make(fallback=fallback)
     for result in CheckResult.LIMITS, CheckResult.WORKS, CheckResult.WORKS:
         bench.upstream.result = result
-        assert bench.attempt() is TagRoute.REGISTRY
+        assert bench.attempt() == "registry"
         bench.wait()
 
 
@@ -241,13 +325,13 @@ def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
     """If no node has what a fixed tag has led to, the registry is asked first for a while."""
     bench = make(".")
     bench.upstream.result = CheckResult.LACKS
-    assert bench.attempt() is TagRoute.FIXED
-    bench.rule.not_found(bench.download(OLD))
-    assert bench.attempt() is TagRoute.REGISTRY
+    assert bench.attempt() == "fixed"
+    bench.rule.record_decline(bench.download(OLD))
+    assert bench.attempt() == "registry"
     bench.wait()
-    assert [bench.attempt(), bench.attempt(UNHELD)] == [TagRoute.FALLBACK, TagRoute.FIXED]
+    assert [bench.attempt(), bench.attempt(UNHELD)] == ["fallback", "fixed"]
     bench.wait(600)
-    assert bench.attempt() is TagRoute.FIXED
+    assert bench.attempt() == "fixed"
 
 
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
@@ -292,7 +376,7 @@ def test_the_cluster_passes_the_age_on(make: Make) -> None:
     """A pull that the cluster resolves keeps the holder's confirmation."""
     bench = make()
     bench.upstream.go_down(TAG)
-    assert bench.attempt() is TagRoute.OUTAGE
+    assert bench.attempt() == "outage"
     bench.wait(5)
     assert bench.record(OLD) == 55
 
@@ -329,7 +413,7 @@ def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
     """It does not keep the pull of the tag from being a confirmation."""
     bench = make()
     bench.redirect(lease="own")
-    bench.rule.requested(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
+    bench.rule.record_request(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
     bench.download(NEW)
     bench.wait()
     assert bench.record(NEW) == 10
@@ -339,28 +423,28 @@ def test_a_fallback_tag_of_many_pods(make: Make) -> None:
     """Each attempt that has failed is repeated by the cluster, and no further one."""
     bench = make(fallback=".")
     bench.upstream.result = CheckResult.LIMITS
-    assert [bench.attempt() for _ in range(3)] == [TagRoute.REGISTRY] * 3
+    assert [bench.attempt() for _ in range(3)] == ["registry"] * 3
     bench.wait()
     for _ in range(3):
-        assert bench.attempt() is TagRoute.FALLBACK
+        assert bench.attempt() == "fallback"
         assert bench.record(OLD) == 50
-    assert bench.attempt() is TagRoute.REGISTRY
+    assert bench.attempt() == "registry"
 
 
 def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     """A host in capitals has tags of its own, and the same help in an outage."""
     bench, other = make(), replace(TAG, registry=TAG.registry.upper())
     bench.upstream.go_down(other)
-    assert bench.attempt(other) is TagRoute.REGISTRY
+    assert bench.attempt(other) == "registry"
     bench.store.put_image(other.image_name, NEW)
-    assert bench.attempt(other) is TagRoute.OUTAGE
+    assert bench.attempt(other) == "outage"
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
 
 
 @pytest.mark.parametrize("registry", ["localhost:5000", "127.0.0.1:5000", PROBE_REGISTRY])
 def test_registries_without_a_redirect(make: Make, registry: str) -> None:
     """containerd has its own rules for TLS on localhost, and the doctor's test image is in no registry."""
-    assert not make().rule.asks_registry(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))
+    assert not make().rule.redirects(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))
 
 
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
@@ -370,8 +454,8 @@ def test_a_policy_registry_that_is_up(make: Make, name: Key, result: CheckResult
     bench = make(".", ".", policy=POLICY)
     bench.upstream.result = result
     for _ in range(3):
-        assert bench.rule.needs_choice(Query(Kind.MANIFEST, name, begins_pull=True))
-        assert bench.attempt(name) is TagRoute.REGISTRY
+        assert bench.rule.is_name(Query(Kind.MANIFEST, name, begins_pull=True))
+        assert bench.attempt(name) == "registry"
         assert bench.rule.withholds(Query(Kind.MANIFEST, BY_DIGEST, start=0))
         assert bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, begins_pull=True))
         assert not bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, start=0))
@@ -386,13 +470,13 @@ def test_a_policy_registry_that_is_down(make: Make, name: Key) -> None:
     own, other = (Query(Kind.MANIFEST, replace(TAG, reference=each.digest), start=0) for each in (OLD, NEW))
     bench.upstream.go_down(UNHELD)
     assert bench.rule.withholds(own)
-    assert bench.attempt(name) is TagRoute.OUTAGE
+    assert bench.attempt(name) == "outage"
     assert [bench.rule.withholds(each) for each in (own, other)] == [False, True]
     assert bench.upstream.registries.summary() == {"docker.io": "down"}
     bench.upstream.result = CheckResult.DENIES
-    bench.rule.redirected(name, "stranger")
+    bench.rule.record_redirect(name)
     assert not bench.rule.withholds(own)
-    assert bench.attempt(name) is TagRoute.REGISTRY
+    assert bench.attempt(name) == "registry"
     bench.wait(60)
     assert bench.rule.withholds(own)
 
@@ -401,7 +485,7 @@ def test_an_index_of_a_policy_registry(make: Make) -> None:
     """Its manifests are served with it, but only under its own repository."""
     bench, index = make(policy=POLICY), build_index({"linux/amd64": NEW})
     bench.store.put_image(NAME, index)
-    bench.rule.resolved(TAG, TagRoute.OUTAGE, index.digest, 50.0)
+    bench.rule.record_resolution(TAG, TagAction.RESOLVE_OUTAGE, index.digest, 50.0)
     child = replace(TAG, reference=NEW.digest)
     keys = (child, BY_DIGEST, replace(child, repository="library/other"))
     assert [bench.rule.withholds(Query(Kind.MANIFEST, key, start=0)) for key in keys] == [False, True, True]
@@ -449,7 +533,7 @@ def test_a_slow_pull_in_an_outage(make: Make) -> None:
     """It keeps the holder's confirmation."""
     bench = make()
     bench.upstream.go_down(TAG)
-    assert bench.attempt(lease="own") is TagRoute.OUTAGE
+    assert bench.attempt(lease="own") == "outage"
     bench.download(OLD)
     bench.wait()
     assert bench.record(OLD) == 60

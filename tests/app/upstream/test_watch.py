@@ -7,10 +7,11 @@ import pytest
 
 from app.oci.key import Key, parse_image_name
 from app.pulls.record import TagResolution
+from app.pulls.settings import ABANDONED_TIMEOUT_S
 from app.pulls.start import PullStart
-from app.upstream.health import ANSWER_TIMEOUT_S, FAILURE_TTL_S
+from app.upstream.health import ANONYMOUS, CHECK_TIMEOUT_S
 from app.upstream.result import CheckResult
-from app.upstream.watch import PullWatcher
+from app.upstream.watch import CHECK_DELAY_S, PullWatcher
 from lab.fakes.upstream import FakeUpstream
 from tests.app.pulls.scene import IMAGE, REGISTRY, TAG, PullScene
 
@@ -21,11 +22,12 @@ class WatchScene(PullScene):
         self.upstream = FakeUpstream(clock=self.clock)
         self.watcher = PullWatcher(self.upstream.registries, self.clock)
 
-    def watch(self, how: str, name: Key = TAG, lease: str | None = "own", *, is_held: bool = True) -> None:
+    def watch(self, how: str, name: Key = TAG, lease: str | None = "own", *, has_holder: bool = True) -> None:
         """Begin a pull that an entry has `redirected` or `declined`."""
-        getattr(self.watcher, how)(self.start(name, lease), is_held=is_held)
+        record = self.watcher.record_redirect if how == "redirected" else self.watcher.record_decline
+        record(self.start(name, lease), has_holder=has_holder)
 
-    def run(self, seconds: float = ANSWER_TIMEOUT_S + 1) -> None:
+    def run(self, seconds: float = CHECK_DELAY_S + 1) -> None:
         self.wait(seconds)
         self.watcher.look()
         gevent.idle()
@@ -75,22 +77,22 @@ def test_a_pull_that_fails_after_its_digest(scene: WatchScene) -> None:
     assert scene.upstream.checked == []
 
 
-@pytest.mark.parametrize("is_held", [True, False])
-def test_a_registry_that_hangs(scene: WatchScene, is_held: bool) -> None:
+@pytest.mark.parametrize("has_holder", [True, False])
+def test_a_registry_that_hangs(scene: WatchScene, has_holder: bool) -> None:
     """containerd 1.x never comes back from it, so the wait causes a check, but only if a node has the name."""
     scene.upstream.result = CheckResult.SILENT
-    scene.watch("redirected", is_held=is_held)
-    scene.run(ANSWER_TIMEOUT_S - 1)
+    scene.watch("redirected", has_holder=has_holder)
+    scene.run(CHECK_DELAY_S - 1)
     assert scene.upstream.checked == []
     scene.run(2)
-    assert scene.upstream.checked == ([TAG] if is_held else [])
-    assert scene.upstream.registries.hangs(TAG) is is_held
+    assert scene.upstream.checked == ([TAG] if has_holder else [])
+    assert scene.upstream.registries.hangs(TAG) is has_holder
 
 
 def test_which_redirects_are_new_pulls(scene: WatchScene) -> None:
     """Neither a request without a lease is one, nor one that containerd repeats."""
     starts = [scene.start(TAG), scene.start(TAG, "own"), scene.start(TAG)]
-    assert [scene.watcher.redirected(each, is_held=True) for each in starts] == [False, True, False]
+    assert [scene.watcher.record_redirect(each, has_holder=True) for each in starts] == [False, True, False]
 
 
 def test_a_digest_after_the_check(scene: WatchScene) -> None:
@@ -130,17 +132,19 @@ def test_invented_names_push_nothing_out(scene: WatchScene) -> None:
     """The pull of a tag that a node has gets its check, however many other names a tenant pulls."""
     scene.watch("redirected")
     for number in range(600):
-        scene.watcher.declined(PullStart(parse_image_name(f"r{number}.test/app:v1"), scene.clock()), is_held=False)
+        scene.watcher.record_decline(
+            PullStart(parse_image_name(f"r{number}.test/app:v1"), scene.clock()), has_holder=False
+        )
     scene.run()
     assert TAG in scene.upstream.checked
 
 
 def test_a_lease_that_is_left_behind(scene: WatchScene) -> None:
     """Its pull is not watched for ever."""
-    scene.watch("redirected", is_held=False)
+    scene.watch("redirected", has_holder=False)
     busy_s = scene.watcher.look()
-    scene.clock.now += FAILURE_TTL_S + 1
-    assert scene.watcher.look() > FAILURE_TTL_S > busy_s
+    scene.clock.now += ABANDONED_TIMEOUT_S + 1
+    assert scene.watcher.look() > ABANDONED_TIMEOUT_S > busy_s
 
 
 def test_a_pull_that_hangs_on_a_busy_node(scene: WatchScene) -> None:
@@ -155,3 +159,30 @@ def test_a_pull_that_hangs_on_a_busy_node(scene: WatchScene) -> None:
     scene.name()
     scene.end()
     assert scene.upstream.registries.is_down(TAG)
+
+
+def test_a_registry_that_hangs_behind_its_login(scene: WatchScene) -> None:
+    """A pull that waits very long shows the registry as down until a later pull works, but that resolves no tag."""
+    registries = scene.upstream.registries
+    scene.upstream.result = CheckResult.DENIES
+    scene.watch("redirected")
+    scene.run(CHECK_TIMEOUT_S - 1)
+    assert registries.summary() == {REGISTRY: "up"}
+    scene.run(2)
+    assert registries.summary() == {REGISTRY: "down"}
+    assert not registries.health_of(TAG).is_down(TAG, ANONYMOUS, scene.clock())
+    assert not registries.hangs(TAG)
+    registries.track(TAG).record_pull(TAG, scene.clock())
+    scene.run()
+    assert registries.summary() == {REGISTRY: "up"}
+
+
+@pytest.mark.parametrize("waits_for", ["a slot", "a manifest", "a verifier"])
+def test_a_long_wait_that_is_no_hang(scene: WatchScene, waits_for: str) -> None:
+    """The registry is not blamed if the lease shows another cause, or if the name's check has got a digest."""
+    scene.watch("redirected")
+    if waits_for != "a verifier":
+        (scene.store.pulls["own"][1] if waits_for == "a slot" else scene.store.locked).add(IMAGE.digest)
+    scene.run()
+    scene.run(CHECK_TIMEOUT_S)
+    assert not scene.upstream.registries.is_down(TAG)

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc._common
 import pytest
@@ -25,7 +26,7 @@ from app.content.containerd.api import (
     to_remote_snapshotter,
     to_text,
 )
-from app.content.values import ContentInfo, Descriptor, NotFound, StoreUnavailable
+from app.content.values import ContentInfo, Descriptor, NotFound, PullSecret, StoreUnavailable
 from app.oci.key import Digest, InvalidName, parse_image_name
 
 DIGEST = Digest.of(b"x")
@@ -289,3 +290,51 @@ def test_remote_snapshotter(directories: list[str], name: str | None) -> None:
     used = pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": each}} for each in directories])
     soci = pb.Plugin(id="soci", exports={"root": "/var/lib/soci-snapshotter-grpc/"})
     assert to_remote_snapshotter(used, [pb.Plugin(id="overlayfs"), pb.Plugin(id="stargz"), soci]) == name
+
+
+class TimedOutPull(grpc.RpcError):
+    """A gRPC channel and its only call, which ends with `DEADLINE_EXCEEDED`."""
+
+    def unary_unary(self, _method: str, **_codecs: object) -> SimpleNamespace:
+        return SimpleNamespace(future=self._begin)
+
+    def _begin(self, request: pb.CriPullRequest, **_options: object) -> SimpleNamespace:
+        self.sent = request.SerializeToString()
+        return SimpleNamespace(
+            result=self._fail,
+            code=lambda: grpc.StatusCode.DEADLINE_EXCEEDED,
+            details=lambda: str(self),
+            cancel=self.close,
+        )
+
+    def _fail(self, *_args: object, **_options: object) -> None:
+        raise self
+
+    def close(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("secret", "auth"),
+    [
+        (None, b"\x12\x00"),
+        (PullSecret("id"), b""),
+        (PullSecret("id", "u", "p"), b"\x12\x06\x0a\x01u\x12\x01p"),
+        (PullSecret("id", identity_token="t"), b"\x12\x03\x2a\x01t"),
+    ],
+)
+def test_the_credential_of_a_check(
+    api: ContainerdApi, monkeypatch: pytest.MonkeyPatch, secret: PullSecret | None, auth: bytes
+) -> None:
+    """`auth` has CRI's field numbers. Only a pod without a secret omits it, so containerd uses its configuration."""
+    channel = TimedOutPull()
+    monkeypatch.setattr(grpc, "insecure_channel", lambda *_, **__: channel)
+    api.try_pull("name", 1.0, secret)
+    assert channel.sent.partition(b"name")[2] == auth
+
+
+@pytest.mark.parametrize(("error", "is_ours"), [("Deadline Exceeded", True), ("failed to resolve: i/o timeout", False)])
+def test_whose_timeout(api: ContainerdApi, monkeypatch: pytest.MonkeyPatch, error: str, is_ours: bool) -> None:
+    """containerd's own timeout keeps its text, since only that proves a silent registry by itself."""
+    monkeypatch.setattr(grpc, "insecure_channel", lambda *_, **__: TimedOutPull(error))
+    assert api.try_pull("name", 1.0, None) == ("context deadline exceeded" if is_ours else error)

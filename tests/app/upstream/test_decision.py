@@ -1,0 +1,108 @@
+"""The table for tags: an example of each row, and what holds for all inputs."""
+
+from collections.abc import Iterator
+from itertools import product
+from typing import Any
+
+import pytest
+
+from app.oci.entry import Entry
+from app.upstream.decision import Facts, SecretState, TagAction, TagRequest, TagSetting, decide
+from app.upstream.result import CheckReport, CheckResult
+
+FIXED, FALLBACK, POLICY = ({"setting": TagSetting[name]} for name in ("FIXED", "FALLBACK", "POLICY"))
+HANGS = {"registry_is_suspect": True, "registry_hangs": True}
+RETRY = {"earlier_failure_age_s": 8.0}
+BOTH = (False, True)
+
+
+def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = False, **more: Any) -> Facts:
+    return Facts(CheckReport(CheckResult[result], "", has_failing_host), SecretState[secret], **more)
+
+
+@pytest.mark.parametrize(
+    ("entry", "known", "facts", "action"),
+    [
+        ("FIRST", FIXED | HANGS | {"begins_pull": False}, Facts(), "REDIRECT"),
+        ("FIRST", FIXED, Facts(), "DECLINE"),
+        ("FIRST", HANGS, Facts(), "DECLINE"),
+        ("FIRST", {"registry_is_suspect": True}, Facts(), "REDIRECT"),
+        ("FIRST_HTTP", {}, Facts(), "REDIRECT"),
+        ("PLAIN", FIXED, Facts(), "RESOLVE_FIXED"),
+        ("SECOND", FIXED, Facts(), "RESOLVE_FIXED"),
+        ("LAST", FIXED, Facts(), "DECLINE"),
+        ("SECOND", {"has_holder": False}, Facts(), "DECLINE"),
+        ("SECOND", {}, Facts(), "CHECK"),
+        ("LAST", {}, Facts(), "CHECK"),
+        ("SECOND", HANGS, Facts(), "CHECK"),
+        ("PLAIN", {"registry_is_suspect": True}, Facts(), "CHECK"),
+        ("PLAIN", {}, Facts(), "DECLINE"),
+        ("SECOND", {"begins_pull": False}, Facts(), "DECLINE"),
+        ("SECOND", FALLBACK, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
+        ("SECOND", {}, checked("FAILS", "PRESENT", is_outage=True), "RESOLVE_OUTAGE"),
+        ("PLAIN", POLICY, checked("SILENT", is_outage=True), "RESOLVE_OUTAGE"),
+        ("SECOND", FALLBACK, checked("FAILS", **RETRY), "REPEAT_CHECK"),
+        ("SECOND", FALLBACK | HANGS, checked("DENIES", **RETRY), "DECLINE"),
+        ("SECOND", POLICY, checked("DENIES"), "DECLINE"),
+        ("SECOND", {}, checked("DENIES"), "ASK_FOR_SECRET"),
+        ("LAST", {}, checked("LACKS"), "ASK_FOR_SECRET"),
+        ("SECOND", FALLBACK, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
+        ("SECOND", {}, checked("LIMITS", "PRESENT", **RETRY), "DECLINE"),
+        ("SECOND", FALLBACK, checked("DENIES", "PRESENT", **RETRY), "DECLINE"),
+        ("LAST", FALLBACK, checked("DENIES", "PRESENT", has_failing_host=True, **RETRY), "RESOLVE_FALLBACK"),
+        ("SECOND", FALLBACK, checked("DENIES", "ABSENT", **RETRY), "RESOLVE_FALLBACK"),
+        ("SECOND", FALLBACK, checked("LIMITS", "PRESENT", **RETRY), "RESOLVE_FALLBACK"),
+        ("SECOND", FALLBACK, checked("LIMITS", "PRESENT", earlier_failure_age_s=7.9), "RECORD_FAILURE"),
+    ],
+)
+def test_rows(entry: str, known: dict[str, Any], facts: Facts, action: str) -> None:
+    """The first row that applies decides."""
+    assert decide(Entry[entry], TagRequest(**known), facts) is TagAction[action]
+
+
+def inputs_for(*actions: TagAction) -> list[tuple[Entry, TagRequest, Facts]]:
+    """Return all inputs that lead to one of these actions."""
+    found = [each for each in _inputs() if decide(*each) in actions]
+    assert found
+    return found
+
+
+def _inputs() -> Iterator[tuple[Entry, TagRequest, Facts]]:
+    checks = [CheckReport(*each) for each in product(CheckResult, [""], BOTH)]
+    facts = [Facts(*each) for each in product(checks, SecretState, BOTH, (0.0, 8.0))]
+    for entry, *fields in product(Entry, TagSetting, BOTH, BOTH, BOTH, BOTH):
+        request = TagRequest(*fields)
+        yield entry, request, Facts()
+        if decide(entry, request, Facts()) is TagAction.CHECK:
+            yield from ((entry, request, each) for each in facts)
+
+
+def test_a_digest_or_a_refused_secret_never_resolves() -> None:
+    """Unless the tag is fixed, the cluster needs a check that has got neither."""
+    for _, _, facts in inputs_for(TagAction.RESOLVE_OUTAGE, TagAction.RESOLVE_FALLBACK):
+        assert facts.check.result is not CheckResult.WORKS
+        if facts.check.result is CheckResult.DENIES and not facts.check.has_failing_host:
+            assert facts.secret in (SecretState.ABSENT, SecretState.OFF_LIMITS)
+
+
+def test_only_an_outage_needs_no_option() -> None:
+    """An outage needs both a proof and the request's own failed check, and each other resolution needs its option."""
+    assert all(facts.is_outage and facts.check.result.is_failure for *_, facts in inputs_for(TagAction.RESOLVE_OUTAGE))
+    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_FIXED)} == {TagSetting.FIXED}
+    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_FALLBACK)} == {TagSetting.FALLBACK}
+
+
+def test_who_is_asked_for_a_secret() -> None:
+    """Only a pull that has failed is asked, only once, and only after a check without a secret was refused."""
+    for entry, request, facts in inputs_for(TagAction.ASK_FOR_SECRET):
+        assert all((entry.follows_registry, request.begins_pull, request.has_holder))
+        assert request.setting is not TagSetting.POLICY
+        assert facts.secret is SecretState.NOT_ASKED
+        assert facts.check.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS)
+
+
+def test_the_first_entry_reveals_no_holder() -> None:
+    """It only redirects or declines, whether or not a node has the name."""
+    for setting, begins_pull, *rest in product(TagSetting, BOTH, BOTH, BOTH):
+        actions = {decide(Entry.FIRST, TagRequest(setting, begins_pull, each, *rest), Facts()) for each in BOTH}
+        assert actions in ({TagAction.REDIRECT}, {TagAction.DECLINE})
