@@ -136,6 +136,7 @@ def survive_an_outage(cluster: Installation, holder: Node, node: Node) -> None:
     with ThreadPoolExecutor() as kubelet:
         list(kubelet.map(partial(pull, node), pushed, pushed.values()))
     cluster.upstream.namespace.mend()
+    eventually(lambda: "down" not in node.rykte.api("status")["registries"].values(), 40, "the outage has ended")
 
 
 def fill_the_disk(cluster: Installation, node: Node) -> None:
