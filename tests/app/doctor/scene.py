@@ -150,7 +150,7 @@ class Scene:
                 "dropped_layers": 0,
                 "incomplete_images": 0,
             },
-            "registries": {"docker.io": "up", "quay.io": "down"},
+            "registries": {"docker.io": "up", "quay.io": "up"},
             "addresses": {"gossip": "0.0.0.0:7946"},
         }
         self.members: dict[str, Any] = {"members": [_member(number) for number in (1, 2, 3)]}

@@ -132,7 +132,7 @@ def _only_first_entry(scene: Scene) -> None:
 
 def _redirecting(scene: Scene) -> None:
     scene.network.credential = "Bearer new"
-    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR))
+    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR, 2))
     second = f'[host."{MIRROR}/second/v2".header]\nAuthorization = "Bearer new"\n'
     scene.write_hosts("_default", f'[host."{MIRROR}/first/v2"]\n{second}')
 
@@ -323,7 +323,7 @@ def _after_add(name: str, settings: str = "") -> Plant:
 def _not_mounted(scene: Scene) -> None:
     _after_add("README")(scene)
     (scene.certs / "_default").rename(scene.certs / "docker.io")
-    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR))
+    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR, 2))
     scene.containerd.images_of, scene.in_pod = ["docker.io"], True
     scene.network.identities["10.0.0.1", 5000] = scene.network.identities["127.0.0.1", 5000]
 
@@ -667,7 +667,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _redirecting,
         _behind_harbor(_AS_SERVER, policy=("harbor.test/", "docker.io/")),
         _behind_harbor(_AS_SERVER, policy=("",)),
-        _check_file(HEAD + check_settings(MIRROR)),
+        _check_file(HEAD + check_settings(MIRROR, 2)),
         _needs_no_check,
         _private("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
@@ -770,7 +770,7 @@ def test_other_program_on_the_nodes_loopback(scene: Scene) -> None:
     scene.network.credential = "Bearer new"
     ours = f'{HEAD}[host."http://127.0.0.1:7999".header]\nAuthorization = "Bearer new"\n'
     scene.write_hosts("_default", f'{ours}[host."http://127.0.0.1:65001"]\n')
-    scene.write_hosts("check.rykte.invalid", check_settings("http://127.0.0.1:7999"))
+    scene.write_hosts("check.rykte.invalid", check_settings("http://127.0.0.1:7999", 2))
     scene.network.identities["10.0.0.1", 5000] = Identity("n1", "0.1.0", 0.0)
     assert scene.found() == []
 
