@@ -106,9 +106,9 @@ def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
 
 
 def test_a_congested_holder(simulator: Simulator) -> None:
-    """In an outage, the second attempt gets the image from a holder whose round trip takes seconds."""
+    """In an outage, a pull gets the image from a holder whose round trip takes seconds."""
     outcome = simulator.run(held([host(latency_s=1.2)], [host()], [MB], Fault(Mishap.BLOCK, -1, 90, 1), at_s=30))
-    assert outcome.pulls[-1].seconds < 60
+    assert outcome.pulls[-1].seconds < 70  # two dials of 30 s, since the check proves the outage only after 35 s
 
 
 def test_the_own_download_has_the_upload_slot(run: Run) -> None:
