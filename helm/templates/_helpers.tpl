@@ -179,14 +179,14 @@ http://[{{ .Values.access.hostIP | default "$(HOST_IP)" }}]:{{ .Values.access.ho
 {{- end -}}
 {{- end }}
 
-{{/* The mirror's ports on a node's address, as a JSON list. Loopback does not count, since no Service may name it. */}}
+{{/* The mirror's ports on a node, as a JSON list. A port on loopback counts, because a Service's nodePort takes it too. */}}
 {{- define "rykte.exposedPorts" -}}
 {{- $v := .Values -}}
 {{- if eq $v.access.kind "hostNetwork" -}}
 {{ list $v.ports.registry $v.ports.metrics $v.ports.gossip | toJson }}
 {{- else if eq $v.access.kind "nodePort" -}}
 {{ list $v.access.nodePort | toJson }}
-{{- else if not (regexMatch "^(127\\.|::1$)" ($v.access.hostIP | default "")) -}}
+{{- else -}}
 {{ list $v.access.hostPort | toJson }}
 {{- end -}}
 {{- end }}

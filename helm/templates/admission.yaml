@@ -1,9 +1,10 @@
 {{- if include "rykte.hasAdmissionPolicies" . }}
 {{- $namespace := include "rykte.namespace" . }}
-{{- with $ports := include "rykte.exposedPorts" . }}
-{{- include "rykte.admissionPolicy" (list $ "ports") }}
-# kube-proxy gives a Service all connections to its external addresses, even if one is a node's (CVE-2020-8554). A tenant would get
-# containerd's token, and could choose the images of tags. On k3s, each LoadBalancer gets the nodes' addresses too.
+{{- $ports := include "rykte.exposedPorts" . }}
+{{- include "rykte.admissionPolicy" (list . "ports") }}
+# kube-proxy gives a Service all connections to its nodePort, also on loopback, and to its external addresses, even if one is a node's
+# (CVE-2020-8554). On k3s, each LoadBalancer gets a hostPort too. A tenant would get containerd's token and the pull secrets, and could
+# choose the images of tags.
 spec:
   matchConstraints:
     resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [services]}]
@@ -16,12 +17,12 @@ spec:
   validations:
     - expression: >-
         !object.spec.?ports.orValue([]).exists(each,
-          (variables.isExternal && each.port in {{ $ports }}) || each.?nodePort.orValue(0) in {{ $ports }})
+          (variables.isExternal && each.port in {{ $ports }}) || each.?nodePort.orValue(0) in {{ $ports }}) &&
+        !(object.spec.?healthCheckNodePort.orValue(0) in {{ $ports }})
       reason: Forbidden
       message: >-
-        Rykte uses the ports {{ $ports }} of each node, so a Service can't have them with externalIPs, as a LoadBalancer or as
-        a nodePort: choose another port
-{{- end }}
+        Rykte uses the ports {{ $ports }} of each node, so a Service can't have them with externalIPs, as a LoadBalancer, as
+        a nodePort or as a healthCheckNodePort: choose another port
 {{- if .Values.startupTaint.enabled }}
 {{- $account := printf "%s-untaint" (include "rykte.name" .) }}
 {{- $key := .Values.startupTaint.key }}

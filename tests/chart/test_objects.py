@@ -236,6 +236,17 @@ def test_notes_on_who_decides(notes, value):
 
 
 @pytest.mark.helm
+def test_notes_without_the_policy(notes):
+    """Without the policy, the notes say what to check. They name `DenyServiceExternalIPs` only where it helps."""
+    assert "WARNING" not in notes()
+    found = notes(kubernetes="1.28.0")
+    assert "--service-node-port-range" in found
+    assert "LoadBalancers" in found
+    assert "DenyServiceExternalIPs" not in found
+    assert "DenyServiceExternalIPs" in notes({"access.kind": "hostNetwork", "admissionPolicies.enabled": False})
+
+
+@pytest.mark.helm
 def test_notes_on_pre_pull(notes):
     """The notes have the command that waits for each entry of `prePull`."""
     assert "prePull" not in notes()

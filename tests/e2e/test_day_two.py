@@ -26,6 +26,7 @@ pytestmark = pytest.mark.timeout(900)  # the first test also waits for the clust
 AT_ONCE = {"updateStrategy__maxUnavailable": "100%"}
 OTHER_TAINT = {"key": "gpu", "effect": "NoSchedule"}
 FREE_PORT = 8000
+PORT_IN_NODE_PORT_RANGE = 30020
 
 
 @pytest.fixture(scope="module")
@@ -159,6 +160,27 @@ def test_a_rollback_that_deletes_the_remover(cluster: Cluster, mirrors: Release)
     cluster.run("kubectl", "taint", "node", "n2", f"{TAINT}-")
     with pytest.raises(CommandFailed, match=r"Rykte uses the ports \[7950\]"):
         apply_service(cluster, "new", REGISTRY_PORT, externalIPs=[cluster.nodes["n2"].namespace.address])
+
+
+def test_a_tenant_cannot_take_the_port_on_loopback(cluster: Cluster, mirrors: Release) -> None:
+    """No Service gets the mirror's hostPort as a nodePort. An older Service with the port can still be deleted."""
+    port = PORT_IN_NODE_PORT_RANGE
+    as_node_port = {"type": "NodePort", "ports": [{"port": FREE_PORT, "nodePort": port}]}
+    as_health_check = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": port}
+    patch_older = partial(cluster.run, "kubectl", "--as=tenant", "patch", "service/older", "--type=merge", "--patch")
+    apply_service(cluster, "older", port, type="LoadBalancer")
+    mirrors.install_plain(access__hostPort=port, **AT_ONCE)
+
+    for spec in (as_node_port, as_health_check):
+        with pytest.raises(CommandFailed, match=rf"Rykte uses the ports \[{port}\]"):
+            apply_service(cluster, "new", FREE_PORT, **spec)
+    apply_service(cluster, "other", FREE_PORT, type="NodePort", ports=[{"port": port, "nodePort": port + 1}])
+
+    patch_older(json.dumps({"metadata": {"labels": {"a": "b"}, "finalizers": ["a.test/b"]}}))
+    cluster.run("kubectl", "delete", "service/older", "service/other", "--wait=false")
+    patch_older(json.dumps({"metadata": {"finalizers": None}}))
+    assert "NotFound" in error_of(cluster, "get", "service/older")
+    mirrors.install_plain(**AT_ONCE)
 
 
 def test_a_namespace_with_rules(cluster: Cluster, mirrors: Release) -> None:
