@@ -27,11 +27,20 @@ from tests.integration.scripted import (
 REPOSITORIES = "public", "private", f"public-{FALLBACK}", f"private-{FALLBACK}"
 #: After this pause, an earlier failure counts for `--fallback-tags`.
 _PAUSE_S = MIN_RETRY_DELAY_S + 1
+_PROXY_PORT = 5999
+#: containerd reaches these registries only by their hosts.toml: Docker Hub through a proxy, and the other without TLS.
+_SERVERS = {"docker.io": f"https://{HOST}:{_PROXY_PORT}", HOST: f"http://{HOST}"}
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
+        for node in lab.nodes.values():
+            node.rykte.options = *node.rykte.options, "--policy-registry", "docker.io"
+            for name, server in _SERVERS.items():
+                directory = node.containerd.certs / name
+                directory.mkdir()
+                (directory / "hosts.toml").write_text(f'server = "{server}"\n[host."{server}"]\n')
         install(lab)
         yield lab
 
@@ -47,6 +56,28 @@ def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
             scenario(shared_lab, registry, repository)
 
     at_once(play, range(len(scenarios)))
+
+
+def test_other_spellings_of_a_policy_registry(shared_lab: Lab) -> None:
+    """A spelling without a hosts.toml reaches nothing, but that outage opens no image to a tenant without a secret."""
+    holder, node = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab, port=_PROXY_PORT) as proxy, ScriptedRegistry(shared_lab, None, 80) as plain:
+        cases = [(proxy, "docker.io", each) for each in ("DOCKER.IO", "docker.io:443", "registry-1.docker.io")]
+        cases += [(plain, HOST, each) for each in (HOST.upper(), f"{HOST}:443")]
+
+        def play(number: int) -> None:
+            registry, own, spelling = cases[number]
+            repository = f"{POLICY}/private-{number}"
+            _, image = registry.push(repository)
+            hold(holder, f"{own}/{repository}:main", image, node)
+            for pause_s in 0, MIN_OUTAGE_S + 2:
+                time.sleep(pause_s)
+                for reference in f"@{image.digest}", ":main":
+                    assert not attempt(node, f"{spelling}/{repository}{reference}", "").ok, spelling
+            assert not node.has_file(image.digest)
+            assert attempt(node, f"{own}/{repository}@{image.digest}").image_id == image.config.digest
+
+        at_once(play, range(len(cases)))
 
 
 def several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:

@@ -134,15 +134,29 @@ def test_repositories_of_a_manifest(kind: Kind) -> None:
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_another_port_of_a_policy_registry(kind: Kind) -> None:
-    """Any closed port is down. A tenant who names one must not get the manifest without the registry's decision."""
-    store, image = FakeStore(), build_index({"linux/amd64": build_image()})
-    store.put_image("harbor.test:5000/team/app:1", image)
-    source = source_of(store, admission=make_admission(policy=("harbor.test/",)))
-    for manifest in (image.top, *image.manifests):
-        store.put_blob(manifest.content, [("harbor.test", "team/app")])
-        keys = [Key(f"harbor.test{port}", "team/app", manifest.digest) for port in (":5000", ":1", "")]
-        assert [source.find(Query(kind, key)) is not None for key in keys] == [True, False, False]
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("harbor.test", "HARBOR.test", "harbor.test:443", "harbor.test:0443", "harbor.test:5000", "harbor.test:1"),
+        ("docker.io", "DOCKER.IO", "docker.io:443", "index.docker.io", "registry-1.docker.io"),
+    ],
+)
+def test_other_names_of_a_policy_registry(kind: Kind, names: tuple[str, ...]) -> None:
+    """Another port or spelling may seem down, so a tag, an index and its manifests are found only under their own."""
+    image = build_index({"linux/amd64": build_image()})
+    manifests = image.top, *image.manifests
+    for own in names:
+        store = FakeStore()
+        store.put_image(f"{own}/team/app:1", image)
+        for manifest in manifests:
+            store.put_blob(manifest.content, [(own.partition(":")[0], "team/app")])
+        source = source_of(store, admission=make_admission(policy=(f"{names[0]}/",)))
+        for reference in "1", *(str(each.digest) for each in manifests):
+            for peer in None, "n2":
+                found = [
+                    name for name in names if source.find(Query(kind, Key.parse(name, "team/app", reference), peer))
+                ]
+                assert found == [own]
 
 
 def test_a_manifest_is_found_during_its_pull() -> None:
