@@ -257,6 +257,7 @@ lock: $(VENV)/.test
 	echo 'matplotlib~=3.10' | $(LOCK) $(UPGRADE) -c requirements/test.txt - -o requirements/plots.txt
 	echo 'py-rattler~=0.30.0' | $(LOCK) $(UPGRADE) - -o requirements/conda.txt
 	echo 'atheris~=3.0.0' | $(LOCK) $(UPGRADE) - -o requirements/fuzz.txt
+	echo 'pip-audit~=2.9' | $(LOCK) $(UPGRADE) - -o requirements/audit.txt
 
 vendor:
 	@lab/setup/programs.sh lit-html inter

@@ -14,3 +14,15 @@ jobs:
     uses: ./.github/workflows/run.yml
     with:
       command: make periodic JOB=${{ matrix.job }}
+  # Looks for known vulnerabilities in the packages that users get. It is no make target, because it always needs the network.
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: |
+          python3 -m venv .venv
+          .venv/bin/python -m pip install --quiet --require-hashes -r requirements/audit.txt
+          .venv/bin/pip-audit --strict --disable-pip --require-hashes -r requirements/run.txt

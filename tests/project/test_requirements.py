@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LOCKS = ("build.txt", "chart.txt", "conda.txt", "docs.txt", "fuzz.txt", "plots.txt", "run.txt", "test.txt")
+LOCKS = sorted(each.name for each in (ROOT / "requirements").iterdir())
 _PIN = re.compile(r"^([a-z0-9-]+)(?:\[[^\]]*\])?==([^\s;\\]+)", re.MULTILINE)
 
 
