@@ -12,7 +12,7 @@ from app.access.access import Access
 from app.config.config import DEFAULT_CERTS_DIR
 from app.config.values import peer, registry
 from app.content.containerd.api import NotServed
-from app.content.values import StoreError
+from app.content.values import NotFound, StoreError
 from app.doctor import peers
 from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, overriding_drop_in, parse_version
 from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic
@@ -177,6 +177,9 @@ class NodeInspection:
                 if node.needs_check:
                     yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
                 return
+            except NotFound:
+                # The test registry has no address, so the 404 came from a host that containerd took for a mirror.
+                reason = 'something else has responded "not found"'
             except StoreError as error:
                 reason = _cause(error, digest)
             self._was_asked = digest in self.noted()

@@ -168,6 +168,20 @@ def test_the_mirror_is_second(lab: Lab, node: Node):
         eventually(lambda: two & faults_of(node.rykte.diagnose()) == {"mirror-not-first"}, 60, "the order is reported")
 
 
+@pytest.mark.parametrize(("host", "responds"), [(NAME, True), ("127.0.0.9:1", False)])
+def test_another_server_in_the_mirrors_place(lab: Lab, node: Node, host: str, responds: bool):
+    """The doctor says that something else has responded to the test pull, but not if the port is only closed."""
+    lab.start_upstream()
+    written = (node.containerd.certs / "rykte.invalid" / "hosts.toml").read_text()
+
+    def is_reported() -> bool:
+        said = [each["what"] for each in node.rykte.diagnose()["findings"] if each["name"] == "mirror-not-asked"]
+        return ["something else has responded" in each for each in said] == [responds]
+
+    with _hosts(node, written.replace(f"127.0.0.1:{REGISTRY_PORT}", host)):
+        eventually(is_reported, 60, "the doctor says how the test pull ended")
+
+
 def test_registry_without_the_mirror(lab: Lab, node: Node):
     """If an installer has removed the mirror from a registry's hosts.toml, the doctor names the registry."""
     lab.start_upstream()
@@ -212,7 +226,8 @@ def test_hosts_toml_without_a_credential(node: Node):
     closed.mkdir(mode=0o700)
     try:
         node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")
-        wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
+        report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
+        assert "something else has responded" not in str([each["what"] for each in report["findings"]])
     finally:
         closed.rmdir()
         node.rykte.add_to_containerd()

@@ -508,7 +508,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "token in checks": (_check_file(f'server = "{MIRROR}"\n{_TOKEN}[host]\n'), _UNNOTICED, "a credential", ()),
     "token of _default": (_hosts(f'[host."{MIRROR}"]\n{_TOKEN}'), _UNNOTICED, "_default/hosts.toml gives", ()),
     "check fails": (_check_fails, _UNNOTICED, "did not reach the mirror", ()),
-    "never asked": (_not_asked, "mirror-not-asked", "not found", ()),
+    "never asked": (_not_asked, "mirror-not-asked", "something else has responded", ()),
     "port shut": (_member(http="5001"), "peer-registry-unreachable", "n2 (port 5001: Connection refused)", ()),
     "another program": (_other_program, "peer-registry-unreachable", "n2 (port 5000: another program responds)", ()),
     "peers' other keys": (_refused(0.4), "peer-keys-differ", "n2, of 2", ()),
