@@ -59,7 +59,7 @@ _OTHER_FAILOVER = "The request from {node} to {peer} failed after {time}."
 #: Why the cluster has resolved a tag that may move, by `PullInfo.resolver`.
 _RESOLVERS = {
     "outage": "{registry} was down for this node, so the cluster resolved the tag.",
-    "fallback": "{registry} gave no digest, so the cluster resolved the tag (--fallback-tags).",
+    "stale": "{registry} gave no digest, so the cluster resolved the tag (--stale-tags).",
 }
 _FAILED = "The pull failed or was cancelled"
 _EITHER_END = "The limit can be at either end, or in the network."

@@ -30,7 +30,7 @@ from app.oci.platform import own_platform
 _CHUNK_BYTES = 1024 * 1024
 _NOT_FOUND = (
     "it has found no node with this content, or --mirror does not name the registry port. `rykte explain` on that node"
-    " shows who has the image. Most tags come only from their registry (`--fixed-tags`): give the image's digest."
+    " shows who has the image. Most tags come only from their registry (`--immutable-tags`): give the image's digest."
     " containerd may have discarded layers (`rykte status`)"
 )
 

@@ -261,7 +261,7 @@ def _read_header(file: Path) -> Mapping[str, str]:
 def _notes(wanted: Mirrors, *, covers_all: bool) -> Iterator[str]:
     """Yield notes on effects of these settings that the operator may not expect."""
     if not wanted.upstream:
-        yield "nobody else can resolve tags now: run the mirrors with --fixed-tags ."
+        yield "nobody else can resolve tags now: run the mirrors with --immutable-tags ."
         first, *others = wanted.urls
         if others and not any("resolve" in wanted.options[url].get("capabilities", ()) for url in others):
             yield (

@@ -111,7 +111,7 @@ class NodeInspection:
             if self.node is not None:
                 yield from self._pull_test_image(self.node, self.docker.pull)
         if self.node is not None and self.node.needs_check:
-            yield Finding("docker-outages-unnoticed", "--fallback-tags is not set")
+            yield Finding("docker-outages-unnoticed", "--stale-tags is not set")
         yield from self._inspect_hosts(certs_dir, ())
 
     def _inspect_cri(self) -> Iterator[Result]:

@@ -228,7 +228,7 @@ def node_doctor(
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
     places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
     throttling = Throttling()
-    has_no_fallback = config.fallback_tags.pattern == NO_PATTERN and config.fixed_tags.pattern != "."
+    has_no_fallback = config.stale_tags.pattern == NO_PATTERN and config.immutable_tags.pattern != "."
 
     def diagnose_this_node(foreign: int, may_try: bool, seed: int) -> Diagnosis:
         prepare_grpc()

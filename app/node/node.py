@@ -173,8 +173,8 @@ class Node:
         self._retries = Retries(self._registries, self.pulls, clock)
         confirmations = Confirmations(store, time.time)
         self._tag_rule = TagRule(
-            fixed=config.fixed_tags,
-            fallback=config.fallback_tags,
+            immutable=config.immutable_tags,
+            stale=config.stale_tags,
             admission=self._admission,
             registries=self._registries,
             watcher=self._pull_watcher,

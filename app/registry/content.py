@@ -44,7 +44,7 @@ _REST = re.compile(r"bytes=([0-9]{1,18})-", re.ASCII)
 #: With this range, a snapshotter that pulls lazily (stargz, SOCI) chooses the host of a layer. It then reads the layer
 #: from that host alone, for as long as containers use it. They get I/O errors once the last holder removes the image.
 _LAZY_RANGE = "bytes=0-1"
-_TAG_BYPASSES = "the registry resolves this tag (--fixed-tags)"
+_TAG_BYPASSES = "the registry resolves this tag (--immutable-tags)"
 _MANIFEST_BYPASSES = "the manifest comes from its registry while that is up (--policy-registry)"
 
 log = structlog.get_logger()
@@ -202,7 +202,7 @@ class ContentHandler:
         if is_declined:
             _bypass(query, record)
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
-        if action not in (None, TagAction.RESOLVE_FIXED) and isinstance(query.key.reference, Tag):
+        if action not in (None, TagAction.RESOLVE_IMMUTABLE) and isinstance(query.key.reference, Tag):
             query = replace(query, latest=True)
         for source, content in self._found(query):
             record.found = source.name, content

@@ -103,7 +103,7 @@ class RegistryCheck:
                     break
                 if found and found.may_serve and not secret:
                     # The other hosts can't make this an outage, and may hang. They get only a moment to give a digest,
-                    # without which a tag in `--fallback-tags` could get the old image.
+                    # without which a tag in `--stale-tags` could get the old image.
                     gevent.joinall(asks, timeout=_CONTROL_TIMEOUT_S)
                     break
             return combine([each.value for each in asks if each.value])

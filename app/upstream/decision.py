@@ -11,7 +11,7 @@ So a request at SECOND or LAST has just failed at the registry, but containerd d
 lets containerd repeat the request. That is a *check*. The first check has no secret. If the registry refuses it, the
 mirror asks containerd for the pod's pull secret, and checks again. If some node has the tag, the last check decides:
 
-| The check gets                                    | By default                | With `--fallback-tags`              |
+| The check gets                                    | By default                | With `--stale-tags`                 |
 | ------------------------------------------------- | ------------------------- | ----------------------------------- |
 | a digest                                          | the registry resolves it  | the same                            |
 | failures for 10 s (see `Facts.check`)             | the cluster resolves it   | the same                            |
@@ -41,9 +41,9 @@ class TagSetting(Enum):
 
     #: `--policy-registry`. Only these names get here with a digest too. All other digests need no registry.
     POLICY = auto()
-    #: `--fixed-tags`. If such a tag has led to content that no node has, it counts as `FALLBACK` for ten minutes.
-    FIXED = auto()
-    FALLBACK = auto()  # `--fallback-tags`
+    #: `--immutable-tags`. If such a tag has led to content that no node has, it counts as `STALE` for ten minutes.
+    IMMUTABLE = auto()
+    STALE = auto()  # `--stale-tags`
     DEFAULT = auto()
 
 
@@ -89,7 +89,7 @@ class Facts:
     #: other pulls from this registry count too. With a secret, that proof lasts for 10 s after its last check.
     is_outage: bool = False
     #: The age of this name's oldest `RECORD_FAILURE` with this secret on this node, within the last six minutes. Each
-    #: `RESOLVE_FALLBACK` uses one up, and a digest from the registry deletes them all.
+    #: `RESOLVE_STALE` uses one up, and a digest from the registry deletes them all.
     earlier_failure_age_s: float = 0.0
 
 
@@ -105,9 +105,9 @@ class TagAction(Enum):
     RECORD_FAILURE = auto()  # decline, and remember that for the kubelet's next attempt
 
     # The cluster resolves the name, whatever secret the pod has. If no node has it after all, the mirror declines.
-    RESOLVE_FIXED = auto()  # to the digest of the first node that responds
+    RESOLVE_IMMUTABLE = auto()  # to the digest of the first node that responds
     RESOLVE_OUTAGE = auto()  # to the digest that the registry returned most recently
-    RESOLVE_FALLBACK = auto()  # the same
+    RESOLVE_STALE = auto()  # the same
 
 
 #: By these results, a registry may turn away only those without a secret. Some hide private repositories by a 404.
@@ -129,15 +129,18 @@ def decide(entry: Entry, request: TagRequest, facts: Facts) -> TagAction:
             # containerd sends this GET only to the host that has answered its HEAD.
             (not request.begins_pull, TagAction.REDIRECT),
             # If SECOND lacks the tag and the pull fails, `retries.py` redirects the retry to show the true error.
-            (setting is TagSetting.FIXED, TagAction.DECLINE),
+            (setting is TagSetting.IMMUTABLE, TagAction.DECLINE),
             # containerd would wait for 30 s, and before version 2.3 for ever.
             (request.registry_hangs, TagAction.DECLINE),
             (True, TagAction.REDIRECT),
         ]
     elif check is None:
         rows = [
-            # A request at LAST has been at PLAIN, which has looked for a fixed tag already.
-            (setting is TagSetting.FIXED, TagAction.DECLINE if entry is Entry.LAST else TagAction.RESOLVE_FIXED),
+            # A request at LAST has been at PLAIN, which has looked for an immutable tag already.
+            (
+                setting is TagSetting.IMMUTABLE,
+                TagAction.DECLINE if entry is Entry.LAST else TagAction.RESOLVE_IMMUTABLE,
+            ),
             (not request.has_holder, TagAction.DECLINE),
             (has_failed(entry, request), TagAction.CHECK),
             # A single entry never sees a failure of its own request, so that of an earlier pull has to do.
@@ -156,9 +159,9 @@ def decide(entry: Entry, request: TagRequest, facts: Facts) -> TagAction:
             (setting is TagSetting.POLICY, TagAction.DECLINE),
             (check.result in _REFUSALS and facts.secret is SecretState.NOT_ASKED, TagAction.ASK_FOR_SECRET),
             (setting is TagSetting.DEFAULT, TagAction.DECLINE),
-            # Only fallback tags are left. If a host is down, the secret may be meant for that one.
+            # Only stale tags are left. If a host is down, the secret may be meant for that one.
             (is_secret_refused and not check.has_failing_host, TagAction.DECLINE),
-            (facts.earlier_failure_age_s >= MIN_RETRY_DELAY_S, TagAction.RESOLVE_FALLBACK),
+            (facts.earlier_failure_age_s >= MIN_RETRY_DELAY_S, TagAction.RESOLVE_STALE),
             # Nobody waits here: containerd's own repetition, or the pod's next secret, may still get the new image.
             (True, TagAction.RECORD_FAILURE),
         ]

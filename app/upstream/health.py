@@ -71,7 +71,7 @@ class RegistryHealth:
         self._streaks: LimitedDict[tuple[Key | None, str], _Streak] = LimitedDict(_MAX_ENTRIES)
         # The error of an outage that only pulls can see, and when one last saw it.
         self._pull_outage: tuple[CheckReport | None, float] = None, -inf
-        # The attempts that have failed for a fallback tag: the name, the secret and the time of each, oldest first.
+        # The attempts that have failed for a stale tag: the name, the secret and the time of each, oldest first.
         self._failures: list[tuple[Key, str, float]] = []
 
     @property
@@ -131,7 +131,7 @@ class RegistryHealth:
             self._pull_outage = report, now
 
     def record_failure(self, name: Key, secret_id: str, now: float) -> None:
-        """Record that an attempt has failed for a fallback tag."""
+        """Record that an attempt has failed for a stale tag."""
         self._failures = [*self._failures, (name, secret_id, now)][-_MAX_ENTRIES:]
 
     def use_failure(self, name: Key, secret_id: str, now: float) -> None:

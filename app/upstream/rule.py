@@ -40,17 +40,17 @@ log = structlog.get_logger()
 #: such a request finds no content, the name becomes a dead end (see below). And if the name is a policy registry's, the
 #: cluster may serve that image's manifests, which the pull needs in an outage.
 _RESOLUTION_TTL_S = 60.0
-#: A fixed tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The registry
-#: may have deleted that content, and then every retry would fail in the same way. So for this long, the tag is treated
-#: as a fallback tag, and the registry is asked first.
+#: An immutable tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The
+#: registry may have deleted that content, and then every retry would fail too. So for this long, the tag is treated
+#: as a stale tag, and the registry is asked first.
 _DEAD_END_TTL_S = 600.0
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
 #: The actions by which the cluster resolves a name, with their values of `TagResolution.resolver`.
-RESOLVERS: dict[TagAction, Literal["fixed", "outage", "fallback"]] = {
-    TagAction.RESOLVE_FIXED: "fixed",
+RESOLVERS: dict[TagAction, Literal["immutable", "outage", "stale"]] = {
+    TagAction.RESOLVE_IMMUTABLE: "immutable",
     TagAction.RESOLVE_OUTAGE: "outage",
-    TagAction.RESOLVE_FALLBACK: "fallback",
+    TagAction.RESOLVE_STALE: "stale",
 }
 _CHECKS = (TagAction.CHECK, TagAction.ASK_FOR_SECRET, TagAction.REPEAT_CHECK)
 
@@ -73,8 +73,8 @@ class SecretSource(Protocol):
 class TagRule:
     """Decides who resolves the tags that this node's clients request. Pass no queries of other mirrors."""
 
-    fixed: re.Pattern[str]  # both are searched in `registry/repository:tag`
-    fallback: re.Pattern[str]
+    immutable: re.Pattern[str]  # both are searched in `registry/repository:tag`
+    stale: re.Pattern[str]
     admission: Admission
     registries: Registries
     watcher: PullWatcher
@@ -134,16 +134,16 @@ class TagRule:
             check = CheckReport(CheckResult.FAILS if is_down else CheckResult.UNKNOWN)
             action = decide(Entry.SECOND, request, Facts(check, is_outage=is_down, earlier_failure_age_s=age_s))
         reasons = {
-            TagAction.RESOLVE_FIXED: "the tag matches --fixed-tags",
+            TagAction.RESOLVE_IMMUTABLE: "the tag matches --immutable-tags",
             TagAction.RESOLVE_OUTAGE: f"{tag.registry} is down",
-            TagAction.RESOLVE_FALLBACK: f"the last attempt got no digest from {tag.registry} (--fallback-tags)",
+            TagAction.RESOLVE_STALE: f"the last attempt got no digest from {tag.registry} (--stale-tags)",
         }
         if has_holder and action in reasons:
             return True, reasons[action]
         if is_down:
             return False, f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
-        if has_holder and request.setting is TagSetting.FALLBACK and self.fixed.search(tag.image_name):
-            return False, "the tag matches --fixed-tags, but it recently led to content that no node has"
+        if has_holder and request.setting is TagSetting.STALE and self.immutable.search(tag.image_name):
+            return False, "the tag matches --immutable-tags, but it recently led to content that no node has"
         return False, f"{tag.registry} checks the credential, and says which image the tag means now"
 
     # -- commands --
@@ -177,7 +177,7 @@ class TagRule:
             facts = Facts(check, state, health.is_down(name, id_of(secret), now), age_s)
         if action is TagAction.RECORD_FAILURE:
             registries.track(name).record_failure(name, id_of(secret), now)
-        elif action is TagAction.RESOLVE_FALLBACK:
+        elif action is TagAction.RESOLVE_STALE:
             health.use_failure(name, id_of(secret), now)
         return action
 
@@ -200,7 +200,7 @@ class TagRule:
             self.confirmations.add(name, digest, age_s)
         self._resolved[name.registry, name.repository] = name, self.clock()
         self._images[replace(name, reference=digest)] = self.clock()
-        if action is not TagAction.RESOLVE_FIXED:
+        if action is not TagAction.RESOLVE_IMMUTABLE:
             self.metrics.outage_tags.inc()
             details = {"digest": str(digest), "confirmed_s_ago": None if age_s is None else round(age_s)}
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(name), **details)
@@ -269,10 +269,10 @@ class TagRule:
     def _setting(self, name: Key) -> TagSetting:
         if self.admission.has_policy(name):
             return TagSetting.POLICY
-        if self.fixed.search(name.image_name):
+        if self.immutable.search(name.image_name):
             is_dead_end = self.clock() - self._dead_ends.get(name, -inf) < _DEAD_END_TTL_S
-            return TagSetting.FALLBACK if is_dead_end else TagSetting.FIXED
-        return TagSetting.FALLBACK if self.fallback.search(name.image_name) else TagSetting.DEFAULT
+            return TagSetting.STALE if is_dead_end else TagSetting.IMMUTABLE
+        return TagSetting.STALE if self.stale.search(name.image_name) else TagSetting.DEFAULT
 
     def _has_holder(self, tag: Key) -> bool:
         """Return whether this node or a peer may have the tag or digest."""

@@ -215,7 +215,7 @@ CASES = {
 
 def measure(case: Case, candidate: NoMirror, content: Content, release: Release) -> Result:
     """Run one case with one candidate. A pull that fails and a mirror that refuses to start are results too."""
-    with Lab(release, NODES, fixed_tags="") as lab:
+    with Lab(release, NODES, immutable_tags="") as lab:
         for node in lab.nodes.values() if case.discards else ():
             config = node.containerd.config
             config.write_text(config.read_text().replace("  snapshotter =", _DISCARD + "  snapshotter ="))

@@ -18,7 +18,7 @@
 # `mirrors`, with the two endpoints above. For a registry without TLS, write `first-http` instead of `first`.
 #
 # If a registry has another endpoint, such as a cache, name the mirror only once there, as `http://127.0.0.1:7950`. The redirect
-# would bypass the cache. `fallbackTags` then has no effect on this registry, and the first attempt in its outage fails.
+# would bypass the cache. `staleTags` then has no effect on this registry, and the first attempt in its outage fails.
 podSecurityContext:
   # SELinux hides /etc/containerd from ordinary pods. Without the hosts.toml files, the mirror notices no outage.
   seLinuxOptions: {user: system_u, role: system_r, type: control_t, level: s0}

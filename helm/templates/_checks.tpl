@@ -33,7 +33,7 @@
 {{- if not (or $v.containerd.hosts.upstream $v.resolveTags) -}}
   {{- fail "containerd.hosts.upstream and resolveTags are both false, so no tag could be resolved: set one of them to true" -}}
 {{- end -}}
-{{- range $name := list "fixedTags" "fallbackTags" -}}
+{{- range $name := list "immutableTags" "staleTags" -}}
   {{- if and (get $v $name) (not $v.resolveTags) -}}
     {{- fail (printf "%s has no effect if resolveTags is false: remove one of them" $name) -}}
   {{- end -}}
@@ -81,8 +81,8 @@
   (list "policyRegistries" $v.policyRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
   (list "registryFilters" $v.registryFilters "^[^*+?\\s]\\S*$" "write a regular expression, such as .* instead of *")
-  (list "fixedTags" (list ($v.fixedTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
-  (list "fallbackTags" (list ($v.fallbackTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
+  (list "immutableTags" (list ($v.immutableTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
+  (list "staleTags" (list ($v.staleTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
 -}}
   {{- $check := . -}}
   {{- range index $check 1 -}}

@@ -250,8 +250,8 @@ list of kinds, as it does in `helm install`, Flux and Argo CD.
 {{- end }}
 {{- include "rykte.variable" (list "RYKTE_RESOLVE_TAGS" $v.resolveTags) }}
 {{- /* Without upstream, only the mirrors can resolve tags. */}}
-{{- include "rykte.variable" (list "RYKTE_FIXED_TAGS" ($v.fixedTags | default (ternary "" "." $v.containerd.hosts.upstream))) }}
-{{- include "rykte.variable" (list "RYKTE_FALLBACK_TAGS" $v.fallbackTags) }}
+{{- include "rykte.variable" (list "RYKTE_IMMUTABLE_TAGS" ($v.immutableTags | default (ternary "" "." $v.containerd.hosts.upstream))) }}
+{{- include "rykte.variable" (list "RYKTE_STALE_TAGS" $v.staleTags) }}
 {{- /* A NodePort or a proxy can lead from loopback to another node, and the mirror could not tell. */}}
 {{- include "rykte.variable" (list "RYKTE_CHECK_WITH_SECRET" (and $v.checkWithSecret (ne $v.access.kind "nodePort") (not $v.containerd.hosts.mirrorURL))) }}
 {{- include "rykte.variable" (list "RYKTE_MIRRORED_REGISTRY" (ternary "" (join " " $v.mirroredRegistries) (has "_default" $v.mirroredRegistries))) }}

@@ -91,7 +91,7 @@ class FakeFleet:
     def api_of(self, mirror: FakeMirror) -> Api:
         resolver = SimpleNamespace(confirm=lambda _member, _key: None)
         obstacles = SimpleNamespace(of=lambda _registry: Diagnosis())
-        explainer = Explainer(self._status, self, resolver, make_tag_rule(self.store, fixed="(?!)"), obstacles)
+        explainer = Explainer(self._status, self, resolver, make_tag_rule(self.store, immutable="(?!)"), obstacles)
         return Api(
             node=self._status,
             node_doctor=SimpleNamespace(refresh=lambda _max_age_s: Diagnosis()),

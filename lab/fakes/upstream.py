@@ -77,14 +77,14 @@ def make_tag_rule(
     store: ContentStore,
     metrics: Metrics | None = None,
     *,
-    fixed: str = ".",
-    fallback: str = NO_TAG,
+    immutable: str = ".",
+    stale: str = NO_TAG,
     upstream: FakeUpstream | None = None,
     is_open: bool = False,
     policy: tuple[str, ...] = (),
     checks_with_secret: bool = True,
 ) -> TagRule:
-    """Return a tag rule. By default all tags are fixed, because most tests are not about the rule.
+    """Return a tag rule. By default all tags are immutable, because most tests are not about the rule.
 
     Its watcher is not started, and its table of pulls knows only what the caller reports.
     """
@@ -94,8 +94,8 @@ def make_tag_rule(
     admission = make_admission(policy=policy)
     pulls = Pulls(store, clock, metrics, admission, Random(0), clock)
     return TagRule(
-        re.compile(fixed),
-        re.compile(fallback),
+        re.compile(immutable),
+        re.compile(stale),
         admission,
         registries,
         PullWatcher(registries, clock),

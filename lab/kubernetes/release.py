@@ -42,7 +42,7 @@ _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
 _FOR_TESTS = {
     "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
     "log__level": "debug",
-    "fixedTags": ".",  # the cluster resolves all tags at once, because tests block the registry
+    "immutableTags": ".",  # the cluster resolves all tags at once, because tests block the registry
 }
 
 

@@ -76,7 +76,7 @@ class LoopbackNode:
             *("--metrics-addr", host_port(self.host, self.metrics_port)),
             *("--gossip-addr", host_port(self.host, self.gossip_port)),
             *("--store", "layout", "--layout-path", str(self.layout)),
-            *("--fixed-tags", "."),  # resolve all tags without their registries, which don't exist
+            *("--immutable-tags", "."),  # resolve all tags without their registries, which don't exist
             *(["--open"] if self.key_file is None else ["--key-file", str(self.key_file)]),
             *join,
             *self.options,

@@ -43,7 +43,7 @@ class Lab:
         release: Release,
         nodes: Sequence[str],
         engines: Sequence[str] = ("swim",),
-        fixed_tags: str = ".",
+        immutable_tags: str = ".",
         more_releases: Sequence[Release] = (),
     ) -> None:
         """`engines` are the membership engines of the nodes: `swim`, or `serf` with an agent for each mirror.
@@ -75,7 +75,7 @@ class Lab:
         self.nodes: dict[str, Node] = {}
         self._engines = engines
         self._releases = (release, *more_releases)
-        self._fixed_tags = fixed_tags
+        self._immutable_tags = immutable_tags
         self._numbers = count()
         for node in nodes:
             self.add_node(node)
@@ -101,7 +101,7 @@ class Lab:
         seeds = [f"{_SUBNET}.{number}" for number in (11, 12, 13)]
         is_serf = self._engines[number % len(self._engines)] == "serf"
         agent = Agent(name, home, namespace, self._hosts) if is_serf else None
-        rykte = Rykte(name, home, namespace, self._hosts, containerd, seeds, agent, self._fixed_tags, self.key_file)
+        rykte = Rykte(name, home, namespace, self._hosts, containerd, seeds, agent, self._immutable_tags, self.key_file)
         node = self.nodes[name] = Node(name, namespace, containerd, rykte)
         return node
 

@@ -40,7 +40,7 @@ class Rykte:
         containerd: Containerd,
         seeds: Sequence[str],
         agent: Agent | None,
-        fixed_tags: str,
+        immutable_tags: str,
         key_file: Path,
     ) -> None:
         self.agent = agent
@@ -52,7 +52,7 @@ class Rykte:
         command += ["--store", "containerd", "--containerd-socket", containerd.socket]
         command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
         command += ["--bootstrap", "static", "--bootstrap-peers", ",".join(seeds)]
-        command += ["--fixed-tags", fixed_tags]
+        command += ["--immutable-tags", immutable_tags]
         command += ["--log-level", "debug"]
         if agent is not None:
             command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]

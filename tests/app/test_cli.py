@@ -315,7 +315,7 @@ def test_no_upstream_needs_a_mirror_that_resolves_tags(tmp_path: Path) -> None:
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:1", "--no-upstream"]
     assert "note: containerd still asks all other registries" in _run(*add, "--registry", "a.test").stderr
     assert _run(*add, "--registry", "_default").stderr == (
-        "note: nobody else can resolve tags now: run the mirrors with --fixed-tags .\n"
+        "note: nobody else can resolve tags now: run the mirrors with --immutable-tags .\n"
     )
     assert "leave nobody to resolve a tag" in _refused(_run(*add, "--registry", "a.test", "--no-resolve-tags"), 2)
 

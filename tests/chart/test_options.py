@@ -27,8 +27,8 @@ VALUES: dict[str, tuple[str, Any, str]] = {
     "--bootstrap-dns-name": ("bootstrap.dnsName", "a.example.", "a.example."),
     "--open": ("access.open", True, "true"),
     "--resolve-tags": ("resolveTags", False, "false"),
-    "--fixed-tags": ("fixedTags", ":v", ":v"),
-    "--fallback-tags": ("fallbackTags", ":v", ":v"),
+    "--immutable-tags": ("immutableTags", ":v", ":v"),
+    "--stale-tags": ("staleTags", ":v", ":v"),
     "--check-with-secret": ("checkWithSecret", False, "false"),
     "--mirrored-registry": ("mirroredRegistries", ["docker.io", "https://reg.test"], "docker.io https://reg.test"),
     "--registry-filter": ("registryFilters", ["^a\\.b/$", "c"], "^a\\.b/$ c"),
@@ -145,7 +145,7 @@ def test_complete_environment_is_accepted(render):
 
 def test_variables_in_values_are_escaped(render):
     """`$(NAME)` in a value is escaped, because the kubelet would replace it."""
-    assert variables(render, {"fixedTags": "a$(HOME)"})["RYKTE_FIXED_TAGS"] == "a$$(HOME)"
+    assert variables(render, {"immutableTags": "a$(HOME)"})["RYKTE_IMMUTABLE_TAGS"] == "a$$(HOME)"
 
 
 def test_numbers_and_removed_values(render):
@@ -162,10 +162,10 @@ def test_an_option_without_a_value(render):
 
 
 def test_all_tags_are_fixed_without_upstream(render):
-    """If containerd may not ask the registry, all tags are fixed, unless `fixedTags` is set."""
+    """If containerd may not ask the registry, all tags are immutable, unless `immutableTags` is set."""
     closed = {"containerd.hosts.upstream": False}
-    assert variables(render, closed)["RYKTE_FIXED_TAGS"] == "."
-    assert variables(render, {**closed, "fixedTags": ":v"})["RYKTE_FIXED_TAGS"] == ":v"
+    assert variables(render, closed)["RYKTE_IMMUTABLE_TAGS"] == "."
+    assert variables(render, {**closed, "immutableTags": ":v"})["RYKTE_IMMUTABLE_TAGS"] == ":v"
 
 
 def schema_at(path: str) -> dict[str, Any]:

@@ -60,9 +60,9 @@ REFUSED = {
         {"resolveTags": False, "containerd.hosts.upstream": False},
         "containerd.hosts.upstream and resolveTags are both false",
     ),
-    "fixed tags, but the mirrors resolve none": (
-        {"resolveTags": False, "fixedTags": "."},
-        "fixedTags has no effect if resolveTags is false",
+    "immutable tags, but the mirrors resolve none": (
+        {"resolveTags": False, "immutableTags": "."},
+        "immutableTags has no effect if resolveTags is false",
     ),
     "a key and an existing Secret": (
         {"gossip.key": "AAAAAAAAAAAAAAAAAAAAAA==", "gossip.existingSecret": "mine"},
@@ -86,7 +86,7 @@ REFUSED = {
         {"containerd.hosts.additionalMirrors": ["cache.test/v2/hub"]},
         "additionalMirrors has the invalid entry cache.test/v2/hub: write a URL",
     ),
-    "a wildcard instead of a regular expression": ({"fixedTags": "*"}, "fixedTags has the invalid entry"),
+    "a wildcard instead of a regular expression": ({"immutableTags": "*"}, "immutableTags has the invalid entry"),
     "a filter that begins with a wildcard": ({"registryFilters": ["*:latest"]}, "write a regular expression"),
     "serf without an image": ({"gossip.engine": "serf"}, "needs gossip.serf.image.repository"),
     "a dashboard without a Grafana": (
@@ -119,6 +119,6 @@ def test_a_surge_of_no_pod():
 
 def test_removed_values():
     """Helm removes values that are null. The chart then works without them."""
-    removed = ("fixedTags", "gossip.key", "gossip.serf", "upload.rate", "serviceMonitor.interval")
+    removed = ("immutableTags", "gossip.key", "gossip.serf", "upload.rate", "serviceMonitor.interval")
     assert refusal({"serviceMonitor.enabled": True, **dict.fromkeys(removed)}) == ""
     assert refusal({"serviceMonitor": None}) == ""

@@ -32,8 +32,8 @@ from lab.nodes.waiting import eventually
 HOST = NAME.partition(":")[0]
 #: The name of the certificate that all nodes trust like a public one, and of one that they don't.
 TRUSTED, UNTRUSTED = "trusted", "untrusted"
-#: The tags of repositories with this word in their name are in `--fallback-tags`.
-FALLBACK = "fallback"
+#: The tags of repositories with this word in their name are in `--stale-tags`.
+STALE = "fallback"
 #: This repository is in `--policy-registry`.
 POLICY = "private-policy"
 #: The token service accepts this in place of `LOGIN`.
@@ -176,15 +176,15 @@ class _QuietServer(WSGIServer):
 
 @contextmanager
 def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
-    """Yield a lab in which nothing runs yet. No tag is fixed, and the node `bare` will get no mirror."""
-    with Lab(release, names, fixed_tags="^$") as lab:
+    """Yield a lab in which nothing runs yet. No tag is immutable, and the node `bare` will get no mirror."""
+    with Lab(release, names, immutable_tags="^$") as lab:
         for name in TRUSTED, UNTRUSTED:
             words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
             words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{HOST}"]
             run(*words, "-out", f"{lab.directory}/{name}.crt", "-keyout", f"{lab.directory}/{name}.key")
         for node in lab.nodes.values():
             node.containerd.process.command[:0] = ["env", f"SSL_CERT_FILE={lab.directory}/{TRUSTED}.crt"]
-            node.rykte.options = "--fallback-tags", FALLBACK, "--policy-registry", f"{HOST}/{POLICY}"
+            node.rykte.options = "--stale-tags", STALE, "--policy-registry", f"{HOST}/{POLICY}"
         yield lab
 
 

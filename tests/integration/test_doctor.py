@@ -28,7 +28,7 @@ _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-al
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Two nodes and a registry. Nothing is started."""
-    with Lab(release, ("n1", "n2"), fixed_tags="^$") as lab:
+    with Lab(release, ("n1", "n2"), immutable_tags="^$") as lab:
         yield lab
 
 

@@ -121,7 +121,7 @@ def test_serves(node: Node, container: _Container) -> None:
         "RYKTE_CONTAINERD_SOCKET": "/run/containerd/containerd.sock",
         "RYKTE_CONTAINERD_CONTENT_PATH": "/content",
         "RYKTE_BOOTSTRAP": "none",
-        "RYKTE_FIXED_TAGS": ".",
+        "RYKTE_IMMUTABLE_TAGS": ".",
         "RYKTE_OPEN": "true",
     }
     environment = [word for each in variables.items() for word in ("--env", "=".join(each))]

@@ -18,12 +18,12 @@ from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from tests.integration.scripted import (
-    FALLBACK,
     GUEST,
     HOST,
     IDENTITY_TOKEN,
     MEMBER,
     POLICY,
+    STALE,
     TRUSTED,
     UNTRUSTED,
     ScriptedRegistry,
@@ -37,7 +37,7 @@ from tests.integration.scripted import (
 )
 
 WRONG = "puller:revoked-password"
-_TOKEN_FALLBACK, _BASIC_FALLBACK = f"private-{FALLBACK}", f"basic-{FALLBACK}"
+_TOKEN_FALLBACK, _BASIC_FALLBACK = f"private-{STALE}", f"basic-{STALE}"
 # Texts for a registry's hosts.toml; see `write_hosts`.
 _OWN_CA = 'ca = "{ca}"\n[host]\n'
 _DEAD_CACHE = f'[host."https://{HOST}:1"]\n'
@@ -93,7 +93,7 @@ INCIDENTS = {
     "deleted tag": Incident("private", {MEMBER: 404}, [LOGIN], "error error"),
     "rate limit": Incident("private", {MEMBER: 429}, [LOGIN], "error error"),
     "the token service refuses by 500": Incident("private", {basic(WRONG): 500}, [WRONG, LOGIN], "new"),
-    # fallback tags
+    # stale tags
     "fallback, deleted tag": Incident(_TOKEN_FALLBACK, {MEMBER: 404}, [LOGIN], "error old"),
     "fallback, rate limit": Incident(_TOKEN_FALLBACK, {MEMBER: 429}, [LOGIN], "error old"),
     "fallback, no login works": Incident(_TOKEN_FALLBACK, {basic(LOGIN): 500}, [LOGIN], "error old"),

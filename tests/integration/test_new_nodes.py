@@ -23,8 +23,8 @@ _BACK_OFF_S = 10
 
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Two nodes with mirrors, and two blank ones. No tag is fixed."""
-    with Lab(release, ("n1", "n2", "n3", "n4"), fixed_tags="(?!)") as lab:
+    """Two nodes with mirrors, and two blank ones. No tag is immutable."""
+    with Lab(release, ("n1", "n2", "n3", "n4"), immutable_tags="(?!)") as lab:
         lab.heal()
         lab.start_mirrors("n1", "n2")
         yield lab

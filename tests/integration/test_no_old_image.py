@@ -11,9 +11,9 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN
 from tests.integration.scripted import (
-    FALLBACK,
     HOST,
     POLICY,
+    STALE,
     ScriptedRegistry,
     at_once,
     attempt,
@@ -24,8 +24,8 @@ from tests.integration.scripted import (
 )
 
 #: A public repository gives every check a digest, and a private one only a check with the right secret.
-REPOSITORIES = "public", "private", f"public-{FALLBACK}", f"private-{FALLBACK}"
-#: After this pause, an earlier failure counts for `--fallback-tags`.
+REPOSITORIES = "public", "private", f"public-{STALE}", f"private-{STALE}"
+#: After this pause, an earlier failure counts for `--stale-tags`.
 _PAUSE_S = MIN_RETRY_DELAY_S + 1
 _PROXY_PORT = 5999
 #: containerd reaches these registries only by their hosts.toml: Docker Hub through a proxy, and the other without TLS.

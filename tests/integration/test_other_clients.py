@@ -27,7 +27,7 @@ class Mirrors:
     def __init__(self, net: Net) -> None:
         self.net = net
         keys = net.keys("keys")
-        rules = ("--fixed-tags", ":1$", "--private-registry", "private.example", "--registry-filter", "^excluded")
+        rules = ("--immutable-tags", ":1$", "--private-registry", "private.example", "--registry-filter", "^excluded")
         self.holder, self.other = (
             Machine(net, "holder", IMAGES, *rules, keys=keys),
             Machine(net, "other", {}, *rules, keys=keys),
@@ -65,7 +65,7 @@ def has_image(directory: Path, name: str) -> bool:
 
 
 def test_skopeo_copies_from_a_peer(mirrors: Mirrors, tmp_path: Path) -> None:
-    """skopeo gets another node's image by a fixed tag, and by digest."""
+    """skopeo gets another node's image by an immutable tag, and by digest."""
     assert mirrors.copy(mirrors.other, FIXED, tmp_path / "tag") == ""
     assert mirrors.copy(mirrors.other, by_digest(MOVING), tmp_path / "digest") == ""
     assert has_image(tmp_path / "tag", FIXED)
@@ -101,7 +101,7 @@ def test_a_wrong_password(mirrors: Mirrors, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        (MOVING, "--fixed-tags"),
+        (MOVING, "--immutable-tags"),
         (PRIVATE, "--private-registry"),
         (by_digest(PRIVATE), "--private-registry"),
         (by_digest(EXCLUDED), "--registry-filter"),

@@ -28,9 +28,9 @@ _BUSY_INTERVAL_S, _BUSY_PULL_S = 2, 15
 
 @pytest.fixture(scope="module")
 def whole_lab(release: Release) -> Iterator[Lab]:
-    """A holder of images, a node with the default settings, and one with `--fallback-tags`."""
-    with Lab(release, ("holder", "usual", "falling-back"), fixed_tags="^$") as lab:
-        lab.nodes["falling-back"].rykte.options = ("--fallback-tags", r"^registry\.test")
+    """A holder of images, a node with the default settings, and one with `--stale-tags`."""
+    with Lab(release, ("holder", "usual", "falling-back"), immutable_tags="^$") as lab:
+        lab.nodes["falling-back"].rykte.options = ("--stale-tags", r"^registry\.test")
         for node in lab.nodes.values():
             node.rykte.add_to_containerd(f"http://{_OTHER}")
         yield lab
@@ -103,7 +103,7 @@ def test_replicas_of_an_image_in_download(shared_lab: Lab) -> None:
 
 @pytest.mark.containerd("containerd-2")
 def test_an_outage_on_a_busy_node(shared_lab: Lab) -> None:
-    """With and without `--fallback-tags`, the first attempt works in an outage while other pulls keep beginning."""
+    """With and without `--stale-tags`, the first attempt works in an outage while other pulls keep beginning."""
     nodes = shared_lab.nodes["usual"], shared_lab.nodes["falling-back"]
     image = hold(shared_lab, "team/needed", *nodes)
     shared_lab.upstream.namespace.redirect(_OTHER_PORT, PORT)

@@ -28,7 +28,7 @@ LOGINS = ("", "puller:wrong")
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A lab in which all tags are fixed, so only the two options prevent the mirrors from resolving them."""
+    """A lab in which all tags are immutable, so only the two options prevent the mirrors from resolving them."""
     with Lab(release, ("n1", "n2", "n3")) as lab:
         for node in lab.nodes.values():
             node.rykte.options = ("--private-registry", f"{NAME}/{PRIVATE}", "--policy-registry", f"{NAME}/{POLICY}")

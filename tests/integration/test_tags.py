@@ -23,13 +23,13 @@ from lab.nodes.upstream import LOGIN, NAME, PORT, Request
 from lab.nodes.waiting import eventually
 from tests.integration import front_door
 
-FIXED = "team/fixed"
+IMMUTABLE = "team/immutable"
 
 
 @pytest.fixture(scope="module")
 def whole_lab(release: Release) -> Iterator[Lab]:
-    """Four nodes. The tags of one repository are fixed."""
-    with Lab(release, ("n1", "n2", "n3", "n4"), fixed_tags=f"{FIXED}:") as lab:
+    """Four nodes. The tags of one repository are immutable."""
+    with Lab(release, ("n1", "n2", "n3", "n4"), immutable_tags=f"{IMMUTABLE}:") as lab:
         yield lab
 
 
@@ -221,39 +221,39 @@ def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> No
     nodes[3].rykte.stop()  # its checks would go on during the next tests
 
 
-def test_fixed_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """The registry gets a single request for a fixed tag. If no node has the image for a platform, a pull for this
+def test_immutable_tags(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry gets a single request for an immutable tag. If no node has the image for a platform, a pull for this
     platform fails at most once.
     """
     first, second, *_ = nodes
-    image = push(shared_lab, FIXED, "1")
+    image = push(shared_lab, IMMUTABLE, "1")
 
     def pull_everywhere() -> None:
-        first.pull(f"{FIXED}:main")
+        first.pull(f"{IMMUTABLE}:main")
         for node in nodes[1:]:
-            wait_until_served(node, first, f"{FIXED}:main", *image.digests)
-            node.pull(f"{FIXED}:main")
+            wait_until_served(node, first, f"{IMMUTABLE}:main", *image.digests)
+            node.pull(f"{IMMUTABLE}:main")
 
-    assert for_tag(requests_during(shared_lab, pull_everywhere), FIXED) == ["HEAD"]
-    old = push_for_two_platforms(shared_lab, FIXED, "old", "platforms")
-    first.pull(f"{FIXED}:platforms")
-    new = push_for_two_platforms(shared_lab, FIXED, "new", "platforms")
-    shared_lab.upstream.forget(FIXED, old.blobs)
-    wait_until_served(second, first, f"{FIXED}:platforms")
+    assert for_tag(requests_during(shared_lab, pull_everywhere), IMMUTABLE) == ["HEAD"]
+    old = push_for_two_platforms(shared_lab, IMMUTABLE, "old", "platforms")
+    first.pull(f"{IMMUTABLE}:platforms")
+    new = push_for_two_platforms(shared_lab, IMMUTABLE, "new", "platforms")
+    shared_lab.upstream.forget(IMMUTABLE, old.blobs)
+    wait_until_served(second, first, f"{IMMUTABLE}:platforms")
     with pytest.raises(CommandFailed):
-        second.pull_by_ctr(f"{FIXED}:platforms", "--platform", "linux/arm64")
-    second.pull_by_ctr(f"{FIXED}:platforms", "--platform", "linux/arm64")
-    assert second.points_to(f"{FIXED}:platforms") == str(new.digest)
+        second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
+    second.pull_by_ctr(f"{IMMUTABLE}:platforms", "--platform", "linux/arm64")
+    assert second.points_to(f"{IMMUTABLE}:platforms") == str(new.digest)
 
 
 # -- the registry is down -------------------------------------------------------
 
 
 def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """In an outage, the first attempt works. After a 429, only a fallback tag works, and at the second attempt."""
+    """In an outage, the first attempt works. After a 429, only a stale tag works, and at the second attempt."""
     holder, puller, lenient, _ = nodes
     lenient.rykte.stop()
-    lenient.rykte.options = "--fallback-tags", ".", "--private-registry", f"{NAME.partition(':')[0]}/team/secret"
+    lenient.rykte.options = "--stale-tags", ".", "--private-registry", f"{NAME.partition(':')[0]}/team/secret"
     shared_lab.start_mirrors("n3")
     lenient.rykte.options = ()
     images = {name: push(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}

@@ -33,7 +33,7 @@ _METRICS = {
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Three nodes that leave tags to the registry. n2 and n3 have containerd 2. Their mirrors are not started."""
-    with Lab(release, ("n1", "n2", "n3"), fixed_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
+    with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
         lab.heal()
         for node in lab.nodes.values():
             # With a limit, a body never changes to several holders, which would discard the bytes on their way.

@@ -8,9 +8,9 @@ import pytest
 
 from lab.simulation.pulls import Simulator, registry
 from lab.simulation.pulls.scenario import (
-    FALLBACK_TAGS,
     NEW,
     OLD,
+    STALE_TAGS,
     Host,
     Image,
     Layout,
@@ -64,7 +64,7 @@ def states(outcome: Outcome) -> list[str]:
 def test_a_healthy_pull_keeps_its_secret(simulator: Simulator, release: str, layout: Layout) -> None:
     """A pull that works never logs in at the mirror, not even just after another pod was refused."""
     pods = [POD, replace(POD, at_s=AT_S + 10, secret=Secret.WRONG), replace(POD, at_s=AT_S + 21)]
-    outcome = run(simulator, Host(release, layout=layout, options=FALLBACK_TAGS), pods)
+    outcome = run(simulator, Host(release, layout=layout, options=STALE_TAGS), pods)
     assert images(outcome) == [["new"], REFUSED, ["new"]]
     assert [each.attempts[0].has_mirror_login for each in outcome.pulls] == [False, layout is not Layout.SINGLE, False]
 
@@ -116,17 +116,17 @@ def test_a_proof_expires(simulator: Simulator, later_s: float, image: str) -> No
 
 @both_releases
 @pytest.mark.parametrize("status", [401, 403])
-def test_a_revoked_secret_with_fallback_tags(simulator: Simulator, release: str, status: int) -> None:
+def test_a_revoked_secret_with_stale_tags(simulator: Simulator, release: str, status: int) -> None:
     """A revoked secret stays refused, even if its first attempt has met a rate limit, which would allow a retry."""
     faults = replace(OUTAGE, status=429, for_s=5), replace(OUTAGE, status=status, at_s=AT_S + 4)
-    assert images(run(simulator, Host(release, options=FALLBACK_TAGS), [POD], *faults)) == [REFUSED]
+    assert images(run(simulator, Host(release, options=STALE_TAGS), [POD], *faults)) == [REFUSED]
 
 
 @pytest.mark.parametrize("status", [404, 429])
-def test_fallback_tags_behind_the_login(simulator: Simulator, status: int) -> None:
+def test_stale_tags_behind_the_login(simulator: Simulator, status: int) -> None:
     """The second attempt works, but not with the pod's wrong first secret. After the incident, the image is new."""
     pods = [replace(POD, at_s=at_s, wrong_secrets=1) for at_s in (AT_S, AT_S + 20)]
-    outcome = run(simulator, Host(NEW, options=FALLBACK_TAGS), pods, replace(OUTAGE, status=status, for_s=15))
+    outcome = run(simulator, Host(NEW, options=STALE_TAGS), pods, replace(OUTAGE, status=status, for_s=15))
     assert images(outcome) == [["", "", "", "old"], ["", "new"]]
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import (
-    FALLBACK_TAGS,
     MB,
     NEW,
     OLD,
+    STALE_TAGS,
     Fault,
     Host,
     Image,
@@ -141,7 +141,7 @@ def test_the_outage_returns(simulator: Simulator, back_s: float, layout: Layout)
 
 
 @both_releases
-@pytest.mark.parametrize("options", [{}, FALLBACK_TAGS], ids=["default", "fallback-tags"])
+@pytest.mark.parametrize("options", [{}, STALE_TAGS], ids=["default", "stale-tags"])
 def test_a_single_503(simulator: Simulator, release: str, options: Mapping[str, str]) -> None:
     """After one server error, the registry resolves the tag in the same attempt, and without a delay."""
     once = RegistryFault(503, 10, FOREVER_S, every=1000)
@@ -179,9 +179,9 @@ def test_a_broken_repository(simulator: Simulator) -> None:
 @pytest.mark.parametrize(
     ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.ENCLOSE), (True, Layout.REDIRECT)]
 )
-def test_fallback_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
-    """Without a secret, the second attempt of a fallback tag works after any refusal, unless it is private."""
-    options = {"fallback_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
+def test_stale_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
+    """Without a secret, the second attempt of a stale tag works after any refusal, unless it is private."""
+    options = {"stale_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
     pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout, secret=Secret.NONE)
     assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
 

@@ -7,10 +7,10 @@ import pytest
 
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import (
-    FALLBACK_TAGS,
     MB,
     NEW,
     OLD,
+    STALE_TAGS,
     Fault,
     Host,
     Image,
@@ -31,7 +31,7 @@ _NEW_WEB = Image("new", [100_000], pushed_to="web", tags=["prod", "v2"], pushed_
 _LARGE = Image("large", [7 * MB + MB // 2] * 6)
 _OLD_PULL = Pull(0, "old", by_tag=True)
 
-both_settings = pytest.mark.parametrize("options", [{}, FALLBACK_TAGS], ids=["default", "fallback-tags"])
+both_settings = pytest.mark.parametrize("options", [{}, STALE_TAGS], ids=["default", "stale-tags"])
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
 
 
@@ -98,10 +98,10 @@ def test_replicas_behind_a_locked_manifest(simulator: Simulator, options: Mappin
 def test_replicas_with_several_secrets(
     simulator: Simulator, layout: Layout, rejections: int, verifies_s: float
 ) -> None:
-    """A wrong secret and a verifier's rejection are no failures of the registry, so no fallback tag gets old."""
+    """A wrong secret and a verifier's rejection are no failures of the registry, so no stale tag gets old."""
     pull = Pull(1, "new", by_tag=True, wrong_secrets=2, rejections=rejections)
     replicas = [replace(pull, at_s=AT_S + after_s) for after_s in (0, 0.01, 6, 13)]
-    scenario = private([_OLD_WEB, _NEW_WEB], [_OLD_PULL, *replicas], options=FALLBACK_TAGS)
+    scenario = private([_OLD_WEB, _NEW_WEB], [_OLD_PULL, *replicas], options=STALE_TAGS)
     hosts = [replace(each, layout=layout, verifies_s=verifies_s) for each in scenario.hosts]
     outcome = run_truthfully(simulator, replace(scenario, hosts=hosts))
     assert images_of_attempts(outcome)[1:] == [["", "", "new"] * (1 + rejections)] * 4

@@ -37,7 +37,7 @@ def herd(
     return Scenario(hosts, images, pulls, faults, uplink)
 
 
-# 12: replicas of a moved tag wait for a slot, with fallback tags. 37 and 38: many pulls wait, with a login.
+# 12: replicas of a moved tag wait for a slot, with stale tags. 37 and 38: many pulls wait, with a login.
 # 26: the holders crawl.
 # 374: a holder sends several wrong layers. 770676068: slow disks, and each node wants other layers first.
 # 513177259: the retries of two images begin with a blob that both have. 600001410: the root's disk is slow.

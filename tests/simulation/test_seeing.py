@@ -27,7 +27,7 @@ from lab.simulation.pulls.scenario import (
 
 _BEGIN_S = 10.0
 #: The model of containerd can't check registries. Without this option, each doctor would warn of that.
-_HEALTHY = Host(options={"fallback_tags": "."})
+_HEALTHY = Host(options={"stale_tags": "."})
 
 
 @pytest.fixture(scope="module")

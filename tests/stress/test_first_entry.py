@@ -16,7 +16,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.waiting import eventually
-from tests.integration.scripted import FALLBACK, ScriptedRegistry, attempt, chart_lab, hold, install
+from tests.integration.scripted import STALE, ScriptedRegistry, attempt, chart_lab, hold, install
 
 _CONNECTIONS = 50
 #: More names than the mirror remembers starts of.
@@ -66,7 +66,7 @@ def test_a_moved_tag(shared_lab: Lab) -> None:
     """During the flood, each pull gets the registry's image. Invented names cause no check, and don't fill the list."""
     flooded, holder, _ = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
-        repositories = "public", f"private-{FALLBACK}"
+        repositories = "public", f"private-{STALE}"
         for repository in repositories:
             hold(holder, *registry.push(repository, "old"), flooded)
         with flood(shared_lab, flooded, registry.name):

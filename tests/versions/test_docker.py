@@ -35,7 +35,7 @@ def hosts(shared_lab: Lab) -> Iterator[Hosts]:
         for node, docker in hosts.items():
             docker.start(**{"insecure-registries": [NAME]})
             node.rykte.options = ("--containerd-namespace", "moby", "--docker-socket", str(docker.socket))
-            node.rykte.options += ("--fixed-tags", "^$", "--fallback-tags", "/fallback")
+            node.rykte.options += ("--immutable-tags", "^$", "--stale-tags", "/fallback")
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
         for docker in hosts.values():
@@ -92,8 +92,8 @@ def test_the_registry_takes_over(shared_lab: Lab, hosts: Hosts, use: Use) -> Non
     eventually(lambda: fell_back() > before, 30, "the pull is counted as a fallback")
 
 
-def test_fallback_tags(shared_lab: Lab, hosts: Hosts) -> None:
-    """Without CRI, a repeated pull gets a fallback tag from the peer while the registry is down."""
+def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
+    """Without CRI, a repeated pull gets a stale tag from the peer while the registry is down."""
     holder, node = hosts
     image = held(shared_lab, hosts, pull, "fallback", 1)
     wait_until_known(node, holder, f"{NAME}/fallback:v1")
@@ -110,7 +110,7 @@ def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
     node = shared_lab.nodes["n1"]
     node.rykte.add_to_containerd("_default")
     eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
-    assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has fallback tags
+    assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has stale tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})
     eventually(lambda: found(node) == {"docker-settings-ignored"}, 30, "the setting is found")
     hosts[node].start(features={"containerd-snapshotter": False}, **{"storage-driver": "vfs"})

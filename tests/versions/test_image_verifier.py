@@ -8,7 +8,7 @@ import pytest
 from app.oci.key import CHECK_REGISTRY
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
-from tests.integration.scripted import FALLBACK, ScriptedRegistry, at_once, attempt, chart_lab, hold, install, listed
+from tests.integration.scripted import STALE, ScriptedRegistry, at_once, attempt, chart_lab, hold, install, listed
 
 #: Its arguments are `-name NAME -digest DIGEST`. Like cosign, it gets the signature from the registry in the name. It
 #: takes so long to refuse an image that the mirror checks the registry meanwhile.
@@ -61,5 +61,5 @@ def test_a_tag_moves_to_an_unsigned_image(shared_lab: Lab) -> None:
             assert node.rykte.api("status")["registries"].get(registry.name) != "down", case
         assert not listed(node, name), case
 
-    repositories = "public", "private", f"private-{FALLBACK}"
+    repositories = "public", "private", f"private-{STALE}"
     at_once(play, [(node, repository) for node in _FOR_CHECKS for repository in repositories])

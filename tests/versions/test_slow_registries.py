@@ -11,10 +11,10 @@ from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN
 from tests.integration.scripted import (
-    FALLBACK,
     HANG,
     HOST,
     MEMBER,
+    STALE,
     ScriptedRegistry,
     at_once,
     chart_lab,
@@ -86,7 +86,7 @@ def a_dead_address_and_no_secret(lab: Lab, registry: ScriptedRegistry) -> None:
 
 def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
     """The lookup outlasts the first entry's `dial_timeout`, so even the request with the right secret fails there."""
-    workload = Workload(lab, registry, "slow-dns", f"basic-{FALLBACK}")
+    workload = Workload(lab, registry, "slow-dns", f"basic-{STALE}")
     for pause_s in 0, MIN_RETRY_DELAY_S:
         time.sleep(pause_s)
         assert workload.start("puller:wrong", LOGIN) == "new"

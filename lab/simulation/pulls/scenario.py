@@ -23,7 +23,7 @@ BREAKS_BODIES = 0
 #: The same for a body whose last bytes come only when the fault ends.
 STALLS_BODY = 1
 #: The options of a mirror that resolves any tag after an attempt without a digest.
-FALLBACK_TAGS = {"fallback_tags": "."}
+STALE_TAGS = {"stale_tags": "."}
 #: A healthy registry has resolved a tag after this time.
 _RESOLVE_S = 0.1
 #: The kubelet repeats a failed pull after this time.
@@ -411,7 +411,7 @@ def scenario_of(seed: int) -> Scenario:
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
     is_busy, needs_login = rng.random() < 0.25, rng.random() < 0.7
-    options = rng.choice([{}, FALLBACK_TAGS])
+    options = rng.choice([{}, STALE_TAGS])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
     if seed % 28 == 26:  # only even seeds have a deadline

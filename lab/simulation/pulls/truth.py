@@ -18,7 +18,7 @@ _ABSENCES = Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.REBOOT
 _DOUBT_S = 8.0
 #: A registry that has failed for less than this is not down.
 _MIN_OUTAGE_S = 10.0
-#: A fallback tag needs a failure that is at least this old. Younger ones may be those of the pod's other secrets.
+#: A stale tag needs a failure that is at least this old. Younger ones may be those of the pod's other secrets.
 _MIN_FAILURE_AGE_S = 5.0
 
 
@@ -37,7 +37,7 @@ def wrong_digests(outcome: Outcome) -> Iterator[str]:
 
 def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the cluster may resolve this attempt's tag."""
-    has_fallback = "fallback_tags" in outcome.scenario.hosts[host].options
+    has_fallback = "stale_tags" in outcome.scenario.hosts[host].options
     return _meets_outage(outcome, host, attempt) or (has_fallback and _fails_again(outcome, host, attempt))
 
 

@@ -37,7 +37,9 @@ class Bench:
 
     def configure(self, **options: str) -> None:
         self.scene = Scene(**options)
-        self.rule = make_tag_rule(self.scene.store, fixed=options.get("fixed_tags", "(?!)"), upstream=self.upstream)
+        self.rule = make_tag_rule(
+            self.scene.store, immutable=options.get("immutable_tags", "(?!)"), upstream=self.upstream
+        )
         for claimed in (parse_image_name(NAME), *IMAGE.blobs):
             self.scene.directory.holders[claimed.fingerprint] = [dead_member(), self.peer.member]
 
@@ -107,18 +109,18 @@ def test_unknown_layers(bench: Bench, manifest: bytes | None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fixed", "registry", "name", "resolver", "why"),
+    ("immutable", "registry", "name", "resolver", "why"),
     [
         ("none", "up", NAME, "registry", "checks the credential"),
-        ("nginx", "up", NAME, "cluster", "--fixed-tags"),
+        ("nginx", "up", NAME, "cluster", "--immutable-tags"),
         ("nginx", "up", "nginx:new", "registry", "checks the credential"),
         ("none", "down", NAME, "cluster", "docker.io is down"),
         ("none", "down", "nginx:new", "registry", "the pull would fail"),
     ],
 )
-def test_resolver(bench: Bench, fixed: str, registry: str, name: str, resolver: str, why: str) -> None:
-    """The cluster resolves a tag that a node has, if it is fixed or its registry is down."""
-    bench.configure(fixed_tags=fixed)
+def test_resolver(bench: Bench, immutable: str, registry: str, name: str, resolver: str, why: str) -> None:
+    """The cluster resolves a tag that a node has, if it is immutable or its registry is down."""
+    bench.configure(immutable_tags=immutable)
     if registry == "down":
         bench.upstream.go_down(parse_image_name(NAME))
     explained = bench.explain(name)

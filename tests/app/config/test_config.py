@@ -38,7 +38,7 @@ def test_documented_defaults() -> None:
     assert (config.containerd_namespace, config.containerd_content_path) == ("k8s.io", None)
     assert (config.engine, config.bootstrap) == ("swim", "none")
     assert config.resolve_tags
-    assert config.fixed_tags.search("docker.io/library/nginx:1.27") is None
+    assert config.immutable_tags.search("docker.io/library/nginx:1.27") is None
     assert (config.default_registry, config.mirrored_registries, config.registry_filters) == ("docker.io", (), ())
     assert config.log_level == "info"
 
@@ -200,13 +200,13 @@ def test_options_for_the_admission() -> None:
     assert not admission.resolve_tags
 
 
-def test_bad_fixed_tags_are_refused() -> None:
-    """An expression for `--fixed-tags` is refused if it is invalid or has no effect."""
-    (mistake,) = _mistakes(fixed_tags="v[0-9")
-    assert "--fixed-tags 'v[0-9' is not a regular expression" in mistake
-    (mistake,) = _mistakes(fixed_tags=":v", resolve_tags="false")
-    assert "--fixed-tags has no effect without --resolve-tags true" in mistake
-    assert not _config(fixed_tags="", resolve_tags="false").resolve_tags
+def test_bad_immutable_tags_are_refused() -> None:
+    """An expression for `--immutable-tags` is refused if it is invalid or has no effect."""
+    (mistake,) = _mistakes(immutable_tags="v[0-9")
+    assert "--immutable-tags 'v[0-9' is not a regular expression" in mistake
+    (mistake,) = _mistakes(immutable_tags=":v", resolve_tags="false")
+    assert "--immutable-tags has no effect without --resolve-tags true" in mistake
+    assert not _config(immutable_tags="", resolve_tags="false").resolve_tags
 
 
 def test_every_option_has_a_help_text() -> None:

@@ -433,7 +433,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "own containerd": (_docker(Containerd={"Address": "/run/own.sock"}), "docker-containerd-differs", "own.sock", ()),
     "insecure": (_docker(RegistryConfig=_INSECURE), "docker-settings-ignored", "reg.test:5000 in insecure-", ()),
     "Docker's cache": (_docker(RegistryConfig=_CACHED), "docker-settings-ignored", "cache.test/ in registry-", ()),
-    "Docker can't check": (_docker_without_fallback, "docker-outages-unnoticed", "--fallback-tags", ()),
+    "Docker can't check": (_docker_without_fallback, "docker-outages-unnoticed", "--stale-tags", ()),
     "Docker does not ask": (_docker_does_not_ask, _SYMPTOM, "not found", ()),
     "SOCI": (_soci, "snapshotter-remote", "the snapshotter soci", ()),
     "impatient": (_impatient, "progress-timeout-short", "is 1m0s in", ()),

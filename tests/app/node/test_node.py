@@ -86,7 +86,7 @@ def make_node(directory: Path, number: int, image: TestImage | None = None, *, s
                 "gossip_addr": f"{host}:{GOSSIP_PORT}",
                 "store": "layout",
                 "layout_path": str(layout),
-                "fixed_tags": ".",
+                "immutable_tags": ".",
                 "open": "true",
                 **join,
                 **more,

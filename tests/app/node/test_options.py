@@ -220,7 +220,7 @@ class Row:
 
 
 _ALL = ["tag", "manifest", "layer"]
-_FIXED = {"fixed_tags": "."}
+_FIXED = {"immutable_tags": "."}
 _PORTS = {5000, 7946, 9090}
 _AGENT = {"engine": "serf", "serf_rpc_addr": f"{{host}}:{RPC_PORT}"}
 _LOCKED_AGENT = {"engine": "serf", "serf_rpc_addr": f"{{other}}:{RPC_PORT}"}
@@ -261,8 +261,8 @@ ROWS = {
     "--key-file": Row("{folder}/key", accepts_token, False, True, {"open": "false", "key_file": "{folder}/other-key"}),
     "--open": Row("false", served, _ALL, [], _FIXED | {"key_file": "{folder}/key"}),
     "--resolve-tags": Row("false", resolves_for_peer, True, False),
-    "--fixed-tags": Row(":1", served, ["manifest", "layer"], _ALL),
-    "--fallback-tags": Row(".", resolves_at_rate_limit, False, True),
+    "--immutable-tags": Row(":1", served, ["manifest", "layer"], _ALL),
+    "--stale-tags": Row(".", resolves_at_rate_limit, False, True),
     "--check-with-secret": Row("false", resolves_behind_login, True, False),
     "--default-registry": Row("registry.example", status_without_registry, 404, 200),
     "--mirrored-registry": Row(["other.example"], served, _ALL, [], _FIXED),

@@ -169,12 +169,12 @@ def test_doctor_at_the_registry_port(scene: Scene) -> None:
     assert json.loads(ask(scene.start({}), DOCTOR_PATH, f"{FORWARDED_BY}: doctor").body)["node"] == "node"
 
 
-def test_pull_of_a_fixed_tag(scene: Scene) -> None:
+def test_pull_of_an_immutable_tag(scene: Scene) -> None:
     """The record of a pull says that the cluster has resolved its tag, and when the peer last pulled that tag."""
     pulls = [Pull(0, "app", by_tag=True), Pull(0, "app", 10, by_tag=True), Pull(1, "app", 15, by_tag=True)]
-    outcome = scene.simulate(Scenario([Host(), Host(options={"fixed_tags": "."})], _SMALL, pulls, looks_s=[22]))
+    outcome = scene.simulate(Scenario([Host(), Host(options={"immutable_tags": "."})], _SMALL, pulls, looks_s=[22]))
     (pull,) = (each for each in outcome.seen[22, "n1"]["finished"] if each["node"] == "n1")
-    assert (pull["state"], pull["resolver"], pull["digest_age_s"]) == ("done", "fixed", pytest.approx(5, abs=1))
+    assert (pull["state"], pull["resolver"], pull["digest_age_s"]) == ("done", "immutable", pytest.approx(5, abs=1))
 
 
 def test_pull_survives_a_crash(scene: Scene) -> None:
@@ -333,9 +333,9 @@ def test_clients_share_a_diagnosis(scene: Scene) -> None:
     assert "blobs-damaged" in str(api(node, "doctor"))
 
 
-def test_explanation_of_a_fixed_tag(scene: Scene) -> None:
+def test_explanation_of_an_immutable_tag(scene: Scene) -> None:
     """An explanation says who would resolve the tag."""
-    node = scene.start({"fixed_tags": "."})
+    node = scene.start({"immutable_tags": "."})
     wait(lambda: api(node, f"explain?image={NAME}")["resolver"] == "cluster")
 
 

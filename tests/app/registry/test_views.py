@@ -451,7 +451,7 @@ def test_only_mirrors_get_the_age_of_a_tag(registry: Registry) -> None:
 
 def test_tags_for_containerd(registry: Registry) -> None:
     """This node's containerd gets a 404 for a tag. Other mirrors, and requests by digest, get the content."""
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)")
+    registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)")
     client, path = registry.client(), "/v2/library/nginx/manifests/"
     assert error_code(client.get(f"{path}1.27")) == "MANIFEST_UNKNOWN"
     assert client.get(f"{path}1.27", headers=FORWARDED).status_code == 200
@@ -463,7 +463,7 @@ def test_tags_for_containerd(registry: Registry) -> None:
 def test_tag_in_an_outage(registry: Registry, age_s: float | None, from_peer: bool) -> None:
     """If the registry is down, the tag comes from the source whose digest the registry confirmed last."""
     upstream = FakeUpstream()
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
+    registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)", upstream=upstream)
     client, path = registry.client(), "/v2/library/nginx/manifests/1.27"
     upstream.go_down(parse_image_name(NAME))
     registry.tag_rule.confirmations.add(parse_image_name(NAME), registry.image.digest, 100.0)
@@ -488,7 +488,7 @@ def test_who_begins_a_pull(
 ) -> None:
     """Only containerd has a next host. So only its request for a tag is watched, and can count as a failed pull."""
     upstream = FakeUpstream()
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)", upstream=upstream)
+    registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)", upstream=upstream)
     response = registry.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
     upstream.clock.now += 10
     registry.tag_rule.watcher.look()
@@ -725,7 +725,7 @@ def test_log_line_has_peer_and_speed(registry: Registry) -> None:
 def test_refused_request_is_logged(registry: Registry, method: str, path: str, problem: str) -> None:
     """Refused requests are logged at level info. It is no problem if the configuration leaves one to the registry."""
     admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
-    registry.tag_rule = make_tag_rule(registry.store, fixed="(?!)")
+    registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)")
     client = registry.client(exclusion=admission.exclusion)
     with capture_logs() as logs:
         client.open(path, method=method)

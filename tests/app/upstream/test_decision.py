@@ -10,7 +10,7 @@ from app.oci.entry import Entry
 from app.upstream.decision import Facts, SecretState, TagAction, TagRequest, TagSetting, decide
 from app.upstream.result import CheckReport, CheckResult
 
-FIXED, FALLBACK, POLICY = ({"setting": TagSetting[name]} for name in ("FIXED", "FALLBACK", "POLICY"))
+IMMUTABLE, STALE, POLICY = ({"setting": TagSetting[name]} for name in ("IMMUTABLE", "STALE", "POLICY"))
 HANGS = {"registry_is_suspect": True, "registry_hangs": True}
 RETRY = {"earlier_failure_age_s": 8.0}
 BOTH = (False, True)
@@ -23,14 +23,14 @@ def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = 
 @pytest.mark.parametrize(
     ("entry", "known", "facts", "action"),
     [
-        ("FIRST", FIXED | HANGS | {"begins_pull": False}, Facts(), "REDIRECT"),
-        ("FIRST", FIXED, Facts(), "DECLINE"),
+        ("FIRST", IMMUTABLE | HANGS | {"begins_pull": False}, Facts(), "REDIRECT"),
+        ("FIRST", IMMUTABLE, Facts(), "DECLINE"),
         ("FIRST", HANGS, Facts(), "DECLINE"),
         ("FIRST", {"registry_is_suspect": True}, Facts(), "REDIRECT"),
         ("FIRST_HTTP", {}, Facts(), "REDIRECT"),
-        ("PLAIN", FIXED, Facts(), "RESOLVE_FIXED"),
-        ("SECOND", FIXED, Facts(), "RESOLVE_FIXED"),
-        ("LAST", FIXED, Facts(), "DECLINE"),
+        ("PLAIN", IMMUTABLE, Facts(), "RESOLVE_IMMUTABLE"),
+        ("SECOND", IMMUTABLE, Facts(), "RESOLVE_IMMUTABLE"),
+        ("LAST", IMMUTABLE, Facts(), "DECLINE"),
         ("SECOND", {"has_holder": False}, Facts(), "DECLINE"),
         ("SECOND", {}, Facts(), "CHECK"),
         ("LAST", {}, Facts(), "CHECK"),
@@ -38,21 +38,21 @@ def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = 
         ("PLAIN", {"registry_is_suspect": True}, Facts(), "CHECK"),
         ("PLAIN", {}, Facts(), "DECLINE"),
         ("SECOND", {"begins_pull": False}, Facts(), "DECLINE"),
-        ("SECOND", FALLBACK, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
+        ("SECOND", STALE, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
         ("SECOND", {}, checked("FAILS", "PRESENT", is_outage=True), "RESOLVE_OUTAGE"),
         ("PLAIN", POLICY, checked("SILENT", is_outage=True), "RESOLVE_OUTAGE"),
-        ("SECOND", FALLBACK, checked("FAILS", **RETRY), "REPEAT_CHECK"),
-        ("SECOND", FALLBACK | HANGS, checked("DENIES", **RETRY), "DECLINE"),
+        ("SECOND", STALE, checked("FAILS", **RETRY), "REPEAT_CHECK"),
+        ("SECOND", STALE | HANGS, checked("DENIES", **RETRY), "DECLINE"),
         ("SECOND", POLICY, checked("DENIES"), "DECLINE"),
         ("SECOND", {}, checked("DENIES"), "ASK_FOR_SECRET"),
         ("LAST", {}, checked("LACKS"), "ASK_FOR_SECRET"),
-        ("SECOND", FALLBACK, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
+        ("SECOND", STALE, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
         ("SECOND", {}, checked("LIMITS", "PRESENT", **RETRY), "DECLINE"),
-        ("SECOND", FALLBACK, checked("DENIES", "PRESENT", **RETRY), "DECLINE"),
-        ("LAST", FALLBACK, checked("DENIES", "PRESENT", has_failing_host=True, **RETRY), "RESOLVE_FALLBACK"),
-        ("SECOND", FALLBACK, checked("DENIES", "ABSENT", **RETRY), "RESOLVE_FALLBACK"),
-        ("SECOND", FALLBACK, checked("LIMITS", "PRESENT", **RETRY), "RESOLVE_FALLBACK"),
-        ("SECOND", FALLBACK, checked("LIMITS", "PRESENT", earlier_failure_age_s=7.9), "RECORD_FAILURE"),
+        ("SECOND", STALE, checked("DENIES", "PRESENT", **RETRY), "DECLINE"),
+        ("LAST", STALE, checked("DENIES", "PRESENT", has_failing_host=True, **RETRY), "RESOLVE_STALE"),
+        ("SECOND", STALE, checked("DENIES", "ABSENT", **RETRY), "RESOLVE_STALE"),
+        ("SECOND", STALE, checked("LIMITS", "PRESENT", **RETRY), "RESOLVE_STALE"),
+        ("SECOND", STALE, checked("LIMITS", "PRESENT", earlier_failure_age_s=7.9), "RECORD_FAILURE"),
     ],
 )
 def test_rows(entry: str, known: dict[str, Any], facts: Facts, action: str) -> None:
@@ -78,8 +78,8 @@ def _inputs() -> Iterator[tuple[Entry, TagRequest, Facts]]:
 
 
 def test_a_digest_or_a_refused_secret_never_resolves() -> None:
-    """Unless the tag is fixed, the cluster needs a check that has got neither."""
-    for _, _, facts in inputs_for(TagAction.RESOLVE_OUTAGE, TagAction.RESOLVE_FALLBACK):
+    """Unless the tag is immutable, the cluster needs a check that has got neither."""
+    for _, _, facts in inputs_for(TagAction.RESOLVE_OUTAGE, TagAction.RESOLVE_STALE):
         assert facts.check.result is not CheckResult.WORKS
         if facts.check.result is CheckResult.DENIES and not facts.check.has_failing_host:
             assert facts.secret in (SecretState.ABSENT, SecretState.OFF_LIMITS)
@@ -88,8 +88,8 @@ def test_a_digest_or_a_refused_secret_never_resolves() -> None:
 def test_only_an_outage_needs_no_option() -> None:
     """An outage needs both a proof and the request's own failed check, and each other resolution needs its option."""
     assert all(facts.is_outage and facts.check.result.is_failure for *_, facts in inputs_for(TagAction.RESOLVE_OUTAGE))
-    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_FIXED)} == {TagSetting.FIXED}
-    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_FALLBACK)} == {TagSetting.FALLBACK}
+    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_IMMUTABLE)} == {TagSetting.IMMUTABLE}
+    assert {request.setting for _, request, _ in inputs_for(TagAction.RESOLVE_STALE)} == {TagSetting.STALE}
 
 
 def test_who_is_asked_for_a_secret() -> None:

@@ -43,12 +43,12 @@ class Pod:
 class Bench:
     """The tag rule of a node that has had `OLD` under the tag for long, with no confirmation."""
 
-    def __init__(self, fixed: str = NO_TAG, fallback: str = NO_TAG, **more: Any) -> None:
+    def __init__(self, immutable: str = NO_TAG, stale: str = NO_TAG, **more: Any) -> None:
         self.upstream, self.store = FakeUpstream(), FakeStore()
         self.clock = self.upstream.clock
         self.store.put_image(NAME, OLD)
         self.store.inventory.put(OLD.digest, replace(self.store.contents[OLD.digest], committed_at=self.clock.now - 99))
-        self.rule = make_tag_rule(self.store, fixed=fixed, fallback=fallback, upstream=self.upstream, **more)
+        self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **more)
         self.pulls = self.rule.pulls
         self._numbers = count()
 
@@ -124,11 +124,13 @@ def make() -> Iterator[Make]:
         each.upstream.stop()
 
 
-@pytest.mark.parametrize(("fixed", "choice"), [(".", "fixed"), ("nginx:m", "fixed"), ("v[0-9]", "registry")])
-def test_fixed_tags(make: Make, fixed: str, choice: str) -> None:
-    """The cluster resolves fixed tags, and the registry all others, even if this node has them."""
-    bench = make(fixed)
-    assert bench.rule.predict(TAG, has_holder=True)[0] is (choice == "fixed")
+@pytest.mark.parametrize(
+    ("immutable", "choice"), [(".", "immutable"), ("nginx:m", "immutable"), ("v[0-9]", "registry")]
+)
+def test_immutable_tags(make: Make, immutable: str, choice: str) -> None:
+    """The cluster resolves immutable tags, and the registry all others, even if this node has them."""
+    bench = make(immutable)
+    assert bench.rule.predict(TAG, has_holder=True)[0] is (choice == "immutable")
     assert bench.arrive(entry=Entry.PLAIN) == choice
     assert bench.upstream.checked == []
 
@@ -155,15 +157,15 @@ def test_an_outage(make: Make) -> None:
 
 
 @pytest.mark.parametrize("result", [CheckResult.DENIES, CheckResult.LIMITS, CheckResult.LACKS, CheckResult.UNKNOWN])
-@pytest.mark.parametrize(("fallback", "second"), [(NO_TAG, "registry"), ("nginx", "fallback")])
-def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: str) -> None:
+@pytest.mark.parametrize(("stale", "second"), [(NO_TAG, "registry"), ("nginx", "stale")])
+def test_stale_tags(make: Make, result: CheckResult, stale: str, second: str) -> None:
     """After an attempt without a digest, the cluster resolves the next one, and only that, if the tag may fall back."""
-    bench, choices = make(fallback=fallback), []
+    bench, choices = make(stale=stale), []
     bench.upstream.result = result
     for _ in range(3):
         predicted, _ = bench.rule.predict(TAG, has_holder=True)
         choices.append(bench.attempt())
-        assert predicted is (choices[-1] == "fallback")
+        assert predicted is (choices[-1] == "stale")
         bench.wait()
     assert choices == ["registry", second, "registry"]
 
@@ -176,9 +178,9 @@ def test_fallback_tags(make: Make, result: CheckResult, fallback: str, second: s
         (CheckResult.LACKS, "record"),
     ],
 )
-def test_a_fallback_tag_follows_the_registry(make: Make, refusal: CheckResult, sign: str) -> None:
+def test_a_stale_tag_follows_the_registry(make: Make, refusal: CheckResult, sign: str) -> None:
     """A pod's second secret works, so the tag stays with the registry. A build or a rejected image leaves no sign."""
-    bench = make(fallback=".")
+    bench = make(stale=".")
     bench.upstream.result = refusal
     for _ in range(3):
         assert bench.attempt(pod=Pod("wrong")) == "registry"
@@ -191,7 +193,7 @@ def test_a_fallback_tag_follows_the_registry(make: Make, refusal: CheckResult, s
 
 def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
     """After a connection that was too slow for the first entry, containerd asks the registry again, and may succeed."""
-    bench, choices = make(fallback="."), []
+    bench, choices = make(stale="."), []
     bench.upstream.result = CheckResult.DENIES
     bench.upstream.logins["right"] = CheckResult.WORKS
     for lease in "first", "second":
@@ -202,7 +204,7 @@ def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
 
 def test_no_fallback_beside_a_download(make: Make) -> None:
     """While a pull with the right secret downloads the new image, a pod with a wrong one does not get the old one."""
-    bench = make(fallback=".")
+    bench = make(stale=".")
     bench.upstream.result = CheckResult.DENIES
     bench.begin_slow_pull(TAG, NEW)
     for _ in range(3):
@@ -212,11 +214,11 @@ def test_no_fallback_beside_a_download(make: Make) -> None:
 
 @pytest.mark.parametrize(
     ("password", "pause_s", "choice"),
-    [("same", 8, "fallback"), ("same", 7, "registry"), ("same", 360, "registry"), ("other", 8, "registry")],
+    [("same", 8, "stale"), ("same", 7, "registry"), ("same", 360, "registry"), ("other", 8, "registry")],
 )
 def test_which_failure_is_an_earlier_attempt(make: Make, password: str, pause_s: float, choice: str) -> None:
     """Neither that of a replica is one, nor an old one, nor one with another secret."""
-    bench = make(fallback=".")
+    bench = make(stale=".")
     bench.upstream.result = CheckResult.LIMITS
     bench.attempt(pod=Pod("same"))
     bench.wait(pause_s)
@@ -265,11 +267,11 @@ def test_when_the_mirror_does_not_ask(
 
 @pytest.mark.parametrize(
     ("password", "address", "second"),
-    [("wrong", MIRROR_ADDRESS, "registry"), ("", MIRROR_ADDRESS, "fallback"), ("wrong", "", "fallback")],
+    [("wrong", MIRROR_ADDRESS, "registry"), ("", MIRROR_ADDRESS, "stale"), ("wrong", "", "stale")],
 )
-def test_a_fallback_tag_behind_a_login(make: Make, password: str, address: str, second: str) -> None:
+def test_a_stale_tag_behind_a_login(make: Make, password: str, address: str, second: str) -> None:
     """A refused secret stays refused. A pod that the mirror can't ask counts as one without a secret."""
-    bench = make(fallback=".")
+    bench = make(stale=".")
     bench.upstream.result = CheckResult.DENIES
     for choice in "registry", second:
         assert bench.attempt(pod=Pod(password, address)) == choice
@@ -290,10 +292,10 @@ def test_the_wait_is_limited(make: Make) -> None:
     assert (bench.attempt(pod=SlowPod("right")), bench.upstream.passwords) == ("registry", ["right"])
 
 
-@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, "registry"), (Entry.LAST, "fallback")])
+@pytest.mark.parametrize(("entry", "second"), [(Entry.PLAIN, "registry"), (Entry.LAST, "stale")])
 def test_only_an_entry_behind_the_registry_shows_a_failure(make: Make, entry: Entry, second: str) -> None:
     """A request before the registry never makes a tag fall back, however its pull ends."""
-    bench, choices = make(fallback="."), []
+    bench, choices = make(stale="."), []
     bench.upstream.result = CheckResult.LIMITS
     for _ in range(2):
         bench.store.pulls["brief"] = bench.clock.now, set()
@@ -311,27 +313,27 @@ def test_the_first_attempt_in_an_outage(make: Make) -> None:
     assert bench.attempt() == "outage"
 
 
-@pytest.mark.parametrize("fallback", [NO_TAG, "."])
-def test_a_single_error(make: Make, fallback: str) -> None:
+@pytest.mark.parametrize("stale", [NO_TAG, "."])
+def test_a_single_error(make: Make, stale: str) -> None:
     """If the tag's own check gets a digest, the attempt goes on to the registry, whatever earlier ones have met."""
-    bench = make(fallback=fallback)
+    bench = make(stale=stale)
     for result in CheckResult.LIMITS, CheckResult.WORKS, CheckResult.WORKS:
         bench.upstream.result = result
         assert bench.attempt() == "registry"
         bench.wait()
 
 
-def test_a_fixed_tag_that_leads_nowhere(make: Make) -> None:
-    """If no node has what a fixed tag has led to, the registry is asked first for a while."""
+def test_an_immutable_tag_that_leads_nowhere(make: Make) -> None:
+    """If no node has what an immutable tag has led to, the registry is asked first for a while."""
     bench = make(".")
     bench.upstream.result = CheckResult.LACKS
-    assert bench.attempt() == "fixed"
+    assert bench.attempt() == "immutable"
     bench.rule.record_decline(bench.download(OLD))
     assert bench.attempt() == "registry"
     bench.wait()
-    assert [bench.attempt(), bench.attempt(UNHELD)] == ["fallback", "fixed"]
+    assert [bench.attempt(), bench.attempt(UNHELD)] == ["stale", "immutable"]
     bench.wait(600)
-    assert bench.attempt() == "fixed"
+    assert bench.attempt() == "immutable"
 
 
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
@@ -419,14 +421,14 @@ def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
     assert bench.record(NEW) == 10
 
 
-def test_a_fallback_tag_of_many_pods(make: Make) -> None:
+def test_a_stale_tag_of_many_pods(make: Make) -> None:
     """Each attempt that has failed is repeated by the cluster, and no further one."""
-    bench = make(fallback=".")
+    bench = make(stale=".")
     bench.upstream.result = CheckResult.LIMITS
     assert [bench.attempt() for _ in range(3)] == ["registry"] * 3
     bench.wait()
     for _ in range(3):
-        assert bench.attempt() == "fallback"
+        assert bench.attempt() == "stale"
         assert bench.record(OLD) == 50
     assert bench.attempt() == "registry"
 
@@ -450,7 +452,7 @@ def test_registries_without_a_redirect(make: Make, registry: str) -> None:
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
 @pytest.mark.parametrize("name", [TAG, BY_DIGEST])
 def test_a_policy_registry_that_is_up(make: Make, name: Key, result: CheckResult) -> None:
-    """Whatever it responds, it gets each name and manifest, also if the tag is fixed or may fall back."""
+    """Whatever it responds, it gets each name and manifest, also if the tag is immutable or may fall back."""
     bench = make(".", ".", policy=POLICY)
     bench.upstream.result = result
     for _ in range(3):
