@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from app.herd.members import SharingMembers
 from app.herd.messages import Advice, CurrentRoot, ParentRequest, ReplaceRoot, Report, ReportReply, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import COORDINATOR_TIMEOUT_S, ISOLATION_TTL_S, MAX_COORDINATORS_TRIED
+from app.herd.settings import COORDINATOR_TIMEOUT_S, ISOLATION_TTL_S, MAX_COORDINATORS_TRIED, MAX_IDLE_BEFORE_HOLD_S
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from app.peers.health import PeerState
@@ -52,6 +52,8 @@ class CoordinatorClient:
         for member in coordinators[:MAX_COORDINATORS_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
+            if hold_s:
+                self._peers.forget(member, MAX_IDLE_BEFORE_HOLD_S)
             try:
                 return post(self._peers, member, message, expected, hold_s + COORDINATOR_TIMEOUT_S)
             except Declined as error:

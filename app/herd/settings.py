@@ -98,6 +98,10 @@ COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that
 #: waits for a frozen root would look dead to the asking node.
 ROOT_QUERY_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
+#: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
+#: a new connection fails quickly, but a request on an old one fails only after the whole hold.
+#: Case: `test_dead_coordinators`.
+MAX_IDLE_BEFORE_HOLD_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
 #: A node that has reached no coordinator asks none for this long. Otherwise each blob of a pull would wait for the same

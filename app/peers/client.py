@@ -106,9 +106,14 @@ class Peers:
             raise PeerError("corrupt", member.name, f"sent a body for {path} that does not match its Content-Digest")
         return received
 
+    def forget(self, member: Member, idle_s: float = 0.0) -> None:
+        """Close the connections to the member that have been idle for `idle_s`. Running requests end by themselves."""
+        before = time.monotonic() - idle_s
+        self._drop([each for each in self.idle if each.peer == member.name and each.idle_since <= before])
+
     def member_gone(self, member: Member) -> None:
         """Forget a member that has left or failed: its connections, and how it has behaved."""
-        self._drop([each for each in self.idle if each.peer == member.name])
+        self.forget(member)
         self.health.forget(member.name)
 
     def close(self) -> None:

@@ -270,6 +270,14 @@ def test_a_new_member(run: Run) -> None:
     assert run(replace(scenario, seed=1)).copies < 1.01
 
 
+def test_dead_coordinators(run: Run) -> None:
+    """A pull hardly waits for coordinators whose machines have crashed since the last pull."""
+    images = [Image(name, [2 * MB] * 6) for name in ("earlier", "app")]
+    faults = [Fault(Mishap.CUT, 2.4, 20, host) for host in (1, 2)]
+    outcome = run(Scenario([_FAST] * 3, images, [Pull(0, "earlier"), Pull(0, "app", 2.5)], faults, 125 * MB))
+    assert outcome.pulls[1].seconds < 2
+
+
 def test_an_isolated_host(run: Run) -> None:
     """If no coordinator responds although the gossip sees no fault, a pull does not try all of them."""
     hosts, faults = [replace(_FAST, receives=125 * MB)] * 16, [Fault(Mishap.FREEZE, 0.9, 60, n) for n in range(15)]

@@ -71,6 +71,16 @@ def test_body_is_read_in_batches(peers: Peers) -> None:
         assert peers.idle == [stream.connection]
 
 
+def test_old_connections_are_forgotten(peers: Peers) -> None:
+    """A caller can close only those connections to a peer that have been idle for some time."""
+    with FakePeer(fake_peers.good(CONTENT)) as peer:
+        read_body(peers, peer.member)
+        peers.forget(peer.member, LONG)
+        peers.idle[0].idle_since -= LONG
+        peers.forget(peer.member, LONG)
+        assert not peers.idle
+
+
 def test_head_request(peers: Peers) -> None:
     """The request carries the path, the headers and this node's name."""
     with FakePeer(fake_peers.good(CONTENT)) as peer:
@@ -318,7 +328,7 @@ def test_member_leaves(peers: Peers) -> None:
     with fake_peers.fake_peers(fake_peers.good(CONTENT), fake_peers.good(CONTENT)) as (gone, stays):
         peers.head(gone.member, "/", {}, LONG)
         peers.head(stays.member, "/", {}, LONG)
-        peers.member_gone(gone.member)
+        peers.forget(gone.member)
         assert len(peers.idle) == 1
         peers.head(stays.member, "/", {}, LONG)
         assert stays.connections == 1
