@@ -241,7 +241,7 @@ class Deadlines:
         # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
         # the end even a slow registry is good enough.
         follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
-        can_deliver = self.delivery.can_deliver(pull.key, pull.registry_resolved_at)
+        can_deliver = self.delivery.check_delivery(pull.key, pull.registry_resolved_at)
         return can_deliver and self.exchange.ask_to_leave(pull.registry, follows_at)
 
     def _expected_rate(self, pull: Pull) -> float:

@@ -30,7 +30,7 @@ class DeliveryChecks:
         """End the checks. May be called twice."""
         self._greenlets.kill()
 
-    def can_deliver(self, key: Key, resolved_at: float) -> bool:
+    def check_delivery(self, key: Key, resolved_at: float) -> bool:
         """Return whether the registry could deliver this manifest or blob. Does not block, but may start a check.
 
         The deadline asks this first, since a late pull that falls back to a dead registry would hang or fail there.

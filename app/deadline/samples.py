@@ -33,7 +33,7 @@ class SpeedSamples:
         # download began. They would seem to have arrived in a millisecond, and pulls from peers would look late next to
         # such a fast registry.
         if part.is_layer and part.fallback_reason is not FallbackReason.UNSEEN:
-            sample = self._sample(pull.registry, part)
+            sample = self._ensure_sample(pull.registry, part)
             sample.received += size
             sample.seen_at = self.clock()
 
@@ -41,13 +41,13 @@ class SpeedSamples:
         """Prolong the samples of the registries from which these layers are on their way, and end the others."""
         unwritten: dict[str, list[int]] = {}  # for each layer, the bytes that may be on their way into its file
         for pull, layer in downloads:
-            self._sample(pull.registry, layer).seen_at = now
+            self._ensure_sample(pull.registry, layer).seen_at = now
             unwritten.setdefault(pull.registry, []).append(min(layer.missing, PIECE_BYTES))
         for registry, sample in self.latest.items():
             sample.is_over = registry not in unwritten
             sample.unseen = sum(sorted(unwritten.get(registry, ()))[-DOWNLOAD_SLOTS:])
 
-    def _sample(self, registry: str, part: Part) -> RateSample:
+    def _ensure_sample(self, registry: str, part: Part) -> RateSample:
         """Return the running measurement of this registry's speed, or begin one.
 
         A new one counts from the earliest request among the layers that are now on their way from the registry.

@@ -130,14 +130,14 @@ class NodeDoctor:
             began_at = self.clock()
             before, foreign = self.diagnosis, self.refused().get("foreign", 0)
             may_try = is_requested or any(each.name == CANNOT_CHECK for each in before.findings)
-            self.diagnosis = self._confirmed(foreign - self._foreign[0], may_try)
+            self.diagnosis = self._diagnose_and_confirm(foreign - self._foreign[0], may_try)
             self._foreign = (self._foreign[1], foreign)
             self._report(before, self.diagnosis)
-        period_s = self._period_s(began_at, is_first=before is _NOT_YET)
+        period_s = self._plan_interval_s(began_at, is_first=before is _NOT_YET)
         self._due_at = self.clock() + period_s
         return period_s
 
-    def _confirmed(self, foreign: int, may_try: bool) -> Diagnosis:
+    def _diagnose_and_confirm(self, foreign: int, may_try: bool) -> Diagnosis:
         """Repeat `diagnose` until it finds no fault that its last result lacked, and return that result."""
         # The same seed chooses the same peers. In a large cluster, a new choice would miss the one that has the fault.
         seed = self.rng.getrandbits(64)
@@ -151,7 +151,7 @@ class NodeDoctor:
             found = self.diagnose(foreign, may_try, seed)
         return found
 
-    def _period_s(self, began_at: float, *, is_first: bool) -> float:
+    def _plan_interval_s(self, began_at: float, *, is_first: bool) -> float:
         if not any(map(_is_urgent, self.diagnosis.findings)):
             self._urgent_since = None
             return _SHORT_INTERVAL_S if is_first else _DIAGNOSIS_INTERVAL_S
@@ -241,7 +241,7 @@ def node_doctor(
             config.mirrored_registries,
             config.private_registries,
             config.policy_registries,
-            throttling.recent_s(time.monotonic(), read_throttled_s()),
+            throttling.record_reading(time.monotonic(), read_throttled_s()),
             failed_nodes(membership.members(), membership.local()),
             needs_check=config.resolve_tags and has_no_fallback,
             zone=zone(membership.local()),

@@ -38,7 +38,7 @@ class Throttling:
     def __init__(self) -> None:
         self._readings: deque[tuple[float, float]] = deque()
 
-    def recent_s(self, now: float, total_s: float) -> float:
+    def record_reading(self, now: float, total_s: float) -> float:
         """Note a result of `read_throttled_s`, and return its growth in the last hour."""
         readings = self._readings
         if not readings or now - readings[-1][0] >= _READING_INTERVAL_S:

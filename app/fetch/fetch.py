@@ -437,7 +437,7 @@ class Fetch:
             transfer.silent_s += passed_s
         if waited_s:
             self.waited_s += waited_s
-            self.part.waited(node_name(stream.member), waited_s)
+            self.part.record_wait(node_name(stream.member), waited_s)
         if count is None:
             # Record the timeout as a failure of the peer, unless the peer is a parent that has sent bytes already. Such
             # a parent may only be waiting for its own source, and a healthy peer would be blamed.
@@ -474,7 +474,7 @@ class Fetch:
         """Record that the client gets this many bytes from the open body."""
         assert self._transfer is not None
         self.bytes_by_peer[self.peer] += count
-        self.part.relayed(node_name(self._transfer.stream.member), count)
+        self.part.record_relay(node_name(self._transfer.stream.member), count)
         if "" in self._transfer.zones:
             self.services.metrics.unknown_zone_bytes.inc(count)
         elif len(self._transfer.zones) > 1:
@@ -531,7 +531,7 @@ class Fetch:
         return self._node_of(source) not in (None, *(each.node for each in self.part.losses))
 
     def _record_loss(self, node: str, offset: int, reason: str) -> None:
-        self.part.lost(LostPeer(node, self.now, offset, reason))
+        self.part.record_failover(LostPeer(node, self.now, offset, reason))
 
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
@@ -612,7 +612,7 @@ class Fetch:
 
     def check_registry(self) -> bool:
         resolved_at = -inf if self._pull is None else self._pull.registry_resolved_at
-        return self.services.delivery.can_deliver(self._key, resolved_at)
+        return self.services.delivery.check_delivery(self._key, resolved_at)
 
     @property
     def registry_has_failed(self) -> bool:

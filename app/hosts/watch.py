@@ -57,7 +57,7 @@ class Mark:
         self._path = path
         self._descriptor: int | None = None
 
-    def was_removed(self) -> bool:
+    def poll_removal(self) -> bool:
         """Return whether `rykte mirror remove` was run. If not, create the file unless it exists."""
         if self._descriptor is not None:
             about = os.fstat(self._descriptor)
@@ -84,22 +84,22 @@ class Mark:
 
 
 def watch(
-    look: "Callable[[], dict[str, int]]", run: "Callable[[], int]", sleep: "Callable[[float], None]", mark: Mark
+    read_times: "Callable[[], dict[str, int]]", run: "Callable[[], int]", sleep: "Callable[[float], None]", mark: Mark
 ) -> int | None:
-    """Call `run` now and when `look` shows a change. Return its exit code if it fails, or None after `mirror remove`.
+    """Call `run` now and when file times change. Return its exit code if it fails, or None after `mirror remove`.
 
     A change is handled one poll later, and only if nothing has changed since. So other programs can finish their files.
     """
     handled = before = None
-    while not mark.was_removed():
-        now = look()
+    while not mark.poll_removal():
+        now = read_times()
         pause_s = HOSTS_POLL_INTERVAL_S
         if before is None or now == before != handled:
             if code := run():
                 return code
             # Remember the state before the run, so that any change during the run causes another run. The command's own
             # changes do so too.
-            handled, now = now, look()
+            handled, now = now, read_times()
             if now != handled:
                 pause_s = REWRITE_INTERVAL_S
         before = now

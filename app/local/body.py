@@ -70,7 +70,7 @@ class LocalBody:
             return span.stop
         raise Interrupted(f"{verification.digest} can't be trusted, {self.sent} bytes were sent: {verification.reason}")
 
-    def _unreadable(self, reason: str) -> Interrupted:
+    def _report_read_error(self, reason: str) -> Interrupted:
         # A blob without a file is read through containerd. If that fails, the disk is not at fault.
         if self.blob.fileno() is not None:
             self.on_read_error(reason)
@@ -129,10 +129,10 @@ class LocalBody:
             if error.errno in _NO_SENDFILE:
                 return None
             if error.errno == errno.EIO:
-                raise self._unreadable(str(error)) from error
+                raise self._report_read_error(str(error)) from error
             raise
         if sent == 0:
-            raise self._unreadable("the file is shorter")
+            raise self._report_read_error("the file is shorter")
         return sent
 
     def _send_read(self, client: socket) -> None:
@@ -141,9 +141,9 @@ class LocalBody:
             try:
                 chunk = self.blob.pread(count, self._offset)
             except StoreError as error:
-                raise self._unreadable(str(error)) from error
+                raise self._report_read_error(str(error)) from error
             if not chunk:
-                raise self._unreadable("the blob is shorter than expected")
+                raise self._report_read_error("the blob is shorter than expected")
             client.sendall(chunk)
             self.sent += len(chunk)
             if self._offset < self.span.stop:

@@ -181,7 +181,7 @@ class Verifier:
         with suppress(StoreError), closing(self.store.open(digest)) as blob:
             self.verify(digest, blob)
 
-    def unreadable(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
+    def record_read_error(self, digest: Digest, state: tuple[int, ...], reason: str) -> None:
         """Handle a read error: the blob is not served for some time, and then verified again."""
         self.metrics.read_errors.inc()
         self.store.quarantine(digest, state, reason, passing=True)
@@ -232,7 +232,7 @@ class Verifier:
                     self.metrics.verification_failures.labels("local").inc()
                     self.store.quarantine(verification.digest, verification.blob.state, verification.reason)
                 case Verdict.UNREADABLE:
-                    self.unreadable(verification.digest, verification.blob.state, verification.reason)
+                    self.record_read_error(verification.digest, verification.blob.state, verification.reason)
                 case Verdict.UNKNOWN:
                     log.info("blob not verified", digest=str(verification.digest), reason=verification.reason)
         except Exception:  # a greenlet has no caller that could handle the error

@@ -317,15 +317,15 @@ class Node:
         tracker.blob_arrived.connect(self._recent_downloads.arrived)
         tracker.blob_arrived.connect(self._retries.record_arrival)
         tracker.blob_arrived.connect(self._fetch_services.arrived)
-        tracker.blob_arrived.connect(self.pulls.arrived)
-        tracker.image_named.connect(self.pulls.named)
+        tracker.blob_arrived.connect(self.pulls.record_blob)
+        tracker.image_named.connect(self.pulls.record_image)
         tracker.image_named.connect(self._tag_rule.record_image)
         self.directory.member_gone.connect(self.peers.member_gone)
         self.directory.member_gone.connect(lambda _member: self._bootstrap.wake())  # this node may be alone now
         if self._retention is not None:
-            tracker.blob_arrived.connect(self._retention.arrived)
-            tracker.blob_renamed.connect(self._retention.renamed)
-            self._monitor.request_recorded.connect(self._retention.requested)
+            tracker.blob_arrived.connect(self._retention.record_blob)
+            tracker.blob_renamed.connect(self._retention.record_rename)
+            self._monitor.request_recorded.connect(self._retention.record_request)
 
     def _steps(self) -> list[_Step]:
         """Return the steps of the start. The node stops in the opposite order."""

@@ -14,7 +14,7 @@ from app.signals import Signal
 from app.telemetry.metrics import Metrics
 
 #: How long containerd may need to create the files of all layers, after its first request for a layer. Until then, a
-#: layer without a file does not count as skipped; see `find_skipped`.
+#: layer without a file does not count as skipped; see `mark_skipped`.
 _INGEST_TIMEOUT_S = 1.0
 #: With many layers, `_INGEST_TIMEOUT_S` is extended to this time for each file. A busy node needs that long, and may
 #: create the files of the first layers last.
@@ -86,7 +86,7 @@ class ByteCounter:
                 if part.is_layer:
                     yield part
 
-    def find_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
+    def mark_skipped(self, pull: Pull, ingests: Collection[Digest]) -> None:
         """Mark the layers before the first one that containerd downloads as skipped.
 
         containerd does not request the base layers that it has unpacked, even if it has discarded their blobs. They
@@ -103,7 +103,7 @@ class ByteCounter:
                     has_begun = True
                 part.is_skipped = part.is_layer and not has_begun
 
-    def succeeded(self, pull: Pull) -> None:
+    def record_success(self, pull: Pull) -> None:
         """Count the rest of a pull that is done."""
         if self.store.remote_snapshotter and pull.ready_at is not None and pull.is_containerd:
             self._count_snapshotter(pull)

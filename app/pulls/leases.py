@@ -102,7 +102,7 @@ class Leases:
                 times.append(start.at)
         return min(times, default=None)
 
-    def stored(self, key: Key, image: Image) -> None:
+    def record_image(self, key: Key, image: Image) -> None:
         """Record that containerd has named an image."""
         stored_at = self.stored_at(image)
         for lease in self._leases_at(stored_at):
@@ -136,7 +136,7 @@ class Leases:
 
     # -- calls of containerd --
 
-    def find_leases(self, start: PullStart) -> PullStart:
+    def attach_leases(self, start: PullStart) -> PullStart:
         """Set `PullStart.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`.
 
         Return the start, or an earlier one if this request only repeats it: containerd does so after each 401 or 429,
@@ -159,7 +159,7 @@ class Leases:
         for lease in list(self._alive.values()):
             if wanted or not lease.digests:
                 self._read(lease, wanted)
-        self._find_awaited()
+        self._record_awaited()
 
     def _serve_starts(self) -> None:
         """List the leases for as long as starts are waiting. Each start gets a listing that began after it."""
@@ -207,7 +207,7 @@ class Leases:
         else:
             lease.digests |= digests.intersection(wanted) if lease.digests else digests
 
-    def _find_awaited(self) -> None:
+    def _record_awaited(self) -> None:
         """For each empty lease, record the manifests of other pulls that it may be waiting for (`Lease.awaited`)."""
         locked = cache(self._store.locked_manifests)
         for lease in list(self._alive.values()):

@@ -62,7 +62,7 @@ class PullMonitor:
         if query.key.registry == PROBE_REGISTRY:  # the doctor's test pull is no pull
             return
         was_idle = not self.pulls.running and query.is_download
-        self.pulls.requested(query)
+        self.pulls.record_request(query)
         if was_idle and self.pulls.running:
             self._ticked_at = self._clock()
             self._task.wake()
@@ -112,7 +112,7 @@ class PullMonitor:
             needs_mirror = pull.held or not (pull.is_whole or pull.is_at_registry)
             if needs_mirror:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
-        self.pulls.look()
+        self.pulls.update()
         self.ticked.send(now, passed_s)
         return TICK_INTERVAL_S if self.pulls.running else _IDLE_INTERVAL_S
 

@@ -30,11 +30,11 @@ class PullNames:
         #: The latest start of each name. A start needs no token, so those without a living lease are evicted first.
         self._starts: LimitedDict[Key, PullStart] = LimitedDict(_MAX_STARTS, _has_living_lease)
 
-    def requested(self, query: Query) -> None:
-        """Record a request for a manifest, if it is a start. May block; see `Leases.find_leases`."""
+    def record_request(self, query: Query) -> None:
+        """Record a request for a manifest, if it is a start. May block; see `Leases.attach_leases`."""
         if query.begins_pull or isinstance(query.key.reference, Tag):
             start = PullStart(query.key, self.clock())
-            self._starts[query.key] = self.leases.find_leases(start) if query.begins_pull else start
+            self._starts[query.key] = self.leases.attach_leases(start) if query.begins_pull else start
 
     def start_of(self, name: Key) -> PullStart:
         """Return the latest start of a pull with this name, or a new one if none is known."""

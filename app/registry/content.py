@@ -93,7 +93,7 @@ class ContentHandler:
                 hint = self.retries.hint(query)
                 self.tag_rule.record_decline(query)
                 self.retries.record_decline(query)
-            record.first_byte()
+            record.record_first_byte()
             record.close(problem=None if error.fault.status == 404 else str(error))
             if hint:
                 return redirect_or_404(hint)
@@ -137,7 +137,7 @@ class ContentHandler:
         if self.tag_rule.record_redirect(query.key):
             record = RequestRecord(self.recorder, query, "HEAD")
             _bypass(query, record)
-            record.first_byte()
+            record.record_first_byte()
             record.close()
 
     def _search(self, query: Query) -> bool:
@@ -145,7 +145,7 @@ class ContentHandler:
         self.monitor.record_request(query)
         if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or self.tag_rule.withholds(query):
             return False
-        for _, content in self._found(query):
+        for _, content in self._ask_sources(query):
             with suppress(SourceGone):
                 if query.is_download:
                     content.open(Span(0, content.descriptor.size)).close()
@@ -204,7 +204,7 @@ class ContentHandler:
             raise unknown(query.kind, f"{query.key}: {record.refusal}")
         if action not in (None, TagAction.RESOLVE_IMMUTABLE) and isinstance(query.key.reference, Tag):
             query = replace(query, latest=True)
-        for source, content in self._found(query):
+        for source, content in self._ask_sources(query):
             record.found = source.name, content
             try:
                 response = self._serve(query, content, environ, record)
@@ -214,13 +214,13 @@ class ContentHandler:
             if action:
                 self.tag_rule.record_resolution(query.key, action, content.descriptor.digest, content.age_s)
             if not response.body:
-                record.first_byte()
+                record.record_first_byte()
                 record.close()
             return response
         record.found = None
         raise unknown(query.kind, str(query.key))
 
-    def _found(self, query: Query) -> Iterator[tuple[Source, Content]]:
+    def _ask_sources(self, query: Query) -> Iterator[tuple[Source, Content]]:
         """Yield the sources that have the content. For `query.latest`, the most recently confirmed tag comes first."""
         if not query.latest:
             return ((source, content) for source in self.sources if (content := source.find(query)) is not None)

@@ -99,7 +99,7 @@ class RequestRecord:
         self._counted = 0
         self.recorder.metrics.requests_inflight.inc()
 
-    def first_byte(self) -> None:
+    def record_first_byte(self) -> None:
         """Record that the first byte of the response is sent."""
         self._first_byte_s = time.perf_counter() - self._begun
 
@@ -185,7 +185,7 @@ class RecordedBody:
 
     def send_to(self, client: socket) -> None:
         """See `Body`. The first byte counts as sent now, since `Content.open` has already waited for it."""
-        self.record.first_byte()
+        self.record.record_first_byte()
         self.problem = None
         moving = self.record.recorder.metrics.moving
         moving.add(self._count)

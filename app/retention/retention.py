@@ -113,8 +113,8 @@ class LayerRetention:
         self._task.stop()
         self._jobs.kill()
 
-    def requested(self, query: Query) -> None:
-        """Call this after `Pulls.requested`. Blocks an attempt up to `LINK_TIMEOUT_S`, and raises no `StoreError`."""
+    def record_request(self, query: Query) -> None:
+        """Call this after `Pulls.record_request`. Blocks for up to `LINK_TIMEOUT_S`, and raises no `StoreError`."""
         digest = query.key.reference
         if query.kind is Kind.MANIFEST and query.forwarded_by is None:
             # A quick retry continues the record, although the collector may have deleted its links meanwhile.
@@ -128,18 +128,18 @@ class LayerRetention:
                 log.warning("containerd is slow, the pull continues before its layers are kept", blob=str(digest))
                 self._linked.update(pulls)
 
-    def arrived(self, digest: Digest) -> None:
+    def record_blob(self, digest: Digest) -> None:
         """Call this for each blob that the store has or gets. Never blocks."""
         self._arrived[digest] = self.clock()
         self._task.wake()
 
-    def renamed(self, digest: Digest) -> None:
+    def record_rename(self, digest: Digest) -> None:
         """Call this for each part of a new image. Never blocks.
 
         If another namespace has a manifest's file, the store can't see that its record was deleted and made again.
         """
         if digest in self._discarded:
-            self.arrived(digest)
+            self.record_blob(digest)
 
     def summary(self) -> Mapping[str, int]:
         """Return the bytes that the links keep, the latest images' dropped layers, and the incomplete images."""
@@ -194,7 +194,7 @@ class LayerRetention:
             except StoreError as error:
                 self._report(error)
                 for manifest in manifests:
-                    self.arrived(manifest)  # `catch_up` tries again, and no pull waits for that
+                    self.record_blob(manifest)  # `catch_up` tries again, and no pull waits for that
             self._linked.add(pull)
 
     def _manifests(self, pull: Pull, blob: Digest) -> Sequence[Digest]:

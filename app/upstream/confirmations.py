@@ -32,7 +32,7 @@ class Confirmations:
     _latest: LimitedDict[tuple[Key, Digest], float] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
     _seen: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
 
-    def seen(self, digest: Digest) -> None:
+    def record_manifest(self, digest: Digest) -> None:
         """Record that a pull through the mirror names this manifest.
 
         A tag without a saved confirmation is dated by the download of its manifest; see `_pulled_without_mirror_at`.
@@ -52,7 +52,7 @@ class Confirmations:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
         at = _NEVER if age_s is None else self.clock() - age_s
         self._latest[tag, digest] = round(at, 3)  # as exact as the store
-        self.seen(digest)
+        self.record_manifest(digest)
         self.save(tag, digest)
 
     def has(self, tag: Key, digest: Digest) -> bool:

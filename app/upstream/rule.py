@@ -190,11 +190,11 @@ class TagRule:
         key = query.key
         names_manifest = query.begins_pull and query.kind is Kind.MANIFEST
         if names_manifest and isinstance(key.reference, Digest) and key.registry != PROBE_REGISTRY:
-            self.confirmations.seen(key.reference)
+            self.confirmations.record_manifest(key.reference)
 
     def record_resolution(self, name: Key, action: TagAction, digest: Digest, age_s: float | None) -> None:
         """Record that the cluster resolves the name to this digest, which the registry confirmed `age_s` ago."""
-        self.pulls.resolved_by_cluster(name, TagResolution(RESOLVERS[action], age_s))
+        self.pulls.record_resolution(name, TagResolution(RESOLVERS[action], age_s))
         self.registries.track(name).has_delivered = True
         if isinstance(name.reference, Tag):
             self.confirmations.add(name, digest, age_s)

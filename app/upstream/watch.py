@@ -48,7 +48,7 @@ class PullWatcher:
         self._clock = clock
         self._watched: LimitedDict[PullStart, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
         self._checks = Group()
-        self._task = BackgroundTask("watching names", self.look, retry_s=LEASE_INTERVAL_S)
+        self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
         self._task.start(_IDLE_INTERVAL_S)
@@ -75,10 +75,10 @@ class PullWatcher:
             self._add(start, _Watched(has_holder))
         self._watched[start].may_be_refused = True
 
-    def look(self) -> float:
+    def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
         for start, watched in list(self._watched.items()):
-            if self._is_settled(start, watched):
+            if self._advance(start, watched):
                 del self._watched[start]
         return LEASE_INTERVAL_S if self._watched else _IDLE_INTERVAL_S
 
@@ -87,7 +87,7 @@ class PullWatcher:
             self._task.wake()
         self._watched[start] = watched
 
-    def _is_settled(self, start: PullStart, watched: _Watched) -> bool:
+    def _advance(self, start: PullStart, watched: _Watched) -> bool:
         """Do what is due for this pull. Return whether nothing is left to do."""
         age_s = self._clock() - start.at
         if start.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:

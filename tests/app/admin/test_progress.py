@@ -79,7 +79,7 @@ def test_a_range_beyond_the_end(knows_size: bool) -> None:
     if knows_size:
         scene.begin()
     for start in (0, 10**18 - 1):
-        scene.requested(query(Kind.BLOB, FIRST.digest, start))
+        scene.record_request(query(Kind.BLOB, FIRST.digest, start))
     document = msgspec.json.decode(to_json(described(scene)), type=PullInfo)
     assert document.from_registry < 11 * MB or not knows_size
 

@@ -52,7 +52,7 @@ def test_an_idle_node_repeats_its_report() -> None:
 def test_the_time_includes_the_tag_and_the_unpacking() -> None:
     """The unpacking ends when the image gets its first name."""
     bench, key = Bench(), Key(REGISTRY, "app", Tag("1"))
-    bench.pulling.requested(query(Kind.MANIFEST, key.reference, None))
+    bench.pulling.record_request(query(Kind.MANIFEST, key.reference, None))
     bench.clock.now += 1
     bench.pull()
     bench.pulling.wait(13)

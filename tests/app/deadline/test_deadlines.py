@@ -54,10 +54,10 @@ class Scene(RelayBench):
     def send_report(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:
         self.told.append(registry)
 
-    def requested(self, request: Query) -> None:
+    def record_request(self, request: Query) -> None:
         self.monitor.record_request(request)
 
-    def look(self) -> None:
+    def update(self) -> None:
         self.monitor.tick()
         gevent.idle()
 
@@ -181,5 +181,5 @@ def test_another_attempt_with_the_same_manifest(
     scene.grow(FIRST, MB if has_delivered else 0)
     scene.wait(0.2)
     scene.store.drop_blob(IMAGE.config.digest)
-    scene.requested(query(Kind.MANIFEST, reference, start=None))
+    scene.record_request(query(Kind.MANIFEST, reference, start=None))
     assert scene.get(scene.request(blob)).value == ("404" if is_late else None)

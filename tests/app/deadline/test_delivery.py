@@ -53,9 +53,9 @@ def test_can_deliver(
     if last_pull is False:
         upstream.registries.check_unresolved(TAG, upstream.clock())
     upstream.clock.now += 5  # the digest no longer stands in for a running check
-    assert [delivery.can_deliver(MANIFEST, resolved_at) for _ in range(2)] == [False, False]
+    assert [delivery.check_delivery(MANIFEST, resolved_at) for _ in range(2)] == [False, False]
     gevent.idle()
-    assert delivery.can_deliver(MANIFEST, resolved_at) is can_deliver
+    assert delivery.check_delivery(MANIFEST, resolved_at) is can_deliver
     assert upstream.checked.count(MANIFEST) == 1
 
 
@@ -67,9 +67,9 @@ def test_an_earlier_digest_does_not_show_that_the_registry_is_up(
     upstream.result = CheckResult.UNKNOWN
     upstream.registries.track(TAG).record_pull(TAG, upstream.clock())
     resolved_at = upstream.clock() - FAILURE_TTL_S if is_own else -inf
-    assert not delivery.can_deliver(MANIFEST, resolved_at)
+    assert not delivery.check_delivery(MANIFEST, resolved_at)
     gevent.idle()
-    assert not delivery.can_deliver(MANIFEST, resolved_at)
+    assert not delivery.check_delivery(MANIFEST, resolved_at)
 
 
 def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(
@@ -78,9 +78,9 @@ def test_a_tag_that_was_just_resolved_counts_until_the_check_ends(
     """That holds only for the tag's own pull, and not again after a check has failed."""
     upstream.result = CheckResult.FAILS
     resolved_at = upstream.clock()
-    assert delivery.can_deliver(MANIFEST, resolved_at)
-    assert not delivery.can_deliver(MANIFEST, -inf)
+    assert delivery.check_delivery(MANIFEST, resolved_at)
+    assert not delivery.check_delivery(MANIFEST, -inf)
     gevent.idle()
-    assert not delivery.can_deliver(MANIFEST, resolved_at)
+    assert not delivery.check_delivery(MANIFEST, resolved_at)
     upstream.clock.now += CHECK_INTERVAL_S
-    assert not delivery.can_deliver(MANIFEST, resolved_at)
+    assert not delivery.check_delivery(MANIFEST, resolved_at)

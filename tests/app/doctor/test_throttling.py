@@ -36,7 +36,7 @@ def test_counters(tmp_path: Path, groups: str | None, files: dict[str, str], sec
 def test_only_the_last_hour_counts() -> None:
     """The start is ignored. Later throttling is reported for an hour, however often the node is checked."""
     throttling = Throttling()
-    assert throttling.recent_s(0, 20) == 0
-    assert {throttling.recent_s(now, 25) for now in range(1, 3600)} == {5}
-    assert throttling.recent_s(3700, 25) == 0
-    assert throttling.recent_s(99_000, 25) == 0
+    assert throttling.record_reading(0, 20) == 0
+    assert {throttling.record_reading(now, 25) for now in range(1, 3600)} == {5}
+    assert throttling.record_reading(3700, 25) == 0
+    assert throttling.record_reading(99_000, 25) == 0

@@ -63,7 +63,7 @@ class FakeRegistries:
     def __init__(self) -> None:
         self.works = True
 
-    def can_deliver(self, _key: Key, _resolved_at: float) -> bool:
+    def check_delivery(self, _key: Key, _resolved_at: float) -> bool:
         return self.works
 
     def is_down(self, _key: Key) -> bool:

@@ -28,11 +28,13 @@ class Pulling:
 
     def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
         """Record a request of containerd, and return its pull."""
-        self.pulls.requested(Query(kind, Key(registry, REPOSITORY, digest), start=0, client=Client(is_containerd=True)))
+        self.pulls.record_request(
+            Query(kind, Key(registry, REPOSITORY, digest), start=0, client=Client(is_containerd=True))
+        )
         return self.pulls.running[-1]
 
     def arrive(self, content: bytes) -> None:
-        self.pulls.arrived(self.store.put_blob(content))
+        self.pulls.record_blob(self.store.put_blob(content))
 
     def begin(self, image: TestImage) -> Pull:
         """Let containerd request and store the image's manifest."""

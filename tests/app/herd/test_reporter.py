@@ -89,7 +89,7 @@ def test_first_bytes_and_end(bench: Bench) -> None:
     assert bench.next_report().offset == 1_000_000
     assert not bench.pending
     bench.file.finish()
-    bench.pulls.arrived(digest)
+    bench.pulls.record_blob(digest)
     while not (report := bench.next_report()).complete:
         assert not report.ended
     assert report.offset == report.total == report.received == len(CONTENT)
@@ -241,7 +241,7 @@ def test_long_wait_for_a_download_slot(bench: Bench, tmp_path: Path) -> None:
     for _ in range(20):
         bench.clock.now += 7
         bench.file.grow(1000)
-        bench.pulls.look()
+        bench.pulls.update()
         for file in (bench.file, waiting):
             file.path.touch()  # wakes the greenlet that follows the download
             let_reporter_run()
@@ -287,7 +287,7 @@ def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
     for grown in (1000, 1000, 1000, 1000, 0):
         assert waiting.digest in bench.reporter.downloads
         bench.file.grow(grown)
-        bench.pulls.look()
+        bench.pulls.update()
         bench.clock.now += 0.8 * NODE_STALL_TIMEOUT_S
         waiting.path.touch()  # wakes the greenlet that follows the download
         let_reporter_run()
@@ -340,7 +340,7 @@ def test_wants_an_unreported_download(bench: Bench) -> None:
     assert bench.wants(bench.file.digest).is_pulled
     bench.request(bench.file.digest)
     bench.file.grow(1000)
-    bench.pulls.look()
+    bench.pulls.update()
     assert not bench.wants(bench.file.digest).is_pulled
     bench.follow(bench.file.digest)
     assert bench.wants(bench.file.digest).is_pulled

@@ -34,7 +34,7 @@ def test_an_excluded_image_has_no_root() -> None:
     node = Pulling(make_admission(filters=[re.compile(f"/{REPOSITORY}$")]))
     pull = node.request(IMAGE.digest, Kind.MANIFEST)
     node.arrive(IMAGE.manifest.content)
-    node.pulls.requested(Query(Kind.BLOB, Key(REGISTRY, "public", FIRST), start=0))
+    node.pulls.record_request(Query(Kind.BLOB, Key(REGISTRY, "public", FIRST), start=0))
     assert (node.pulls.find(FIRST, REGISTRY), node.roots.pull_of(FIRST, REGISTRY)) == (pull, None)
 
 
@@ -65,7 +65,7 @@ def test_nothing_remains_after_a_pull(node: Pulling, end: str) -> None:
     node.roots.set_root(pull, "n1")
     node.store.downloads[FIRST] = Ingest(FIRST, "", 0, None)
     node.clock.now += DOWNLOAD_STALL_TIMEOUT_S - 10
-    node.pulls.look()
+    node.pulls.update()
     assert node.roots.owes("n1", besides=None)
     assert node.roots.is_pulled(pull, FIRST)
     if end == "cancelled":
@@ -74,7 +74,7 @@ def test_nothing_remains_after_a_pull(node: Pulling, end: str) -> None:
         node.clock.now += 10
     else:
         node.roots.given_up(pull)
-    node.pulls.look()
+    node.pulls.update()
     assert not node.roots.owes("n1", besides=None)
     assert not node.roots.is_pulled(pull, FIRST)
 
@@ -84,10 +84,10 @@ def test_skipped_layers(node: Pulling) -> None:
     pull = node.begin(IMAGE)
     node.request(SECOND)
     node.store.downloads[SECOND] = Ingest(SECOND, "", 1, None)
-    node.pulls.look()
+    node.pulls.update()
     assert node.roots.is_pulled(pull, FIRST)
     node.clock.now += 1.5
-    node.pulls.look()
+    node.pulls.update()
     assert [node.roots.is_pulled(pull, layer) for layer in (FIRST, SECOND)] == [False, True]
 
 

@@ -53,7 +53,7 @@ class Bench(Pulling):
 
     def share(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB) -> Share:
         query = Query(kind, Key(REGISTRY, REPOSITORY, digest), start=0)
-        self.pulls.requested(query)
+        self.pulls.record_request(query)
         return Share(self.sharing, query, digest, self.roots.pull_of(digest, REGISTRY))
 
     def ask(self, digest: Digest = LAYER, kind: Kind = Kind.BLOB, failed: Collection[str] = ()) -> Share:

@@ -37,11 +37,11 @@ class Node:
         """Write in place, like an editor."""
         file = self.certs_dir / registry / HOSTS_FILE
         file.parent.mkdir(exist_ok=True)
-        before = self.look()
-        while self.look() == before:  # file times advance only every few milliseconds
+        before = self.read_times()
+        while self.read_times() == before:  # file times advance only every few milliseconds
             file.write_text(text)
 
-    def look(self) -> dict[str, int]:
+    def read_times(self) -> dict[str, int]:
         others = (self.key_file, self.certs_dir.with_name("later.d"))
         return change_times(str(self.certs_dir), str(self.certs_dir / BACKUP_DIRECTORY), [*map(str, others)])
 
@@ -58,7 +58,7 @@ class Node:
         """Make one of `changes` in each pause. Raises `TestOver` some pauses after the last one."""
         self._changes = [*changes, *[lambda: None] * 5]
         with closing(Mark(str(self.certs_dir / BACKUP_DIRECTORY / WATCH_FILE))) as mark:
-            return watch(self.look, run or self.add, self._sleep, mark)
+            return watch(self.read_times, run or self.add, self._sleep, mark)
 
     def _sleep(self, seconds: float) -> None:
         self.pauses_s.append(seconds)

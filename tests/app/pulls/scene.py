@@ -35,17 +35,17 @@ class PullScene:
         admission = make_admission(private=("private.test/",))
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, Random(1), self.clock)
 
-    def requested(self, request: Query) -> None:
-        self.pulls.requested(request)
+    def record_request(self, request: Query) -> None:
+        self.pulls.record_request(request)
 
-    def look(self) -> None:
-        self.pulls.look()
+    def update(self) -> None:
+        self.pulls.update()
 
     def start(self, name: Key, lease: str | None = None) -> PullStart:
         """Create a lease, and request the name. Without an id, the client has no lease that the mirror can see."""
         if lease is not None:
             self.store.pulls[lease] = self.clock(), set()
-        self.requested(Query(Kind.MANIFEST, name, begins_pull=True))
+        self.record_request(Query(Kind.MANIFEST, name, begins_pull=True))
         return self.pulls.names.start_of(name)
 
     def request(self, blob: TestBlob, start: int = 0, kind: Kind = Kind.BLOB) -> Query:
@@ -53,14 +53,14 @@ class PullScene:
         self.grow(blob, start)
         if kind is Kind.MANIFEST and not any(blob.digest in digests for _, digests in self.store.pulls.values()):
             self.store.pulls[str(blob.digest)] = self.clock(), {blob.digest}
-        self.requested(request := query(kind, blob.digest, start))
+        self.record_request(request := query(kind, blob.digest, start))
         return request
 
     def grow(self, blob: TestBlob, offset: int) -> None:
         self.store.downloads[blob.digest] = Ingest(blob.digest, "", offset, len(blob.content))
 
     def commit(self, blob: TestBlob) -> None:
-        self.pulls.arrived(self.store.put_blob(blob.content))
+        self.pulls.record_blob(self.store.put_blob(blob.content))
         del self.store.downloads[blob.digest]
 
     def begin(self, image: TestImage = IMAGE) -> Pull:
@@ -74,7 +74,7 @@ class PullScene:
 
     def name(self, image: TestImage = IMAGE, name: Key = TAG) -> None:
         """Name the image and end its leases, as containerd does after the unpacking."""
-        self.pulls.named(name, Image(name.image_name, image.target, self.clock()))
+        self.pulls.record_image(name, Image(name.image_name, image.target, self.clock()))
         self.store.pulls = {id_: it for id_, it in self.store.pulls.items() if it[1].isdisjoint(image.blobs)}
 
     def cancel(self) -> None:
@@ -88,7 +88,7 @@ class PullScene:
         for _ in range(round(seconds / 0.2)):
             self.clock.now += 0.2
             self.pulls.poll_leases()
-            self.look()
+            self.update()
 
     def count(self, name: str, **labels: str) -> float:
         return self.metrics.registry.get_sample_value(name, labels) or 0.0

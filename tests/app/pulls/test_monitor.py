@@ -17,10 +17,10 @@ class MonitoredScene(PullScene):
         self.request(IMAGE.layers[0])
         self.layer = self.pull.parts[IMAGE.layers[0].digest]
 
-    def requested(self, request: Query) -> None:
+    def record_request(self, request: Query) -> None:
         self.monitor.record_request(request)
 
-    def look(self) -> None:
+    def update(self) -> None:
         self.monitor.tick()
 
 

@@ -491,7 +491,7 @@ def test_who_begins_a_pull(
     registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)", upstream=upstream)
     response = registry.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
     upstream.clock.now += 10
-    registry.tag_rule.watcher.look()
+    registry.tag_rule.watcher.update()
     gevent.idle()
     assert response.status_code == 404
     assert bool(upstream.checked) is has_failed

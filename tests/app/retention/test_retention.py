@@ -112,7 +112,7 @@ class Scene:
             metrics=Metrics(),
         )
         for digest in self.store.contents:
-            self.retention.arrived(digest)
+            self.retention.record_blob(digest)
         self.retention.catch_up()
 
     def _candidates(self, fingerprint: int) -> list[SimpleNamespace]:
@@ -121,11 +121,11 @@ class Scene:
 
     def request(self, kind: Kind, digest: Digest) -> None:
         query = Query(kind, Key(*SOURCE, digest), start=0, client=Client(is_containerd=True))
-        self.pulls.requested(query)
-        self.retention.requested(query)
+        self.pulls.record_request(query)
+        self.retention.record_request(query)
 
     def store_manifest(self, image: TestImage = IMAGE) -> None:
-        self.retention.arrived(self.store.put_blob(image.blobs[image.digest].content))
+        self.retention.record_blob(self.store.put_blob(image.blobs[image.digest].content))
 
     def record(self, *linked: Digest, image: TestImage = IMAGE) -> None:
         self.api.records[image.digest] = Links(frozenset(linked), frozenset(), frozenset({SOURCE}))
@@ -145,10 +145,10 @@ class Scene:
         name = f"registry.test/team/{repository or image.digest.hex}:{image.digest.hex}"
         self.store.put_image(name, image, updated_at=self.clock.now)
         for digest in image.blobs:
-            self.pulls.arrived(digest)
-        self.pulls.named(parse_image_name(name), Image(name, image.target, self.clock.now))
+            self.pulls.record_blob(digest)
+        self.pulls.record_image(parse_image_name(name), Image(name, image.target, self.clock.now))
         self.clock.now += 10
-        self.pulls.look()
+        self.pulls.update()
         self.retention.catch_up()
         return image
 
@@ -158,8 +158,8 @@ class Scene:
     def repeat_pull(self, first: Digest) -> None:
         """Make the steps of an attempt that finds the manifest's file, but no record, up to its first download."""
         resolve = Query(Kind.MANIFEST, Key(*SOURCE, IMAGE.digest))
-        self.pulls.requested(resolve)
-        self.retention.requested(resolve)
+        self.pulls.record_request(resolve)
+        self.retention.record_request(resolve)
         self.record(IMAGE.config.digest)
         self.request(Kind.BLOB, first)
 
@@ -329,7 +329,7 @@ def test_requests_of_peers_never_wait(scene: Scene) -> None:
     """Only downloads of this node's containerd wait, and only for their own image."""
     scene.request(Kind.MANIFEST, IMAGE.digest)
     scene.store_manifest()
-    scene.retention.requested(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
+    scene.retention.record_request(Query(Kind.BLOB, Key(*SOURCE, IMAGE.config.digest), forwarded_by="n2"))
     scene.request(Kind.BLOB, Digest.of(b"of another image"))
     assert not scene.api.calls
 
@@ -405,7 +405,7 @@ def test_release_on_a_dropped_base(scene: Scene) -> None:
 def test_claims_drop_no_layer_of_a_running_pull(scene: Scene) -> None:
     """That would make no room before the pull ends."""
     scene.begin_pull(image := build_image([_layer(b"a"), _layer(b"b", 50)]))
-    scene.pulls.arrived(scene.store.put_blob(_layer(b"a")))
+    scene.pulls.record_blob(scene.store.put_blob(_layer(b"a")))
     scene.retention.catch_up()
     assert len(scene.kept(image)) == 2
 
@@ -436,9 +436,9 @@ def test_layers_that_a_pull_holds(scene: Scene, is_named: bool) -> None:
     scene.api.collect_garbage = lambda: None
     scene.begin_pull(image := build_image(layers))
     for layer in layers:
-        scene.pulls.arrived(scene.store.put_blob(layer))
+        scene.pulls.record_blob(scene.store.put_blob(layer))
     if is_named:
-        scene.pulls.named(Key(*SOURCE, image.digest), Image("", image.target, scene.clock.now))
+        scene.pulls.record_image(Key(*SOURCE, image.digest), Image("", image.target, scene.clock.now))
     scene.store.leave_free(20)
     for _ in layers:
         scene.retention.catch_up()
@@ -450,7 +450,7 @@ def test_layers_of_running_pulls_go_last(scene: Scene) -> None:
     old, new = scene.pull(_layer(b"a")), build_image([_layer(b"b")])
     scene.holders[new.layers[0].digest] = 5
     scene.begin_pull(new)
-    scene.pulls.arrived(scene.store.put_blob(_layer(b"b")))
+    scene.pulls.record_blob(scene.store.put_blob(_layer(b"b")))
     for kept in (1, 0):
         scene.store.leave_free(20)
         scene.retention.catch_up()
@@ -508,7 +508,7 @@ def test_image_with_the_same_config(scene: Scene) -> None:
 def test_files_of_another_namespace(scene: Scene) -> None:
     """Layers whose records are gone get new ones, also if the image comes again while the manifest's file stays."""
     scene.store.put_image("registry.test/team/app:1", IMAGE)
-    for tell in (scene.retention.arrived, scene.retention.renamed):
+    for tell in (scene.retention.record_blob, scene.retention.record_rename):
         scene.store.adopted.clear()
         scene.record(IMAGE.config.digest)
         tell(IMAGE.digest)

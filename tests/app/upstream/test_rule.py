@@ -58,13 +58,13 @@ class Bench:
         self.store.pulls[lease or f"brief {number}"] = self.clock.now, set()
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.FIRST)
         if self.rule.redirects(query):
-            self.pulls.requested(query)
+            self.pulls.record_request(query)
             self.rule.record_redirect(tag)
 
     def arrive(self, tag: Key = TAG, entry: Entry = Entry.SECOND, pod: Pod | None = None) -> str:
         """Request the tag at an entry with the token, and return who resolves it."""
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
-        self.pulls.requested(query)
+        self.pulls.record_request(query)
         self.rule.record_request(query)
         action = self.rule.choose(query, pod)
         if action not in RESOLVERS:
@@ -83,7 +83,7 @@ class Bench:
         self.pulls.poll_leases()
         self.clock.now += seconds
         self.pulls.poll_leases()
-        self.rule.watcher.look()
+        self.rule.watcher.update()
         gevent.idle()
 
     def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
@@ -100,14 +100,14 @@ class Bench:
         if not any(image.digest in digests for _, digests in self.store.pulls.values()):
             next(reversed(self.store.pulls.values()))[1].add(image.digest)
         query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), start=0, client=Client(is_containerd=True))
-        self.pulls.requested(query)
+        self.pulls.record_request(query)
         self.rule.record_request(query)
         self.pulls.poll_leases()
         return query
 
     def record(self, image: TestImage) -> float | None:
         """Let containerd store the tag, and return the age of its confirmation."""
-        self.pulls.named(TAG, record := Image(NAME, image.target, self.clock.now))
+        self.pulls.record_image(TAG, record := Image(NAME, image.target, self.clock.now))
         self.rule.record_image(TAG, record)
         return self.rule.confirmations.age_s(TAG, record)
 
@@ -497,7 +497,7 @@ def test_a_pull_by_digest_that_needs_no_manifest(make: Make) -> None:
     """If the node has the image, only containerd's record shows that the policy registry has resolved the digest."""
     bench = make(policy=POLICY)
     bench.redirect(BY_DIGEST, "own")
-    bench.pulls.named(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
+    bench.pulls.record_image(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
     bench.wait()
     assert bench.upstream.checked == []
 
@@ -509,7 +509,9 @@ def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
     bench.store.locked = {OLD.digest}
     bench.begin_slow_pull(TAG, *[OLD] if waits_for == "layers" else [])
     names = [parse_image_name(f"{NAME}{number}") for number in range(1100)]  # more than the tables hold
-    gevent.joinall([gevent.spawn(bench.pulls.requested, Query(Kind.MANIFEST, it, begins_pull=True)) for it in names])
+    gevent.joinall(
+        [gevent.spawn(bench.pulls.record_request, Query(Kind.MANIFEST, it, begins_pull=True)) for it in names]
+    )
     bench.wait(90)
     bench.redirect()
     bench.download(OLD)

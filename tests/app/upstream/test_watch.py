@@ -29,9 +29,9 @@ class WatchScene(PullScene):
 
     def run(self, seconds: float = CHECK_DELAY_S + 1) -> None:
         self.wait(seconds)
-        self.watcher.look()
+        self.watcher.update()
         gevent.idle()
-        self.watcher.look()
+        self.watcher.update()
 
     def end(self) -> None:
         self.store.pulls.clear()
@@ -122,7 +122,7 @@ def test_a_pull_that_the_cluster_resolves(scene: WatchScene) -> None:
     """Its image does not end the outage."""
     scene.watch("redirected")
     scene.upstream.go_down(TAG)
-    scene.pulls.resolved_by_cluster(TAG, TagResolution("outage"))
+    scene.pulls.record_resolution(TAG, TagResolution("outage"))
     scene.name()
     scene.end()
     assert scene.upstream.registries.summary() == {REGISTRY: "unreachable"}
@@ -142,9 +142,9 @@ def test_invented_names_push_nothing_out(scene: WatchScene) -> None:
 def test_a_lease_that_is_left_behind(scene: WatchScene) -> None:
     """Its pull is not watched for ever."""
     scene.watch("redirected", has_holder=False)
-    busy_s = scene.watcher.look()
+    busy_s = scene.watcher.update()
     scene.clock.now += ABANDONED_TIMEOUT_S + 1
-    assert scene.watcher.look() > ABANDONED_TIMEOUT_S > busy_s
+    assert scene.watcher.update() > ABANDONED_TIMEOUT_S > busy_s
 
 
 def test_a_pull_that_hangs_on_a_busy_node(scene: WatchScene) -> None:
@@ -155,7 +155,7 @@ def test_a_pull_that_hangs_on_a_busy_node(scene: WatchScene) -> None:
     scene.store.locked.add(IMAGE.digest)
     scene.run(1)
     scene.start(TAG, "of another pull")  # the request at the second entry, which may belong to the new lease too
-    scene.pulls.resolved_by_cluster(TAG, TagResolution("outage"))
+    scene.pulls.record_resolution(TAG, TagResolution("outage"))
     scene.name()
     scene.end()
     assert scene.upstream.registries.is_down(TAG)
