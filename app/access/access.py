@@ -47,7 +47,7 @@ CLOCK_TOLERANCE_S = 300
 
 #: Header fields that signatures and proofs cover.
 _SIGNED = (PLATFORM, CONTENT_DIGEST)
-_PROVEN = (
+_SIGNED_RESPONSE_HEADERS = (
     *("Docker-Content-Digest", "Content-Length", "Content-Type", "Content-Range"),
     *(CONTENT_DIGEST, TAG_AGE, LOAD),
 )
@@ -245,7 +245,9 @@ def _prove(key: bytes, authorization: str, start_response: Any, status: str, hea
 
 
 def _proof(key: bytes, authorization: str, status: str, headers: Mapping[str, str]) -> str:
-    return _mac(key, "response", authorization, status, *(headers.get(name.lower(), "") for name in _PROVEN))
+    return _mac(
+        key, "response", authorization, status, *(headers.get(name.lower(), "") for name in _SIGNED_RESPONSE_HEADERS)
+    )
 
 
 def _mac(key: bytes, *fields: str) -> str:

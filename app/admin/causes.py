@@ -553,7 +553,7 @@ class _Inquiry:
             for each in part.latest_failovers:
                 theirs = [self._pull] if each.node == self._pull.node else self._herd.get(each.node, [])
                 at = pull.began_at + each.at_s
-                if any(_was_held_up(other, part.digest, each.reason, at - other.began_at) for other in theirs):
+                if any(_was_delayed(other, part.digest, each.reason, at - other.began_at) for other in theirs):
                     continue
                 # A root that still waits for its first piece is at fault only if the registry works for another node.
                 is_waiting = any(_awaits_registry(other, at - other.began_at) for other in theirs)
@@ -573,7 +573,7 @@ def _awaits_registry(pull: PullInfo, since_s: float) -> bool:
     return any(part.fell_back_s is not None and part.fell_back_s < since_s for part in incomplete)
 
 
-def _was_held_up(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
+def _was_delayed(pull: PullInfo, digest: str, reason: str, at_s: float) -> bool:
     """Return whether a peer's own pull explains its failover: it was still downloading."""
     if reason == "replaced":
         return any(each.began_s < at_s < each.ended_s for each in _segments(pull, "registry"))

@@ -71,7 +71,7 @@ def create_admin(
     add("/api/v1/openapi.json", "openapi", lambda: _json(openapi.document()))
     for path, operation in OPERATIONS.items():
         add(f"/api/v1/{path}".replace("{", "<").replace("}", ">"), path, partial(_call, api, operation))
-    app.before_request(_refuse_strangers)
+    app.before_request(_refuse_foreign_requests)
     app.after_request(_protect)
     app.register_error_handler(Refusal, lambda error: _failure(error.status, str(error)))
     app.register_error_handler(HTTPException, _http_error)
@@ -122,7 +122,7 @@ def _metrics_view(registry: CollectorRegistry, clock: Callable[[], float]) -> Ca
     return view
 
 
-def _refuse_strangers() -> Response | None:
+def _refuse_foreign_requests() -> Response | None:
     """Refuse requests for the JSON API and the web UI from other machines, and those that another site has caused.
 
     A client on this machine has a loopback address, or the address that it connects to. The sidecar of a service

@@ -86,7 +86,7 @@ class Bootstrap:
         """Join members that this node does not know yet. Returns the seconds until the next round."""
         was_alone = self._is_alone()
         try:
-            tried = self._join_strangers()
+            tried = self._join_non_members()
         except (BootstrapError, GossipError) as error:
             self._problem = str(error)
             self._log("warning", "bootstrap failed", reason=self._problem)
@@ -101,7 +101,7 @@ class Bootstrap:
             self._logged = ""
         return self._schedule.ended(self.clock() - self._began, alone=not others, is_first=not others)
 
-    def _join_strangers(self) -> int:
+    def _join_non_members(self) -> int:
         """Join addresses that belong to no member, and stop when one responds. Returns how many were tried.
 
         Raises `BootstrapError` if the node stays alone although it may not be the first one.

@@ -47,10 +47,10 @@ class SearchSchedule:
         use. Each round would join that address again. So if there are addresses of this node's family, only they count.
         """
         alike = {each for each in found if (":" in each[0]) == (":" in own[0])}
-        strangers = sorted((alike or set(found)) - set(members) - {own})
-        self._rng.shuffle(strangers)
-        for start in range(0, min(len(strangers), JOIN_WIDTH * JOIN_GROUPS), JOIN_WIDTH):
-            yield strangers[start : start + JOIN_WIDTH]
+        non_members = sorted((alike or set(found)) - set(members) - {own})
+        self._rng.shuffle(non_members)
+        for start in range(0, min(len(non_members), JOIN_WIDTH * JOIN_GROUPS), JOIN_WIDTH):
+            yield non_members[start : start + JOIN_WIDTH]
 
     def ended(self, age_s: float, *, alone: bool, is_first: bool = False) -> float:
         """Record the end of a round, `age_s` after the node's start. Return the seconds until the next one.

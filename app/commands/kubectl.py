@@ -133,7 +133,7 @@ class Tunnel:
         pod = self._candidates()[0]
         return self._shell_command("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror") + " -- rykte"
 
-    def follow_pod(self, pod: str) -> list[str]:
+    def select_pod(self, pod: str) -> list[str]:
         """Choose the mirror on the node of `[NAMESPACE/]NAME`, and return that pod's images. Raises `KubectlError`.
 
         Without NAMESPACE, `namespace` is taken as that of the pod, as kubectl's users expect.

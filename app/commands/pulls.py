@@ -124,7 +124,7 @@ def _images_of(what: str, api: ApiClient) -> list[str]:
             return [what]
         if api.tunnel is None:
             raise click.UsageError(f"{what} needs a kubeconfig: use `kubectl rykte` without --api, or give the image")
-        return [parse_typed_name(each).image_name for each in api.tunnel.follow_pod(pod)]
+        return [parse_typed_name(each).image_name for each in api.tunnel.select_pod(pod)]
     except InvalidName as error:
         raise click.UsageError(str(error)) from error
 

@@ -122,7 +122,7 @@ BURST = 64
 QUEUED_KEY_TTL_S = 10.0
 #: Maximum number of queued keys. Above it a new epoch begins, since one fetch of the filter costs less than deltas.
 MAX_QUEUED_KEYS = 8 * MAX_KEYS
-#: `follow_epoch` ignores epochs from this one on. If it followed the highest possible one, no later epoch could begin.
+#: `overtake_epoch` ignores epochs from this one on. After the highest possible one, no later epoch could begin.
 _MAX_EPOCH = 0xFFFF0000
 
 
@@ -171,7 +171,7 @@ class Announcer:
             self._epoch_at = now
             self._next_bulk_epoch_at = now + QUEUED_KEY_TTL_S
 
-    def follow_epoch(self, version: Version, now: float) -> None:
+    def overtake_epoch(self, version: Version, now: float) -> None:
         """Begin a new epoch if another node knows a later one of this node. This happens if the clock was set back."""
         if self._own.epoch < version.epoch < _MAX_EPOCH:
             self._own.epoch = version.epoch

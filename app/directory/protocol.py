@@ -193,7 +193,7 @@ class DirectoryProtocol:
         for owner, version in (theirs or {}).items():
             peer = self.directory.peers.get(owner)
             if owner == self.own.origin:
-                self._announcer.follow_epoch(version, now)
+                self._announcer.overtake_epoch(version, now)
             elif peer is not None and version > peer.replica.version:
                 wanted[owner] = peer.replica.version
             elif peer is not None and peer.expired and owner in self.directory.present:

@@ -180,9 +180,11 @@ class Fetch:
                 return searched
             case steps.Open():
                 return self._open(action)
-            case steps.Ask(hold_s, avoid, holder, failed) if share is not None:
+            case steps.Ask(long_poll_s, avoid, holder, failed) if share is not None:
                 self._resolved("miss")
-                return steps.Advised(share.ask(self.offset, hold_s, avoid, failed, holder, self.total if holder else 0))
+                return steps.Advised(
+                    share.ask(self.offset, long_poll_s, avoid, failed, holder, self.total if holder else 0)
+                )
             case steps.ChangeRoot(lost) if share is not None:
                 root = Candidate(lost)
                 is_replaced = share.replace_root(lost) != lost

@@ -43,7 +43,7 @@ class Plan:
         self.rounds = HolderRounds(request, context, health, excluded)
         self._wait: ParentWait | None = None
         self._began_at = self._acted_at = context.now
-        self._is_head_early = False  # the client has received the response headers, and no body has begun
+        self._has_only_headers = False  # the client has received the response headers, and no body has begun
         #: The names of the rules that have ended a wait in the latest `step`, for the log.
         self.ended_waits: list[str] = []
         self.action: Action = self._begin()
@@ -91,7 +91,7 @@ class Plan:
             case steps.Open(opened), steps.Opened():
                 rounds.source = opened
                 self._wait = None
-                self._is_head_early = False
+                self._has_only_headers = False
                 return steps.Copy()
             case steps.Open(opened), steps.Failed() as failed:
                 return self._failed(opened, failed)
@@ -121,18 +121,18 @@ class Plan:
 
     def _next_action(self) -> Action:
         """Return the first action that applies, if the last event has not decided one."""
-        return self._early_head() or self.rounds.next_turn() or self._action_of_stage() or self._end_round()
+        return self._send_headers_if_due() or self.rounds.next_turn() or self._action_of_stage() or self._end_round()
 
-    def _early_head(self) -> Action | None:
-        """Send the headers if a layer still has no source after `EARLY_HEAD_DELAY_S`, before containerd times out."""
+    def _send_headers_if_due(self) -> Action | None:
+        """Send the headers if a layer still has no source after `HEADERS_DELAY_S`, before containerd times out."""
         context = self._context
         needs_head = self._request.is_layer and not (context.has_head or self.rounds.source)
-        if not needs_head or context.now <= self._began_at + settings.EARLY_HEAD_DELAY_S:
+        if not needs_head or context.now <= self._began_at + settings.HEADERS_DELAY_S:
             return None
         # This response may never get a body, so it counts towards the limit of empty ones. That is higher at offset 0.
         if not context.track_empty().take(settings.MAX_EMPTY + 1 if context.offset == 0 else settings.MAX_EMPTY):
             return None
-        self._is_head_early = True
+        self._has_only_headers = True
         return steps.SendHead(self._request.size)
 
     def _action_of_stage(self) -> Action | None:
@@ -144,7 +144,7 @@ class Plan:
             return None
         if self._wait is None:
             self._wait = ParentWait(
-                self._request, self._context, self._health, rounds, lambda: self._is_head_early, self._context.now
+                self._request, self._context, self._health, rounds, lambda: self._has_only_headers, self._context.now
             )
         return self._enter(self._wait, WaitState.READY)
 
@@ -167,7 +167,7 @@ class Plan:
             return None
         if end is WaitEnd.REQUEUED:
             empty = self._context.track_empty()
-            if not self._is_head_early:  # a response with an early head is counted already
+            if not self._has_only_headers:  # a response with an early head is counted already
                 empty.count += 1
             return steps.SendEmpty(wait.size)
         self.rounds.waited(is_in_line=end is WaitEnd.IN_LINE)

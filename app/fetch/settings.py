@@ -6,7 +6,7 @@ that containerd frees the download slot and asks again later. A *stripe* is a ra
 holders at once.
 """
 
-from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_HOLD_S, PROGRESS_TTL_S
+from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_LONG_POLL_S, PROGRESS_TTL_S
 from app.peers.messages import MAX_PAUSE_S
 from app.source import DOWNLOAD_SLOTS
 
@@ -72,7 +72,7 @@ MAX_BUSY_REFUSALS = 7
 MAX_EMPTY = 2
 #: containerd 2.4 goes to the registry if the response headers take 30 s. So a request for a layer gets its headers
 #: after this time, and goes on waiting for the body. Case: `test_all_slots_wait_for_minutes`.
-EARLY_HEAD_DELAY_S = 15.0
+HEADERS_DELAY_S = 15.0
 #: After this long without a byte of the image, containerd is sent to the registry. It would cancel the pull after five
 #: minutes (`image_pull_progress_timeout`). The limit is high, because all download slots of a child may wait for
 #: layers that the root downloads later. Case: `test_other_layers_arrive`.
@@ -110,10 +110,10 @@ QUEUE_INTERVAL_S = 0.02
 
 #: The shortest time for which a request waits at its coordinator, before it frees its download slot or asks again.
 #: Case: `test_waiting_layers_free_their_slots`.
-MIN_HOLD_S = 0.1
+MIN_LONG_POLL_S = 0.1
 #: The first back-off before a parent that has refused is asked again. It is short, because a parent refuses new content
 #: only until containerd has recorded its repository. It doubles with each refusal of a forced request, up to
-#: `MAX_HOLD_S`, so that waiting nodes don't flood the parent.
+#: `MAX_LONG_POLL_S`, so that waiting nodes don't flood the parent.
 #: Case: `test_the_same_image_in_two_repositories`. Case: `test_one_upload_slot`.
 MIN_REFUSAL_DELAY_S = 0.02
 
@@ -157,10 +157,10 @@ STRIPES_PER_HOLDER = 2
 #: Case: `test_two_holders`.
 MAX_STRIPE_SLOWDOWN = 4
 
-assert max(EARLY_HEAD_DELAY_S + MAX_PAUSE_S, SHORT_WAIT_TIMEOUT_S + MAX_HOLD_S) + COORDINATOR_TIMEOUT_S < 30, (
+assert max(HEADERS_DELAY_S + MAX_PAUSE_S, SHORT_WAIT_TIMEOUT_S + MAX_LONG_POLL_S) + COORDINATOR_TIMEOUT_S < 30, (
     "containerd 2.4 needs a head in 30 s"
 )
 assert IDLE_PULL_TIMEOUT_S + MAX_PAUSE_S + SLOT_TIMEOUT_S < 300, (
     "containerd cancels a pull after five minutes without a byte"
 )
-assert MIN_HOLD_S < MAX_HOLD_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"
+assert MIN_LONG_POLL_S < MAX_LONG_POLL_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"

@@ -220,13 +220,13 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask the coordinator for a parent. It may hold the request open for `hold_s`.
+    """Ask the coordinator for a parent. It may hold the request open for `long_poll_s`.
 
     `avoid`: peers that must not become the parent. `failed`: those of them that this request has dropped for good.
     `holder`: a peer that has the whole content. A coordinator that knows a holder sends no node to the registry.
     """
 
-    hold_s: float
+    long_poll_s: float
     avoid: tuple[str, ...] = ()
     holder: str = ""
     failed: Collection[str] = ()

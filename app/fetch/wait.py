@@ -36,7 +36,7 @@ from app.fetch.steps import (
     WaitEnd,
 )
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
-from app.herd.settings import MAX_HOLD_S
+from app.herd.settings import MAX_LONG_POLL_S
 from app.peers.health import PeerHealth
 from app.peers.messages import MAX_PAUSE_S
 
@@ -61,14 +61,14 @@ class EndRule:
 class ParentWait:
     """One wait for a parent. It reads the `rounds`, but never changes them.
 
-    `is_head_early` returns whether the client has received an early head, and no body has begun since.
+    `has_only_headers` returns whether the client has received an early head, and no body has begun since.
     """
 
     request: ContentRequest
     context: FetchContext
     health: PeerHealth
     rounds: HolderRounds
-    is_head_early: Callable[[], bool]
+    has_only_headers: Callable[[], bool]
     began_at: float
     #: The latest exchange with the coordinator. `ask` is set in `READY`, `advice` is valid from `ADVISED` on, and
     #: `failure` is valid only in `REFUSED`.
@@ -130,8 +130,8 @@ class ParentWait:
         """
         is_urgent = self.ask.avoid or self.context.needs_slot
         wanted_s = 0.0 if is_urgent else min(pause_ms / 1000, MAX_PAUSE_S)
-        rest_of_hold_s = self.asked_at + self.ask.hold_s - now
-        return Pause(max(wanted_s, rest_of_hold_s))
+        rest_of_poll_s = self.asked_at + self.ask.long_poll_s - now
+        return Pause(max(wanted_s, rest_of_poll_s))
 
     def _record_refusal(self, parent: UseParent, now: float) -> None:
         # After a refusal, avoid that parent for a short time only, and go on waiting. A parent refuses new content
@@ -153,15 +153,15 @@ class ParentWait:
         # almost at once if containerd may need the slot. Case: `test_waiting_layers_free_their_slots`. That short hold
         # grows with the wait, or a slot that is never needed would flood the coordinator.
         # Case: `test_an_unneeded_slot`.
-        wanted_hold_s = self.slot_until - context.now
+        wanted_poll_s = self.slot_until - context.now
         if context.may_need_slot and self.can_free_slot():
-            wanted_hold_s = min(wanted_hold_s, context.now - self.began_at)
+            wanted_poll_s = min(wanted_poll_s, context.now - self.began_at)
         # While some peer is avoided, let the coordinator hold the request only for the back-off time. An avoided parent
         # may be ready soon, and a full hold would delay each retry by seconds.
         # Case: `test_the_same_image_in_two_repositories`.
-        max_hold_s = self._delay_s if avoid else MAX_HOLD_S
-        hold_s = min(max(settings.MIN_HOLD_S, wanted_hold_s), max_hold_s)
-        return Ask(hold_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(rounds.dropped))
+        max_poll_s = self._delay_s if avoid else MAX_LONG_POLL_S
+        long_poll_s = min(max(settings.MIN_LONG_POLL_S, wanted_poll_s), max_poll_s)
+        return Ask(long_poll_s, avoid[-MAX_NAMES:], "" if holder is None else holder.name, tuple(rounds.dropped))
 
     def can_free_slot(self, counted: int = 0) -> bool:
         """Return whether containerd will tolerate another empty response.
@@ -177,7 +177,7 @@ class ParentWait:
     @property
     def _delay_s(self) -> float:
         """The back-off after a parent's refusal."""
-        return min(settings.MIN_REFUSAL_DELAY_S * 2.0 ** min(self.refusals, 16), MAX_HOLD_S)
+        return min(settings.MIN_REFUSAL_DELAY_S * 2.0 ** min(self.refusals, 16), MAX_LONG_POLL_S)
 
     @property
     def avoids_parent(self) -> bool:
@@ -221,7 +221,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule(
             "slot_freed_after_headers",
             WaitEnd.REQUEUED,
-            lambda it: it.is_head_early() and it.context.needs_slot and it.can_free_slot(counted=1),
+            lambda it: it.has_only_headers() and it.context.needs_slot and it.can_free_slot(counted=1),
         ),
         # Give up if containerd has needed the download slot for a while, and the request can't free it with an empty
         # response. Further waiting would block the node's other downloads. Case: `test_containerd_needs_its_slot`.
@@ -302,7 +302,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule(
             "slot_freed",
             WaitEnd.REQUEUED,
-            lambda it: it.size and not it.is_head_early() and it.context.needs_slot and it.can_free_slot(),
+            lambda it: it.size and not it.has_only_headers() and it.context.needs_slot and it.can_free_slot(),
         ),
         # Try the holders again while the coordinator has no parent, since a busy or slow holder may have recovered.
         # Otherwise the request would go on waiting beside an idle holder. Case: `test_a_holder_thaws`.

@@ -43,7 +43,7 @@ class CoordinatorClient:
         reply: CurrentRoot | None = self._send(request, CurrentRoot)
         return reply
 
-    def _send(self, message: ToCoordinator, expected: Any, hold_s: float = 0.0) -> Any:
+    def _send(self, message: ToCoordinator, expected: Any, long_poll_s: float = 0.0) -> Any:
         """Send the message to the first coordinator of its digest that responds, and return the reply or None."""
         sharers = self._sharers
         if self._clock() < self._alone_until:
@@ -52,10 +52,10 @@ class CoordinatorClient:
         for member in coordinators[:MAX_COORDINATORS_TRIED]:
             if member.name == sharers.own:
                 return self._own.handle(message)
-            if hold_s:
+            if long_poll_s:
                 self._peers.forget(member, MAX_IDLE_BEFORE_HOLD_S)
             try:
-                return post(self._peers, member, message, expected, hold_s + COORDINATOR_TIMEOUT_S)
+                return post(self._peers, member, message, expected, long_poll_s + COORDINATOR_TIMEOUT_S)
             except Declined as error:
                 log.debug("coordinator refused", peer=member.name, reason=str(error))
                 return None

@@ -148,13 +148,13 @@ class Reporter:
         for digest in filter(self._pulls.may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:
                 self._resuming_until = self._clock() + settings.PROGRESS_TTL_S
-                self._greenlets.spawn(self._follow_if_growing, ingest)
+                self._greenlets.spawn(self._track_if_growing, ingest)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
         self._greenlets.kill()
 
-    def _follow_if_growing(self, ingest: Ingest) -> None:
+    def _track_if_growing(self, ingest: Ingest) -> None:
         """Follow a download if its file grows. containerd keeps the file of a cancelled download for some time."""
         with closing(self._growth.watch(ingest.path)) as file:
             file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Runs this node's coordinator: holds the requests that must wait, and asks roots whether they will download.
+"""Runs this node's coordinator: keeps the long polls open, and asks roots whether they will download.
 
 An image's *root* is the node that downloads it from the registry for all others.
 """
@@ -66,10 +66,10 @@ class CoordinatorServer:
         self._coordinator = Coordinator(clock, sharers.zone)
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
-        self._held = 0
+        self._long_polls = 0
         self._pauses = Backpressure()
         #: Roots whose mirror does not respond, and until when nodes wait for it to come back.
-        self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_HELD_REQUESTS)
+        self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
 
     def answer(self, _what: str, body: bytes, address: str) -> bytes:
         """Respond to a message from this IP address.
@@ -114,16 +114,16 @@ class CoordinatorServer:
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
-        may_hold = self._held < settings.MAX_HELD_REQUESTS
-        hold_s = min(settings.MAX_HOLD_S, ask.hold_ms / 1000) if may_hold else 0.0
-        deadline = self._clock() + hold_s
-        self._held += 1
+        may_wait = self._long_polls < settings.MAX_LONG_POLLS
+        long_poll_s = min(settings.MAX_LONG_POLL_S, ask.hold_ms / 1000) if may_wait else 0.0
+        deadline = self._clock() + long_poll_s
+        self._long_polls += 1
         try:
             while isinstance(decision := self._coordinator.decide(ask), KeepWaiting):
                 if decision.confirm and ask.herd not in self._confirming:
                     if not self._confirm(decision.confirm, ask):
                         return RootLost(decision.confirm)
-                    # Record the root's agreement, but don't wake the other held requests. If they name different roots,
+                    # Record the root's agreement, but don't wake the other long polls. If they name different roots,
                     # each confirmation would replace the previous one and wake the requests again, without end.
                     self._coordinator.confirmed(ask.herd, decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
@@ -131,7 +131,7 @@ class CoordinatorServer:
                 else:
                     return replace(self._coordinator.known(ask.herd), pause_ms=self._pause_ms())
         finally:
-            self._held -= 1
+            self._long_polls -= 1
         self._wake_next(ask.herd)  # there may be capacity for another node
         return decision
 

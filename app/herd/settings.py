@@ -90,9 +90,9 @@ MAX_COORDINATORS = 32
 #: How often a node checks whether it can share downloads, and tells the others if that has changed.
 ANNOUNCE_INTERVAL_S = 5.0
 #: A coordinator that has no parent for a node holds its request for this long at most (long polling).
-MAX_HOLD_S = 2.0
+MAX_LONG_POLL_S = 2.0
 #: Maximum number of requests that a coordinator holds. It responds to further ones at once.
-MAX_HELD_REQUESTS = 512
+MAX_LONG_POLLS = 512
 #: Time limit for the response of a coordinator, in addition to the hold.
 COORDINATOR_TIMEOUT_S = 1.0
 #: Time limit for a root's response to a coordinator. It is below `COORDINATOR_TIMEOUT_S`; otherwise a coordinator that

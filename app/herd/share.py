@@ -88,7 +88,7 @@ class Share:
     # -- the coordinator --
 
     def ask(
-        self, offset: int, hold_s: float, avoid: tuple[str, ...], failed: Collection[str], holder: str, total: int
+        self, offset: int, long_poll_s: float, avoid: tuple[str, ...], failed: Collection[str], holder: str, total: int
     ) -> Advice | None:
         """Return the coordinator's advice; see `ParentRequest`. A root that is among the `failed` is replaced."""
         self._herd.waiting.setdefault(self, self._herd.clock())
@@ -110,7 +110,7 @@ class Share:
             avoid=avoid,
             holder=holder,
             total=total,
-            hold_ms=int(hold_s * 1000),
+            hold_ms=int(long_poll_s * 1000),
             spare_ms=int(spare_s * 1000),
             registry=self._registry,
         )

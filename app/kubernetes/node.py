@@ -20,7 +20,7 @@ from gossip.membership import Membership
 
 log = structlog.get_logger()
 
-#: Seconds between two requests of `ZoneFollower`. The wait doubles each time.
+#: Seconds between two requests of `ZoneWatcher`. The wait doubles each time.
 _MIN_ZONE_INTERVAL_S = 1.0
 _MAX_ZONE_INTERVAL_S = 60.0
 #: Source: Kubernetes, "Well-Known Labels, Annotations and Taints".
@@ -28,7 +28,7 @@ _ZONE_LABEL = "topology.kubernetes.io/zone"
 
 
 @dataclass
-class ZoneFollower:
+class ZoneWatcher:
     """Passes each new zone of the node to `use_tags`."""
 
     api: KubernetesApi
@@ -69,10 +69,10 @@ class ZoneFollower:
         return self._wait_s
 
 
-def zone_follower(config: Config, membership: Membership) -> ZoneFollower:
+def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
     """Return the follower for this mirror's node. Raises `KubernetesError` outside of a pod."""
     api = KubernetesApi(server_of(os.environ))
-    return ZoneFollower(api, Resource("nodes", config.node_name), partial(add_tags, membership))
+    return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_tags, membership))
 
 
 def add_tags(membership: Membership, found: Mapping[str, str]) -> None:

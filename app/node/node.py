@@ -81,7 +81,7 @@ from app.upstream.watch import PullWatcher
 from gossip.errors import GossipError
 
 if TYPE_CHECKING:
-    from app.kubernetes.node import ZoneFollower
+    from app.kubernetes.node import ZoneWatcher
 
 log = structlog.get_logger()
 
@@ -145,13 +145,13 @@ class Node:
             awaits_company=config.bootstrap != "none",
             finds_running=config.bootstrap in ("dns", "lease"),
         )
-        self._zone_follower: ZoneFollower | None = None
+        self._zone_watcher: ZoneWatcher | None = None
         if config.node_labels_from_api:
             from app.kubernetes.api import KubernetesError  # imports requests, which takes 6 MB
-            from app.kubernetes.node import zone_follower
+            from app.kubernetes.node import zone_watcher
 
             try:
-                self._zone_follower = zone_follower(config, self.membership)
+                self._zone_watcher = zone_watcher(config, self.membership)
             except KubernetesError as error:
                 raise StartError(f"--node-labels-from-api can't be used here: {error}") from error
 
@@ -338,7 +338,7 @@ class Node:
             _Step(self._warn_if_open),
             _Step(self._keys.start, self._keys.stop),
             _Step(self._bootstrap.start, self._bootstrap.stop),
-            _Step(self._zone_follower.start, self._zone_follower.stop) if self._zone_follower else _Step(),
+            _Step(self._zone_watcher.start, self._zone_watcher.stop) if self._zone_watcher else _Step(),
             _Step(self._health.wait_for_content),  # only after this can layer retention tell which copies are the last
             _Step(self._retention.start, self._retention.stop) if self._retention else _Step(),
             _Step(self._herd.start, self._herd.stop),

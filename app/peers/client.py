@@ -25,7 +25,7 @@ from gossip.membership import Member
 #: A healthy peer misses shorter time limits on a busy machine.
 _MIN_FAIR_TIMEOUT_S = 1.0
 _PROOF_TTL_S = 60.0  # how long a member's proof of the key counts, since keys and the owners of addresses change
-_MAX_PROVEN = 4096  # members whose proof is remembered
+_MAX_TRUSTED = 4096  # members whose proof is remembered
 
 
 def address_of(member: Member) -> Address:
@@ -69,7 +69,7 @@ class Peers:
     max_idle: int = 256  # maximum number of idle connections to all peers together
     #: Idle connections. Those that have been idle the longest come first.
     idle: list[PeerConnection] = field(default_factory=list, init=False)
-    _proven_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MAX_PROVEN), init=False)
+    _trusted_until: LimitedDict[Address, float] = field(default_factory=lambda: LimitedDict(_MAX_TRUSTED), init=False)
     _closed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
@@ -140,7 +140,7 @@ class Peers:
         authorization, message = self._signed(method, member, path, headers, body)
         asked_at = time.monotonic()
         try:
-            if self.doubts_members and asked_at >= self._proven_until.get(address, -inf):
+            if self.doubts_members and asked_at >= self._trusted_until.get(address, -inf):
                 self._demand_proof(member, timeout_s, connect_s)
             connection, head, early = self._send_with_retry(member.name, address, message, timeout_s, connect_s)
         except PeerError as error:
@@ -184,7 +184,7 @@ class Peers:
         self._check(member.name, authorization, head)
         if head.status != 200:
             raise Declined(member.name, head.status, "did not prove that it has a key of this cluster")
-        self._proven_until[address] = time.monotonic() + _PROOF_TTL_S
+        self._trusted_until[address] = time.monotonic() + _PROOF_TTL_S
 
     def _check(self, peer: str, authorization: str, head: ResponseHead) -> None:
         """Raise `PeerError` if this response must not be used. `authorization` is the signature of the request."""

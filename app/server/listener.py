@@ -62,8 +62,8 @@ class Listener:
     _: KW_ONLY
     max_connections: int
     #: Maximum number of connections of one client on which the app has admitted no request.
-    max_strangers: int = 64
-    #: Returns whether a connection above `max_strangers` may stay. Gets its first bytes and the result of `environ_of`.
+    max_anonymous: int = 64
+    #: Returns whether a connection above `max_anonymous` may stay. Gets its first bytes and the result of `environ_of`.
     admits: Callable[[bytes, Mapping[str, Any]], bool]
     #: Called with the reason and the client for each invalid request, and for each connection beyond the limits.
     refused: Callable[[str, str], None]
@@ -131,34 +131,34 @@ class Listener:
             self._greenlets.spawn(self._handle, client, address)
             gevent.sleep(0)  # let other greenlets run
 
-    def _replaces_stranger(self, head: bytes, client: socket, address: tuple[Any, ...]) -> bool:
-        """Return whether a client at its limit may keep a new connection, because the app admits its request."""
+    def _replace_anonymous(self, head: bytes, client: socket, address: tuple[Any, ...]) -> bool:
+        """Close an anonymous connection of the client if the app admits its new request. Return whether it does."""
         if not head or not self.admits(head, environ_of(address, client.getsockname())):
             return False
         # The request may need no credential, so it takes the place of another such connection of its client.
         # Otherwise the client could open any number of them.
-        self._close_one([each for each in self._strangers(_client_of(address[0])) if not each.is_new])
+        self._close_one([each for each in self._anonymous(_client_of(address[0])) if not each.is_new])
         return True
 
-    def _has_many_strangers(self, origin: str) -> bool:
+    def _has_many_anonymous(self, origin: str) -> bool:
         """Return whether this client has as many connections without a credential as it may have."""
-        if len(self._connections) < self.max_strangers:  # count only if necessary: 1,000 connections take 70 us
+        if len(self._connections) < self.max_anonymous:  # count only if necessary: 1,000 connections take 70 us
             return False
-        return len(self._strangers(origin)) >= self.max_strangers
+        return len(self._anonymous(origin)) >= self.max_anonymous
 
-    def _strangers(self, origin: str) -> list[Connection]:
+    def _anonymous(self, origin: str) -> list[Connection]:
         return [each for each, of in self._connections.items() if of == origin and not each.is_admitted]
 
     def _handle(self, client: socket, address: tuple[Any, ...]) -> None:
         origin = _client_of(address[0])
-        may_stay = not self._has_many_strangers(origin)
+        may_stay = not self._has_many_anonymous(origin)
         if not may_stay:
             head = _first_bytes(client)
             if head.startswith(TLS_HANDSHAKE):  # a check begins like this, and can't prove anything yet
                 decline_tls(client)
                 end(client)
                 return
-            may_stay = self._replaces_stranger(head, client, address)
+            may_stay = self._replace_anonymous(head, client, address)
         has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
         if not has_room:
             self.refused("connections", address[0])
@@ -190,12 +190,12 @@ class Listener:
         request has arrived.
         """
         numbers, replaceable = Counter(self._connections.values()), self._replaceable()
-        if numbers[origin] > self.max_strangers:
+        if numbers[origin] > self.max_anonymous:
             replaceable = [each for each in replaceable if not each.is_new or self._connections[each] == origin]
         if self._close_one(replaceable):
             return True
         largest = max(numbers, key=numbers.__getitem__)
-        if numbers[largest] <= max(self.max_strangers, numbers[origin] + 1):
+        if numbers[largest] <= max(self.max_anonymous, numbers[origin] + 1):
             return False
         return self._close_one([each for each, client in self._connections.items() if client == largest])
 

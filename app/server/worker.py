@@ -40,7 +40,7 @@ _HEARTBEAT_INTERVAL_S = 1.0
 #: request, and a client can have only 16 connections at a time. The kubelet's probes are served beyond this limit too.
 _ADMIN_LIMITS = {
     "max_connections": 256,
-    "max_strangers": 16,
+    "max_anonymous": 16,
     "admits": lambda head, _environ: head.startswith((b"GET /livez ", b"GET /readyz ")),
     "one_request": True,
 }

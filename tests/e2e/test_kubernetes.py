@@ -19,7 +19,7 @@ from app.bootstrap.election import Election
 from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource
-from app.kubernetes.node import ZoneFollower
+from app.kubernetes.node import ZoneWatcher
 from lab.fakes.kubernetes import lease
 from lab.loopback.engines import PORT, fresh_host, make_engine, wait
 from tests.contracts.membership import Recorder
@@ -244,7 +244,7 @@ def test_node_labels(server: ApiServer) -> None:
     )
     server.admin("POST", "/api/v1/nodes", {"metadata": {"name": "n1", "labels": {"topology.kubernetes.io/zone": "a"}}})
     found = dict[str, str]()
-    follower = ZoneFollower(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
+    follower = ZoneWatcher(KubernetesApi(server.url, account), Resource("nodes", "n1"), found.update)
     wait(lambda: follower.run() > 0 and found == {"zone": "a"})
     follower.stop()
 

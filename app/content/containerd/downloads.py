@@ -20,7 +20,7 @@ from app.oci.key import Digest
 #: From version 2.1 on, containerd begins all layers of a pull at once.
 MAX_INGESTS = 4_000
 #: If there are more, old downloads with fewer bytes than this are forgotten first.
-_MIN_PROVEN_BYTES = 1 << 20
+_MIN_PROGRESS_BYTES = 1 << 20
 _MAX_REF_BYTES = 4_096
 # A download's directory exists a moment before its `ref`: usually 1 ms, but 47 ms were measured on a busy machine.
 # After these tries, it is only looked for when something else changes, or a download is searched.
@@ -76,7 +76,7 @@ class Downloads:
                 self._others[directory] = digest
                 continue
             if len(self._digests) >= MAX_INGESTS:
-                self.ended(least_needed(self._digests, self._is_proven))
+                self.ended(least_needed(self._digests, self._has_progress))
             self._digests[directory] = digest
             self._kinds.setdefault(digest, {})[directory] = pull[1] if (pull := _PULL.fullmatch(ref)) else None
         return _REF_POLL_INTERVAL_S if any(self._unread.values()) else None
@@ -118,9 +118,9 @@ class Downloads:
         found = [_read_ingest(directory, digest) for directory in layers or directories]
         return max((ingest for ingest in found if ingest), key=lambda ingest: ingest.offset, default=None)
 
-    def _is_proven(self, digest: Digest) -> bool:
+    def _has_progress(self, digest: Digest) -> bool:
         ingest = _read_ingest(next(iter(self._kinds[digest])), digest)
-        return ingest is not None and ingest.offset >= _MIN_PROVEN_BYTES
+        return ingest is not None and ingest.offset >= _MIN_PROGRESS_BYTES
 
 
 def _began_at(directory: Path) -> float:

@@ -96,7 +96,7 @@ def test_known_members_are_not_joined_again(world: _World) -> None:
     first, second = world.node("first"), world.node("second")
     bootstrap = world.bootstrap(second, _Place([first.address, second.address]))
     bootstrap.round()
-    assert bootstrap._join_strangers() == 0
+    assert bootstrap._join_non_members() == 0
 
 
 def test_split_cluster_is_joined_again(world: _World) -> None:

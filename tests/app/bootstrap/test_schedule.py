@@ -35,9 +35,9 @@ def test_unknown_addresses_are_joined_in_groups(
     """Addresses that belong to no member are joined three at a time, none of them twice."""
     groups = list(SearchSchedule(random.Random(seed)).groups(answer, members, _OWN))
     joined = [address for group in groups for address in group]
-    strangers = set(answer) - set(members) - {_OWN}
-    assert len(joined) == len(set(joined)) == min(len(strangers), 15)
-    assert set(joined) <= strangers
+    non_members = set(answer) - set(members) - {_OWN}
+    assert len(joined) == len(set(joined)) == min(len(non_members), 15)
+    assert set(joined) <= non_members
     assert all(0 < len(group) <= 3 for group in groups)
 
 

@@ -388,15 +388,15 @@ def test_a_refresh_is_sent_if_there_is_nothing_else() -> None:
 def test_the_next_epoch_is_above_the_one_that_others_know() -> None:
     """If other nodes know a higher epoch of this node, because its clock was set back, the next one is even higher."""
     bench = Bench()
-    bench.announcer.follow_epoch(Version(99, 7), now=1.0)
+    bench.announcer.overtake_epoch(Version(99, 7), now=1.0)
     assert bench.due(1.0) == []
-    bench.announcer.follow_epoch(Version(500, 7), now=1.0)
+    bench.announcer.overtake_epoch(Version(500, 7), now=1.0)
     assert [told.epoch for told in bench.due(1.0)] == [501]
 
 
 def test_an_epoch_close_to_the_limit_is_ignored() -> None:
     """An epoch near the largest possible number is ignored, so that nobody can use up all epochs."""
     bench = Bench()
-    bench.announcer.follow_epoch(Version(0xFFFFFFFF, 0), now=1.0)
+    bench.announcer.overtake_epoch(Version(0xFFFFFFFF, 0), now=1.0)
     assert bench.due(1.0) == []
     assert bench.own.epoch == 100

@@ -39,7 +39,7 @@ from app.fetch.steps import (
     WaitEnd,
 )
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
-from app.herd.settings import MAX_HOLD_S
+from app.herd.settings import MAX_LONG_POLL_S
 from app.peers.health import PeerHealth
 from app.pulls.record import FallbackReason
 from gossip.membership import Member, MemberState
@@ -272,7 +272,7 @@ def test_busy_holder_that_delivers() -> None:
     world = World({"a": SourceFailure.BUSY}, heals_at=100)
     world.health.is_delivering = lambda _name: True
     assert world.request(ALONE) == "a"
-    assert settings.EARLY_HEAD_DELAY_S < world.head_at < 30
+    assert settings.HEADERS_DELAY_S < world.head_at < 30
 
 
 @pytest.mark.parametrize(("advice", "is_forced"), [(AskAgain(), False), (None, True)])
@@ -353,7 +353,7 @@ def test_other_layers_arrive() -> None:
     """A request gets its head in time, and waits while its image gets bytes."""
     world = World(advice=repeat(AskAgain(pause_ms=2**62)), last_byte_at=500)
     assert world.request() == GIVEN_UP
-    assert settings.EARLY_HEAD_DELAY_S < world.head_at < 30
+    assert settings.HEADERS_DELAY_S < world.head_at < 30
     assert 0 <= world.now - 500 - settings.IDLE_PULL_TIMEOUT_S < 11
 
 
@@ -362,7 +362,7 @@ def test_short_wait(content: ContentRequest, excluded: tuple[str, ...]) -> None:
     """A wait ends early if the content is no known layer, or if a source has dropped out."""
     world = World(last_byte_at=500)
     assert world.request(content, excluded) == GIVEN_UP
-    assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_HOLD_S)
+    assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_LONG_POLL_S)
 
 
 @pytest.mark.parametrize(("needed_s", "pause_ms", "has_head"), [(60, 0, False), (60, 9000, False), (4, 0, True)])
@@ -385,12 +385,12 @@ def test_an_unneeded_slot() -> None:
 
 
 @pytest.mark.parametrize("needed_at", [20.0, 20.5, 21.0, 21.5])
-def test_early_head_counts_once(needed_at: float) -> None:
+def test_headers_without_a_body_count_once(needed_at: float) -> None:
     """A response with an early head frees the slot by ending. It counts as one empty response, so one more is left."""
     world = World(is_slot_needed=lambda now: now > needed_at)
     assert world.request() == SendEmpty(SIZE)
     assert world.head_at is not None
-    assert world.now <= needed_at + MAX_HOLD_S + 0.1
+    assert world.now <= needed_at + MAX_LONG_POLL_S + 0.1
     assert [world.request(), world.request()] == [SendEmpty(SIZE), GIVEN_UP]
 
 

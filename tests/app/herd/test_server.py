@@ -16,7 +16,7 @@ from app.herd.messages import (
     UseParent,
     UseRegistry,
 )
-from app.herd.settings import FORK_DELAY_S, MAX_HELD_REQUESTS, PROGRESS_TTL_S, SETTLE_TIMEOUT_S
+from app.herd.settings import FORK_DELAY_S, MAX_LONG_POLLS, PROGRESS_TTL_S, SETTLE_TIMEOUT_S
 from app.peers.errors import Reason
 from app.peers.messages import BadMessage, PeerMessage, parse_message
 from lab.fakes.clock import FakeClock
@@ -87,9 +87,9 @@ def test_held_requests_are_limited() -> None:
     it = network.nodes["a"].server
     it.answer("ParentRequest", ask("a").to_json(), network.members["a"].local().host)
     request = ("ParentRequest", ask("b", hold_ms=2000).to_json(), network.members["b"].local().host)
-    waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_HELD_REQUESTS + 10)]
-    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_HELD_REQUESTS:]
-    assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_HELD_REQUESTS:]} == {AskAgain}
+    waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_LONG_POLLS + 10)]
+    assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_LONG_POLLS:]
+    assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_LONG_POLLS:]} == {AskAgain}
     gevent.killall(waiting)
 
 
@@ -167,7 +167,7 @@ def test_node_has_just_joined(network: Network) -> None:
 
 
 def test_nodes_that_wait_for_different_roots(network: Network) -> None:
-    """Each root is asked a few times at most. The held requests don't wake each other in a loop."""
+    """Each root is asked a few times at most. The long polls don't wake each other in a loop."""
     network.nodes["a"].wanted = network.nodes["b"].wanted = RootQueryReply(True)
     asks = ask("c", root="a", hold_ms=100), ask("d", root="b", hold_ms=100)
     gevent.joinall([gevent.spawn(network.nodes[each.node].send, each) for each in asks], raise_error=True)
