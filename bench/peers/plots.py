@@ -19,8 +19,8 @@ STYLE = {
     "font.size": 11,
     "svg.hashsalt": "same file for the same results",
 }
-#: The README shows these cases. Both have real layers, and Rykte is the fastest only in the first one.
-_README_CASES = ("new-real", "fast-registry")
+#: The README shows these cases, and quotes the times of the first one. In the second one, Rykte is the slowest.
+_README_CASES = ("new", "fast-registry")
 
 
 def draw(results: Mapping[str, Record], directory: Path) -> None:
