@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from app.server.watchdog import WATCHDOG_TIMEOUT_S
+from lab.kubernetes.cgroups import delegate
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -40,6 +41,8 @@ def worker_of(node: Node) -> int:
 def limited(lab: Lab, node: Node, controller: str, limits: dict[str, tuple[str, str]]) -> Iterator[None]:
     """Move the worker into a cgroup. `limits` maps the files of version 1 and 2 to the limit and to no limit."""
     top = CGROUPS / controller if (CGROUPS / controller).is_dir() else CGROUPS
+    if top == CGROUPS:  # in version 2, a group has the files of a controller only if its parent has enabled it
+        delegate(top)
     group = top / f"{lab.name}-{node.name}"  # the lab removes the groups with its name
     group.mkdir(exist_ok=True)
     file, (limit, unlimited) = next((group / name, each) for name, each in limits.items() if (group / name).exists())
