@@ -247,6 +247,7 @@ screenshots: setup
 
 version:
 	sed -i -E 's/^(version|appVersion): .*/\1: $(VERSION)/' helm/Chart.yaml
+	sed -i -E 's|(registry.example/rykte:)[0-9][-.0-9a-z]*|\1$(VERSION)|' Containerfile docs/start/kubernetes.md docs/how-to/build-image.md
 
 lock: $(VENV)/.test
 	$(LOCK) $(UPGRADE) setup.cfg -o requirements/run.txt

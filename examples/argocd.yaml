@@ -12,7 +12,7 @@ spec:
   source:
     repoURL: registry.example/charts
     chart: rykte
-    targetRevision: 0.1.x
+    targetRevision: ~0.1.0-0 # 0.1.x and its release candidates
     helm:
       valuesObject:
         image:

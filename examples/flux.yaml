@@ -27,7 +27,7 @@ spec:
   chart:
     spec:
       chart: rykte
-      version: 0.1.x
+      version: ~0.1.0-0 # 0.1.x and its release candidates
       sourceRef:
         kind: HelmRepository
         name: rykte

@@ -48,7 +48,9 @@ def argo_cd() -> Install:
 def test_an_example(example):
     """The example selects this version of the chart, and gives mirrors in a namespace that allows host paths."""
     install = example()
-    assert (install.chart, install.versions) == (METADATA["name"], METADATA["version"].rpartition(".")[0] + ".x")
+    major, minor, *_ = METADATA["version"].split(".")
+    # Without "-0", a range matches no release candidate.
+    assert (install.chart, install.versions) == (METADATA["name"], f"~{major}.{minor}.0-0")
     assert install.labels["pod-security.kubernetes.io/enforce"] == "privileged"
     options = f"--namespace={install.namespace}", f"--kube-version={NEWEST}", f"--set-json={json.dumps(install.values)}"
     done = helm("template", install.release, str(CHART), *options)

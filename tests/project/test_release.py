@@ -26,6 +26,26 @@ def test_the_chart_has_the_version():
     assert (chart["version"], chart["appVersion"]) == (__version__, __version__)
 
 
+@pytest.mark.parametrize("file", ["Containerfile", "docs/start/kubernetes.md", "docs/how-to/build-image.md"])
+def test_the_docs_build_the_version(file):
+    """The documented commands build the tag that the chart installs. If this fails, run `make version`."""
+    assert set(re.findall(r"registry.example/rykte:(\d[-.\w]*)", (ROOT / file).read_text())) == {__version__}
+
+
+def test_the_version_suits_all_tools():
+    """The version has a form that Helm, pip and registries all accept."""
+    assert re.fullmatch(r"\d+\.\d+\.\d+(-(alpha|beta|rc)\.\d+)?", __version__)
+
+
+def test_notes_of_a_release_candidate():
+    """A release and its candidate each have their own notes and their own tag."""
+    changelog = "## [1.0.0] - 2027-02-01\n\n- Final.\n\n## [1.0.0-rc.1] - 2027-01-01\n\n- First.\n"
+    assert release_notes(changelog, "1.0.0-rc.1", "v1.0.0-rc.1") == "- First.\n"
+    assert release_notes(changelog, "1.0.0", "v1.0.0") == "- Final.\n"
+    with pytest.raises(ClickException, match="the tag is"):
+        release_notes(changelog, "1.0.0-rc.1", "v1.0.0")
+
+
 def test_classifiers():
     """The classifiers name the versions of Python that the tests run with."""
     metadata = configparser.ConfigParser()
