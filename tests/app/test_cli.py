@@ -264,7 +264,8 @@ def test_the_file_for_checks_has_only_the_mirror(tmp_path: Path) -> None:
     file = certs / "check.rykte.invalid/hosts.toml"
     for _ in ("at first", "after the backups were lost"):
         assert _run(*add).exit_code == 0
-        assert tomllib.loads(file.read_text()) == {"server": "http://[::1]:7950", "host": {}}
+        entries = tomllib.loads(file.read_text())
+        assert entries == {"server": "http://[::1]:7950/last/v2", "host": {"http://[::1]:7950": {}}}
         assert file.stat().st_mode & 0o777 == 0o644
         shutil.rmtree(certs / ".rykte-backup")
     _run(*add)
