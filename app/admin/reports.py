@@ -225,7 +225,7 @@ class Reports:
     def _open_pulls(self, for_peer: bool) -> list[record.Pull]:
         """Return the pulls whose records can still change."""
         # Leave out empty records. A request for an image that does not exist creates one, and would look like a pull.
-        pulls = [pull for pull in self.pulls.running if pull.received or pull.missing or pull.held]
+        pulls = [pull for pull in self.pulls.running if pull.received or pull.missing or pull.waiting_requests]
         return [pull for pull in pulls if self._is_told(pull.key, for_peer)]
 
     def _finished_pulls(self, maximum: int, for_peer: bool) -> list[PullInfo]:

@@ -39,7 +39,7 @@ from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, join_names
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address, host_port
-from app.registry.probes import DOCTOR_PATH
+from app.registry.doctor import DOCTOR_PATH
 
 #: Number of nodes to ask at the same time. If each takes half a second, 5,000 nodes take less than a minute.
 _MAX_PARALLEL_DIAGNOSES = 64

@@ -22,7 +22,7 @@ from app.hosts.plan import (
     later_directories,
     parse_mirror,
 )
-from app.oci.key import PROBE_REGISTRY, canonical
+from app.oci.key import DOCTOR_REGISTRY, canonical
 
 # The characters that the name of a header field may have (RFC 9110, section 5.6.2).
 _FIELD_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
@@ -173,7 +173,7 @@ def add(
     click.echo("".join(f"note: {note}\n" for note in _notes(wanted, covers_all=covers_all)), nl=False, err=True)
     if not covers_all:
         # `rykte doctor` pulls from this registry to see whether containerd asks the mirror
-        parsed.append(Registry(PROBE_REGISTRY, wanted.urls[0]))
+        parsed.append(Registry(DOCTOR_REGISTRY, wanted.urls[0]))
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
     files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
     private = _private(private_registries, prefixes)

@@ -19,20 +19,20 @@ def default_route_address(
     for family, elsewhere in _ELSEWHERE:
         if like is not None and (":" in like) != (":" in elsewhere):
             continue
-        with suppress(OSError), open_socket(family, socket.SOCK_DGRAM) as probe:  # there may be no route or no IPv6
-            probe.connect((elsewhere, _ANY_PORT))
-            return str(probe.getsockname()[0])
+        with suppress(OSError), open_socket(family, socket.SOCK_DGRAM) as udp:  # there may be no route or no IPv6
+            udp.connect((elsewhere, _ANY_PORT))
+            return str(udp.getsockname()[0])
     return None
 
 
 def is_own_address(address: str, open_socket: Callable[..., socket.socket] = socket.socket) -> bool:
     """Return whether an interface of this machine has the address now."""
     try:
-        with open_socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        with open_socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
             # With `ip_nonlocal_bind`, any address can be bound. With IPv4, the connect then fails. With IPv6 it does
             # not, but the kernel chooses each of its addresses as the source for packets to that same address.
-            probe.bind(("::" if ":" in address else address, 0))
-            probe.connect((address, _ANY_PORT))
-            return ip_address(probe.getsockname()[0]) == ip_address(address)
+            udp.bind(("::" if ":" in address else address, 0))
+            udp.connect((address, _ANY_PORT))
+            return ip_address(udp.getsockname()[0]) == ip_address(address)
     except OSError as error:
         return error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH)  # others don't mean that it is missing

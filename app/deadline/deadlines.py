@@ -1,8 +1,4 @@
-"""Applies the deadline: measures the waits of each pull, and cancels a late one.
-
-A *tick* is the update of all running pulls that runs every `TICK_INTERVAL_S`. A *part* is a manifest, config or layer
-of a pull. A request is *held* while it waits for peers, or gets a body from them.
-"""
+"""Applies the deadline: measures the waits of each pull, and cancels a late one."""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -40,13 +36,13 @@ class DeadlineExceeded(BaseException):
 
 @dataclass(eq=False, slots=True)
 class _Wait:
-    """One call of `Deadlines.hold`. A cancellation that comes too late must not hit the greenlet's next one."""
+    """One call of `Deadlines.track_wait`. A cancellation that comes too late must not hit the greenlet's next one."""
 
     greenlet: Any
 
 
 class _BlockedTick(NamedTuple):
-    """A tick in which held requests had all download slots."""
+    """A tick in which waiting requests had all download slots."""
 
     at: float
     seconds: float
@@ -60,10 +56,10 @@ class Attempt:
     pull: Pull
     deadline: Deadline
     lag: Lag
-    held: list[_Wait] = field(default_factory=list)
-    #: Since the last tick: when the first request was held, and when the last one was released.
-    held_at: float = inf
-    released_at: float = 0.0
+    waits: list[_Wait] = field(default_factory=list)
+    #: Since the last tick: when the first request began to wait, and when the last wait ended.
+    wait_began_at: float = inf
+    wait_ended_at: float = 0.0
     received: int = 0  # `Pull.received` at the last tick
     #: The holder that has last completed a body for this pull, and when. `app/fetch` sets and reads both.
     holder: Member | None = None
@@ -108,7 +104,7 @@ class Deadlines:
         A pull has no record until it gets a slot. If that time did not count, a pull that is queued behind slow peers
         would wait until the deadline of the pull before it, and then until its own. Case: `test_a_queued_pull`.
         """
-        by_digest = (each.at for each in self._pulls.leases.starts_of(pull.key))
+        by_digest = (each.at for each in self._pulls.leases.requests_of(pull.key))
         started_at = max(by_digest, default=pull.began_at - pull.resolve_s)
         ticks = [each for each in self._blocked if pull.shares_slots and each.at - each.seconds >= started_at]
         lag = Lag(pull, sum(each.seconds for each in ticks), sum(each.received for each in ticks))
@@ -116,7 +112,7 @@ class Deadlines:
 
     @property
     def _are_slots_blocked(self) -> bool:
-        """Whether held requests have all the shared download slots, and wait for peers rather than for containerd."""
+        """Whether all shared download slots have requests that wait for peers rather than for containerd."""
         return self._pulls.holds_all_slots and not any(map(self.monitor.waits_for_containerd, self._attempts))
 
     def recheck_expiry(self, attempt: Attempt) -> bool:
@@ -130,22 +126,22 @@ class Deadlines:
         return attempt.deadline.state is DeadlineState.EXPIRED
 
     @contextmanager
-    def hold(
+    def track_wait(
         self, attempt: Attempt, part: Part, position: Callable[[], int], unread: Callable[[], int]
     ) -> Iterator[None]:
         """Count the time in the `with` block as waiting for peers.
 
         If the pull becomes late meanwhile, `DeadlineExceeded` is raised inside the block.
         """
-        held = _Wait(gevent.getcurrent())
-        attempt.held_at = min(attempt.held_at, self.clock())
-        attempt.held.append(held)
+        wait = _Wait(gevent.getcurrent())
+        attempt.wait_began_at = min(attempt.wait_began_at, self.clock())
+        attempt.waits.append(wait)
         try:
-            with self.monitor.hold(attempt.pull, part, position, unread):
+            with self.monitor.track_wait(attempt.pull, part, position, unread):
                 yield
         finally:
-            attempt.held.remove(held)
-            attempt.released_at = self.clock()
+            attempt.waits.remove(wait)
+            attempt.wait_ended_at = self.clock()
 
     # -- each tick --
 
@@ -169,11 +165,11 @@ class Deadlines:
             self._measure_wait(pull, attempt, now, passed_s, received)
             self._measure_download(pull, attempt, passed_s, received)
             self._judge(pull, attempt)
-        busy = [pull for pull in self._attempts if pull.held or pull.is_at_registry]
+        busy = [pull for pull in self._attempts if pull.waiting_requests or pull.is_at_registry]
         # Report only the registries for which a pull has asked the peers. Other nodes must learn nothing about one that
         # is excluded from sharing (--mirrored-registry, --registry-filter).
-        for registry in {pull.registry for pull, each in self._attempts.items() if each.held or each.released_at}:
-            is_pulling = any(pull.registry == registry and (pull.held or pull.received) for pull in busy)
+        for registry in {pull.registry for pull, each in self._attempts.items() if each.waits or each.wait_ended_at}:
+            is_pulling = any(pull.registry == registry and (pull.waiting_requests or pull.received) for pull in busy)
             self.exchange.send_report(
                 registry, self._samples.latest.get(registry), self._pulls.counter.received, is_pulling=is_pulling
             )
@@ -182,16 +178,16 @@ class Deadlines:
         self, pull: Pull, attempt: Attempt, now: float, passed_s: float, received: dict[Pull, int]
     ) -> None:
         """Record the pull's wait for peers since the last tick. `received`: each pull's bytes in that time."""
-        if pull.shares_slots and not attempt.held and self._are_slots_blocked:
+        if pull.shares_slots and not attempt.waits and self._are_slots_blocked:
             # From containerd 2.1 on, all pulls share the download slots. If other pulls use all slots to wait for
             # peers, count the time as a wait of this pull too, although it has no open request. Otherwise the mirror
             # could delay this pull without ever making it late.
             attempt.lag.record_wait(passed_s, received)
-        elif attempt.held_at < inf and not self.monitor.waits_for_containerd(pull):
+        elif attempt.wait_began_at < inf and not self.monitor.waits_for_containerd(pull):
             # A wait for containerd does not count, since containerd would read no faster from the registry.
-            held_until = now if attempt.held else attempt.released_at
-            attempt.lag.record_wait(held_until - attempt.held_at, received)
-        attempt.held_at = now if attempt.held else inf
+            waited_until = now if attempt.waits else attempt.wait_ended_at
+            attempt.lag.record_wait(waited_until - attempt.wait_began_at, received)
+        attempt.wait_began_at = now if attempt.waits else inf
 
     def _measure_download(self, pull: Pull, attempt: Attempt, passed_s: float, received: dict[Pull, int]) -> None:
         """Record whether the pull's download from the registry is slow."""
@@ -202,7 +198,7 @@ class Deadlines:
         awaits_registry = any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
         rate = self.exchange.rate(pull.registry)
         is_rate_known = rate.alone > 0
-        if is_rate_known and not attempt.held and awaits_registry:
+        if is_rate_known and not attempt.waits and awaits_registry:
             pull.is_slow = attempt.lag.judge_download(passed_s, received, rate.expected_rate)
 
     def _judge(self, pull: Pull, attempt: Attempt) -> None:
@@ -218,8 +214,8 @@ class Deadlines:
             mb_per_s = round(self._expected_rate(pull) / 1e6, 1)
             figures = {"received": pull.received, "missing": pull.missing, "expected_mb_per_s": mb_per_s}
             log.info("pull fell back to the registry: it has waited too long for peers", image=pull.name, **figures)
-        for held in attempt.held:
-            gevent.get_hub().loop.run_callback(_end, attempt, held)
+        for wait in attempt.waits:
+            gevent.get_hub().loop.run_callback(_end, attempt, wait)
 
     def _must_leave(self, pull: Pull, attempt: Attempt) -> bool:
         """Return whether the pull must fall back to the registry.
@@ -227,7 +223,7 @@ class Deadlines:
         It must be late, the registry must work, and the aggregator must admit this node as a canary. A pull that has
         fallen back already stays at the registry for as long as it is late.
         """
-        if not (pull.missing or attempt.held):
+        if not (pull.missing or attempt.waits):
             return False
         late_above = attempt.lag.late_above(self._expected_rate, self.max_slowdown, attempt.nodes, len(self._attempts))
         if self._expected_rate(pull) <= late_above:
@@ -248,7 +244,7 @@ class Deadlines:
         return self.exchange.expected_rate(pull.registry)
 
 
-def _end(attempt: Attempt, held: _Wait) -> None:
-    """Cancel a request that is still held. This runs in the hub, so the request's greenlet is suspended."""
-    if held in attempt.held:
-        held.greenlet.throw(DeadlineExceeded())
+def _end(attempt: Attempt, wait: _Wait) -> None:
+    """Cancel a request that is still waiting. This runs in the hub, so the request's greenlet is suspended."""
+    if wait in attempt.waits:
+        wait.greenlet.throw(DeadlineExceeded())

@@ -1,6 +1,6 @@
 """Tells the *aggregator* how fast this node downloads from registries, and learns their speeds from it.
 
-The aggregator is the live member that has started first. So it changes only when it leaves, and then it passes on what
+The aggregator is the live member that has started first. So it seldom changes. When it leaves, it passes on what
 it knows. If it crashes, the nodes that pull tell the next one what they have learned. A pull waits for it only if it is
 late; see `ask_to_leave`.
 """

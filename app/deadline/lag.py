@@ -4,14 +4,11 @@
     allowed = (--max-slowdown - 1) * work * `fleet_factor` + `SLACK_S`
 
 The *work* is the time that the node would download from the registry until the pull is complete: bytes / expected rate.
-It includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. The *expected rate* is the
-speed that this node would get from the registry if all pulling nodes went there. Speeds are in bytes per second.
+It includes the bytes that the node's other pulls would get meanwhile; see `Lag.late_above`. Speeds are in bytes per
+second.
 
 While `behind > allowed`, the pull is *late*. If it falls back to the registry at that moment, it takes `--max-slowdown`
-times as long as without the mirror, plus `SLACK_S`. The cause of the delay does not matter, so no other part of the
-mirror has to ask whether a peer is too slow.
-
-A *root* is the node that downloads an image from the registry for all other nodes.
+times as long as without the mirror, plus `SLACK_S`. The cause of the delay does not matter.
 """
 
 from collections.abc import Callable, Mapping
@@ -62,14 +59,14 @@ class Lag:
     _lost_s: float = 0.0
 
     def record_wait(self, seconds: float, received: Mapping[Pull, int]) -> None:
-        """Record a time in which the mirror held requests of the pull, or all download slots that the pull may use.
+        """Record a time in which the pull's requests waited for peers, or waiting requests had all its download slots.
 
         At other times, the mirror delays nothing. `received`: the bytes that each running pull got in that time.
         """
         for other, more in received.items():
             if other is self.pull:
                 self.received += more
-            elif other.held or other.active_at >= self.pull.began_at:
+            elif other.waiting_requests or other.active_at >= self.pull.began_at:
                 # Count another pull as a rival only if it has been active since this pull began. A pull whose client
                 # was killed stays listed as running for a long time, and its missing bytes would postpone this pull's
                 # deadline.
@@ -136,9 +133,9 @@ class Lag:
         expected of the registry meanwhile.
         """
         minimum = settings.MIN_DOWNLOAD_SHARE * expected_rate
-        pulls_from_peers = sum(1 for each in received if each.held)
+        pulls_from_peers = sum(1 for each in received if each.waiting_requests)
         share = 1 / (1 + pulls_from_peers)
-        direct = sum(more for each, more in received.items() if not each.held)
+        direct = sum(more for each, more in received.items() if not each.waiting_requests)
         self._lost_s = max(0.0, self._lost_s + seconds * share - direct / minimum)
         work_s = (self.pull.received + self.pull.missing) / expected_rate
         # Allow for one unseen piece in each download slot. containerd writes its files in whole pieces, so the files

@@ -1,9 +1,4 @@
-"""The limits of the deadline. Users choose only its factor, `--max-slowdown`.
-
-A *tick* is one update of all running pulls. A *part* is a manifest, config or layer. A *root* is the node that
-downloads an image from the registry for all other nodes. A *canary* is a late node that may try the registry before the
-others.
-"""
+"""The limits of the deadline. Users choose only its factor, `--max-slowdown`."""
 
 #: Each pull may lag by this many seconds on top of `--max-slowdown`. The docs promise 10 s. The other 4 s are needed to
 #: check the registry, and to become a canary.

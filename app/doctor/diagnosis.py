@@ -36,7 +36,7 @@ class Topic(StrEnum):
     SETTINGS = "containerd's configuration"
     DOCKER = "Docker"
     HOSTS = "hosts.toml"
-    PROBE = "active probe"
+    TEST_PULL = "test pull"
     PEERS = "peers"
 
 

@@ -18,7 +18,7 @@ from app.hosts.layouts import first_entry_problem, resolves
 from app.hosts.plan import BRACKETS, DEFAULT, HEAD, INCLUDES, Registry, ambiguity, certificates, mistakes
 from app.net.address import Address
 from app.oci.entry import Entry
-from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY, canonical, host_of, is_check_registry, is_local
+from app.oci.key import CHECK_REGISTRY, DOCTOR_REGISTRY, canonical, host_of, is_check_registry, is_local
 
 _MAX_ASKED = 8  # one `HostsInspection` sends at most this many requests
 
@@ -176,11 +176,11 @@ class HostsInspection:
         """Return whether containerd asks a mirror for tags before the registry, and never after it."""
         name = file.path.parent.name
         registry = Registry.of_directory(name)
-        if name == PROBE_REGISTRY or (registry and is_local(registry.host)):
+        if name == DOCTOR_REGISTRY or (registry and is_local(registry.host)):
             return False  # the cluster never resolves their tags
         mirrors = [each for each in self._mirrors(file) if each in file.resolving]
         is_air_gap = file.server in (file.hosts if file.written else mirrors)
-        return bool(mirrors) and not is_air_gap and not any(it.follows_registry for it in file.entries)
+        return bool(mirrors) and not is_air_gap and not any(it.is_after_registry for it in file.entries)
 
     def _refused(self) -> Iterator[str]:
         """Yield the files whose credential a mirror refuses, with the reason.

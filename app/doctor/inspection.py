@@ -21,8 +21,8 @@ from app.doctor.hosts import HostsInspection
 from app.doctor.network import Network, attempt
 from app.doctor.node import InspectedNode
 from app.hosts.plan import later_directories
-from app.oci.key import CHECK_REGISTRY, PROBE_REGISTRY
-from app.registry.probes import PROBE_REPOSITORY
+from app.oci.key import CHECK_REGISTRY, DOCTOR_REGISTRY
+from app.registry.doctor import DOCTOR_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
 #: `NodeDoctor` confirms only new faults, so it would report this one at once if it had seen it before readiness.
@@ -170,10 +170,10 @@ class NodeInspection:
         for left in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
             digest = f"sha256:{self.rng.getrandbits(256):064x}"
             try:
-                pull(f"{PROBE_REGISTRY}/{PROBE_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
+                pull(f"{DOCTOR_REGISTRY}/{DOCTOR_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
             except NotServed as error:
                 hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
-                yield Skipped(Topic.PROBE, f"{error}: its CRI plugin is not loaded. {hint}")
+                yield Skipped(Topic.TEST_PULL, f"{error}: its CRI plugin is not loaded. {hint}")
                 if node.needs_check:
                     yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
                 return

@@ -14,7 +14,7 @@ from gevent import socket  # obeys gevent's timeouts, even in commands where the
 
 from app.access.access import Access
 from app.net.address import Address, host_port
-from app.registry.probes import LARGE
+from app.registry.doctor import LARGE
 
 _RETRY_DELAY_S = 3.0
 _CHUNK_BYTES = 8192

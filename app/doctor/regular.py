@@ -27,7 +27,7 @@ from app.doctor.network import Network
 from app.doctor.node import InspectedNode, failed_nodes, peer_mirrors
 from app.doctor.throttling import Throttling, read_throttled_s
 from app.peers.tags import zone
-from app.registry.probes import Probes
+from app.registry.doctor import DoctorFilter
 from app.telemetry.metrics import Metrics
 from app.upstream.check import RegistryCheck
 from gossip.membership import Engine
@@ -51,7 +51,7 @@ _MAX_WAITING_REQUESTS = 4
 #: Faults of these topics can keep a node out of its cluster.
 _TOPICS_OF_READINESS = (Topic.NODE, Topic.PEERS)
 #: Errors of these topics can keep containerd from its mirror, except those that concern only some registries.
-_TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.PROBE)
+_TOPICS_OF_PULLS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.TEST_PULL)
 _OF_REGISTRIES = ("registry-not-mirrored", "registry-cut-off", "private-tags-exposed")
 _NOT_YET = Diagnosis(skipped=(Skipped(Topic.NODE, "the node has not inspected itself yet"),))
 
@@ -217,7 +217,7 @@ def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry:
 def node_doctor(
     config: Config,
     api: NodeApi,
-    probes: Probes,
+    doctor_filter: DoctorFilter,
     access: Access,
     membership: Engine,
     metrics: Metrics,
@@ -248,6 +248,6 @@ def node_doctor(
             search_problem=bootstrap.problem(),
         )
         choices = Random(seed)  # noqa: S311 - peers and names of test images, no secrets
-        return diagnose(places, access, choices, node, lambda: probes.noted, check.works if may_try else None)
+        return diagnose(places, access, choices, node, lambda: doctor_filter.noted, check.works if may_try else None)
 
     return NodeDoctor(diagnose_this_node, lambda: membership.refused, metrics, time.monotonic, time.sleep, rng)

@@ -41,7 +41,7 @@ from gossip.membership import Member
 
 log = structlog.get_logger()
 
-#: `confirm` requests at most this much of a blob. It must be more than `HELD_BYTES` of `app/local/body.py`: otherwise a
+#: `confirm` requests at most this much of a blob. It must be more than `TAIL_BYTES` of `app/local/body.py`: otherwise a
 #: holder that has not verified the blob yet would send nothing until it has hashed all of it.
 CONFIRM_BYTES = 160 * 1024
 

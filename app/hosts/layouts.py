@@ -3,7 +3,7 @@
 | Layout | For | Hosts, in order |
 | --- | --- | --- |
 | redirect | only the registry resolves tags, and needs no option | `FIRST`, `SECOND`, other hosts, the server |
-| enclose | another host resolves tags, or there are options | `PLAIN`, other hosts, the registry, `LAST`, the server |
+| wrap | another host resolves tags, or there are options | `PLAIN`, other hosts, the registry, `LAST`, the server |
 | single | the registry can be neither redirected to nor named | `PLAIN`, other hosts, the server |
 
 containerd reports the error of an early host rather than that of a later one. So only the layout *redirect* shows a pod

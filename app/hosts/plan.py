@@ -34,7 +34,7 @@ import tomli_w
 
 from app.hosts.layouts import Hosts, with_entries, without_entries
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, InvalidName, canonical, host_of, is_local, parse_registry
+from app.oci.key import DOCTOR_REGISTRY, InvalidName, canonical, host_of, is_local, parse_registry
 
 #: The directory for all registries that have none of their own.
 DEFAULT = "_default"
@@ -158,7 +158,7 @@ class Mirrors:
     all mirrors. Both are secrets: only root and its group may read a file with them.
 
     With `resolve_tags`, the first mirror resolves tags. The others serve digests only: a proxy of Docker Hub would
-    resolve `private.test/team/app:1.0` to Docker Hub's `team/app:1.0`, which may be a stranger's image. Without
+    resolve `private.test/team/app:1.0` to Docker Hub's `team/app:1.0`, which may be somebody else's image. Without
     `upstream`, only the mirrors are asked. `containerd` is the major version of the node's containerd. `options` are
     for single mirrors, by URL. `is_surely_2`: the node's configuration proves that its containerd is 2.x.
 
@@ -264,7 +264,7 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     ours = {url: {**old.get(url, {}), **mirrors.table(url)} for url in mirrors.urls}
     behind = {url: table for url, table in old.items() if url not in ours}
     hosts: Hosts = ours | behind
-    if mirrors.upstream and not (is_local(registry.host) or registry.host == PROBE_REGISTRY):
+    if mirrors.upstream and not (is_local(registry.host) or registry.host == DOCTOR_REGISTRY):
         is_alone = registry.host != DEFAULT and not existing.is_shared
         hosts = with_entries(hosts, document, registry.host if is_alone else None)
     # an existing file with an IPv6 address in a dotted key was written for containerd 1.x

@@ -26,7 +26,7 @@ _FIRST_SLICE_BYTES = 64 * 1024
 #: Slice size if only one body is being sent, and its file is cached. With `SLICE_BYTES`, the body takes a fifth longer.
 _LONE_SLICE_BYTES = 4 * SLICE_BYTES
 #: Bytes at a body's end that are held back until its blob is verified. No client accepts a body without its end.
-HELD_BYTES = 128 * 1024
+TAIL_BYTES = 128 * 1024
 #: If the verification of a blob makes no progress for this long, the disk counts as hanging.
 _DISK_TIMEOUT_S = 30.0
 #: Errors that mean that this file system has no sendfile(2).
@@ -61,7 +61,7 @@ class LocalBody:
             return span.stop
         while verification.verdict is None:
             verified = span.length * verification.hashed // verification.blob.size
-            stop = min(span.start + verified, span.stop - HELD_BYTES)
+            stop = min(span.start + verified, span.stop - TAIL_BYTES)
             if stop > self._offset:
                 return stop
             if not verification.wait_beyond(verification.hashed, _DISK_TIMEOUT_S):

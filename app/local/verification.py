@@ -1,4 +1,4 @@
-"""Verifies the content on this node's disk, so that a damaged file is never served.
+"""Verifies the content on this node's disk, so that a file that is found damaged is not served.
 
 containerd refuses wrong bytes, but then its pull fails without a request to the next host in hosts.toml. So damaged
 content must look as if it were absent. Content counts as right if this process has hashed it, or has seen containerd

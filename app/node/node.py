@@ -62,8 +62,8 @@ from app.peers.messages import MAX_BYTES, MessageHandler
 from app.pulls.monitor import PullMonitor
 from app.pulls.table import Pulls
 from app.registry.content import ContentHandler
+from app.registry.doctor import DoctorFilter
 from app.registry.entries import EntryLayer
-from app.registry.probes import Probes
 from app.registry.record import DeferredCalls, RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, MessageLayer, create_app
@@ -228,13 +228,13 @@ class Node:
         )
 
         # app/registry: the responses
-        self._probes = Probes(self._admission)
+        self._doctor_filter = DoctorFilter(self._admission)
         self._tickets = Tickets()
         self._content_handler = ContentHandler(
             sources=[local_source, *self._herd.sources, self._peer_source],
             recorder=RequestRecorder(metrics, (config.default_registry, *config.mirrored_registries), DeferredCalls()),
             default_registry=config.default_registry,
-            probes=self._probes,
+            doctor_filter=self._doctor_filter,
             uploads=Uploads(metrics, config.upload_rate, self._herd),
             tag_rule=self._tag_rule,
             retries=self._retries,
@@ -261,7 +261,7 @@ class Node:
         self._doctor: NodeDoctor = node_doctor(
             config=config,
             api=status,
-            probes=self._probes,
+            doctor_filter=self._doctor_filter,
             access=self._access,
             membership=self.membership,
             metrics=self.metrics,

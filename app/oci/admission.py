@@ -1,10 +1,10 @@
 """Decides which content may be served and advertised: by its registry, by its name, and by whether it is private.
 
-Pure. The same object decides on serving and on advertising, so that nothing is advertised that would be refused.
+Pure. The same object decides on serving and on advertising, so that both follow the same rules.
 
 **Private registries.** A registry checks a pull secret when a client requests a tag or a manifest. If the mirror served
 these, nobody would check the secret. So it leaves the tags and manifests of private registries to the registry. Layers
-need no check: only a client that has read the manifest knows their digests.
+need no check: a client must know their digests, which are in the manifest.
 """
 
 import re

@@ -44,7 +44,7 @@ class Entry(Enum):
         return self in (Entry.FIRST, Entry.FIRST_HTTP)
 
     @property
-    def follows_registry(self) -> bool:
+    def is_after_registry(self) -> bool:
         return self in (Entry.SECOND, Entry.LAST)
 
 

@@ -15,8 +15,8 @@ from typing import Self
 #: containerd pulls from this registry to check another one for the mirror (`app/upstream`). Its only host is the
 #: mirror, which redirects to the real tag. No DNS server may know the name (RFC 6761).
 CHECK_REGISTRY = "check.rykte.invalid"
-#: The doctor lets containerd pull from this registry; see `app/registry/probes.py`.
-PROBE_REGISTRY = "rykte.invalid"
+#: The doctor lets containerd pull from this registry; see `app/registry/doctor.py`.
+DOCTOR_REGISTRY = "rykte.invalid"
 #: The algorithms that containerd accepts (opencontainers/go-digest), and how many hex digits each digest has.
 ALGORITHMS = {"sha256": 64, "sha384": 96, "sha512": 128}
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)

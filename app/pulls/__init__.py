@@ -1,7 +1,7 @@
 """The pulls of this node's containerd: what they download, from where, and how they end.
 
 - `record.py`: a pull and its parts
-- `start.py`: the first request of a pull, and whether its leases show that it has received a digest
+- `resolve.py`: the first request of a pull, and whether its leases show that it has received a digest
 - `leases.py`: the table of containerd's leases
 - `table.py`: the running and the latest finished pulls. It matches requests and events to them, and uses:
   - `manifests.py`: which parts a pull has

@@ -19,7 +19,7 @@ from app.pulls.settings import ABANDONED_TIMEOUT_S, PULL_IDLE_TIMEOUT_S, RESOLVE
 
 @dataclass(eq=False)
 class PullEnds:
-    """It only answers questions. `Pulls` ends the pulls."""
+    """Says whether a pull is over, and with which result. `Pulls` then ends it."""
 
     store: ContentStore
     leases: Leases
@@ -30,12 +30,12 @@ class PullEnds:
     def has_lost_lease(self, pull: Pull) -> bool:
         """Return whether a lease has listed this pull, none does now, and no request of it is open."""
         had_lease = pull.has_lease and pull.is_in_namespace and pull.leased_at is not None
-        return had_lease and not (pull.held or self.leases.holds(pull.marks))
+        return had_lease and not (pull.waiting_requests or self.leases.lists_any(pull.marks))
 
     def has_unleased_download(self, pull: Pull, ingests: Collection[Digest]) -> bool:
         """Return whether a build, or a pull into another namespace, is downloading one of its parts.
 
-        The mirror can't follow these pulls by a lease. Without this sign of life, they would end as idle in the middle
+        The mirror can't track these pulls by a lease. Without this sign of life, they would end as idle in the middle
         of a long download from the registry.
         """
         if pull.is_in_namespace and not pull.is_builder:

@@ -4,8 +4,7 @@ The table lists the leases before the mirror responds to the first request of a 
 for certain, so not even a pull of a few milliseconds is missed. After that, polls show what each lease lists, and when
 it ends.
 
-A *start* (`PullStart`) is the first request of a pull, which asks for the image's name. A lease *lists* the digests
-that its pull has begun to download.
+A lease *lists* the digests that its pull has begun to download.
 """
 
 from collections.abc import Callable, Collection
@@ -20,14 +19,15 @@ from gevent.pool import Group
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound, StoreError
 from app.oci.key import Digest, Key
+from app.pulls.resolve import Lease, ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RESOLVE_TIMEOUT_S
-from app.pulls.start import Lease, PullStart
 
-#: Maximum number of names that one lease remembers. A kubelet starts up to 185 pulls within `RESOLVE_TIMEOUT_S`. The
-#: first ones stay, and a pull's own start comes milliseconds after its lease. So a flood of starts can't displace it.
-_MAX_STARTS = 256
-#: Minimum time between two listings for starts. All starts that arrive meanwhile share the next one. A start needs no
-#: token, so a stranger could otherwise keep containerd busy.
+#: Maximum number of names that one lease remembers. A kubelet begins up to 185 pulls within `RESOLVE_TIMEOUT_S`. The
+#: first ones stay, and a pull's own request comes milliseconds after its lease. So a flood of requests can't displace
+#: it.
+_MAX_REQUESTS = 256
+#: Minimum time between two listings for resolve requests. All requests that arrive meanwhile share the next one. Such a
+#: request needs no token, so an unauthenticated client could otherwise keep containerd busy.
 _LISTING_INTERVAL_S = 0.01
 #: Maximum number of images that are looked up when a lease ends. For further names, the event of the image must do.
 _MAX_LOOKUPS = 32
@@ -56,8 +56,8 @@ class Leases:
         self._on_image = on_image
         self._alive: dict[str, Lease] = {}
         self._ended: list[Lease] = []  # kept for a while, since the store can report their images late
-        #: The starts that wait for the next listing, each with the event that ends its wait.
-        self._waiting: dict[PullStart, Event] = {}
+        #: The requests that wait for the next listing, each with the event that ends its wait.
+        self._waiting: dict[ResolveRequest, Event] = {}
         self._listings = Group()
         self._is_listing = False
 
@@ -72,9 +72,9 @@ class Leases:
         A killed client leaves its lease behind for a day, so the polls stop `ABANDONED_TIMEOUT_S` after it began.
         """
         since = self._clock() - ABANDONED_TIMEOUT_S
-        return bool(self._waiting) or any(it.starts and it.created_at > since for it in self._alive.values())
+        return bool(self._waiting) or any(it.requests and it.created_at > since for it in self._alive.values())
 
-    def holds(self, digests: Collection[Digest]) -> bool:
+    def lists_any(self, digests: Collection[Digest]) -> bool:
         """Return whether a living lease lists one of these digests."""
         return any(not each.digests.isdisjoint(digests) for each in self._alive.values())
 
@@ -95,38 +95,40 @@ class Leases:
         times = []
         for lease in self._leases_at(stored_at):
             is_own = digest in (lease.digests or lease.awaited)
-            start = lease.starts.get(name)
-            if start is None and is_own and len(lease.starts) >= _MAX_STARTS:
-                times.append(lease.created_at)  # a flood may have kept the start out after all
-            elif start and start.at <= stored_at and (is_own or _may_be_quick(lease, stored_at - start.at)):
-                times.append(start.at)
+            request = lease.requests.get(name)
+            if request is None and is_own and len(lease.requests) >= _MAX_REQUESTS:
+                times.append(lease.created_at)  # a flood may have kept the request out after all
+            elif request and request.at <= stored_at and (is_own or _may_be_quick(lease, stored_at - request.at)):
+                times.append(request.at)
         return min(times, default=None)
 
     def record_image(self, key: Key, image: Image) -> None:
         """Record that containerd has named an image."""
         stored_at = self.stored_at(image)
         for lease in self._leases_at(stored_at):
-            if (start := lease.starts.get(key)) and start.at <= stored_at:
-                start.has_digest = start.has_image = True
+            if (request := lease.requests.get(key)) and request.at <= stored_at:
+                request.has_digest = request.has_image = True
         # The kubelet may have tried other secrets first. Those attempts have ended, and their pod has its image.
-        for start in (each.starts[key] for each in self._ended if key in each.starts):
-            start.has_digest |= start.at <= stored_at < start.at + _QUICK_PULL_TIMEOUT_S
+        for request in (each.requests[key] for each in self._ended if key in each.requests):
+            request.has_digest |= request.at <= stored_at < request.at + _QUICK_PULL_TIMEOUT_S
 
-    def starts_of(self, name: Key) -> list[PullStart]:
-        """Return the starts with this name whose pulls may still be running."""
-        return [each.starts[name] for each in self._alive.values() if name in each.starts]
+    def requests_of(self, name: Key) -> list[ResolveRequest]:
+        """Return the requests with this name whose pulls may still be running."""
+        return [each.requests[name] for each in self._alive.values() if name in each.requests]
 
-    def starts_listing(self, digest: Digest | None) -> list[PullStart]:
-        """Return the starts that may own a living lease which lists this digest."""
-        return [start for each in self._alive.values() if digest in each.digests for start in each.starts.values()]
+    def requests_listing(self, digest: Digest | None) -> list[ResolveRequest]:
+        """Return the requests that may own a living lease which lists this digest."""
+        return [
+            request for each in self._alive.values() if digest in each.digests for request in each.requests.values()
+        ]
 
-    def resolving(self, name: Key) -> list[PullStart]:
-        """Return the starts with this name whose pulls may still wait for a digest.
+    def resolving(self, name: Key) -> list[ResolveRequest]:
+        """Return the requests with this name whose pulls may still wait for a digest.
 
         `Lease.awaited` is no proof of a digest. A pull that hangs collects it too, and if its image then came from the
         cluster unnoticed, it would end the outage. Case: `test_a_pull_that_hangs_on_a_busy_node`.
         """
-        return [each.starts[name] for each in self._alive.values() if name in each.starts and not each.digests]
+        return [each.requests[name] for each in self._alive.values() if name in each.requests and not each.digests]
 
     def _leases_at(self, at: float) -> list[Lease]:
         return [each for each in (*self._alive.values(), *self._ended) if each.created_at <= at <= each.ended_at]
@@ -136,19 +138,19 @@ class Leases:
 
     # -- calls of containerd --
 
-    def attach_leases(self, start: PullStart) -> PullStart:
-        """Set `PullStart.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`.
+    def attach_leases(self, request: ResolveRequest) -> ResolveRequest:
+        """Set `ResolveRequest.leases`. Call this before the response. Blocks for up to `LEASE_LISTING_TIMEOUT_S`.
 
-        Return the start, or an earlier one if this request only repeats it: containerd does so after each 401 or 429,
+        Return the request, or an earlier one if this one only repeats it: containerd does so after each 401 or 429,
         and at the mirror's next entry. Each of its leases then knows the name already.
         """
-        listed = self._waiting[start] = Event()
+        listed = self._waiting[request] = Event()
         if not self._is_listing:
             self._is_listing = True
-            self._listings.spawn(self._serve_starts)
+            self._listings.spawn(self._serve_requests)
         listed.wait(LEASE_LISTING_TIMEOUT_S)
-        earlier = [each.starts[start.key] for each in start.leases]
-        return max(earlier, key=lambda each: each.at) if earlier and start not in earlier else start
+        earlier = [each.requests[request.key] for each in request.leases]
+        return max(earlier, key=lambda each: each.at) if earlier and request not in earlier else request
 
     def poll(self, wanted: Collection[Digest] = ()) -> None:
         """Update the table. Raises `StoreError`, and then no lease counts as ended.
@@ -161,29 +163,29 @@ class Leases:
                 self._read(lease, wanted)
         self._record_awaited()
 
-    def _serve_starts(self) -> None:
-        """List the leases for as long as starts are waiting. Each start gets a listing that began after it."""
+    def _serve_requests(self) -> None:
+        """List the leases for as long as requests are waiting. Each request gets a listing that began after it."""
         try:
             while batch := list(self._waiting):
                 # Leave out the leases that list a digest already. Their pulls have resolved their names, so they can't
-                # be a pull that starts now.
+                # be a pull that begins now.
                 resolved = {lease for lease in self._alive.values() if lease.digests}
                 with suppress(StoreError):  # the store reports that containerd does not respond
                     self._list()
-                    for start in batch:
-                        self._attach(start, [each for each in self._alive.values() if each not in resolved])
-                for start in batch:
-                    self._waiting.pop(start).set()
+                    for request in batch:
+                        self._attach(request, [each for each in self._alive.values() if each not in resolved])
+                for request in batch:
+                    self._waiting.pop(request).set()
                 gevent.sleep(_LISTING_INTERVAL_S)
         finally:
             self._is_listing = False
 
-    def _attach(self, start: PullStart, leases: list[Lease]) -> None:
+    def _attach(self, request: ResolveRequest, leases: list[Lease]) -> None:
         for lease in leases:
-            has_room = len(lease.starts) < _MAX_STARTS or start.key in lease.starts
-            if has_room and abs(start.at - lease.created_at) < RESOLVE_TIMEOUT_S:
-                lease.starts.setdefault(start.key, start)
-                start.leases.append(lease)
+            has_room = len(lease.requests) < _MAX_REQUESTS or request.key in lease.requests
+            if has_room and abs(request.at - lease.created_at) < RESOLVE_TIMEOUT_S:
+                lease.requests.setdefault(request.key, request)
+                request.leases.append(lease)
 
     def _list(self) -> None:
         # Only leases that were known before the call can count as ended. Another greenlet may add a newer lease during
@@ -212,9 +214,9 @@ class Leases:
         locked = cache(self._store.locked_manifests)
         for lease in list(self._alive.values()):
             # Record the awaited manifests only for a young lease. The lease of a pull that hangs would otherwise
-            # collect the manifests of all later pulls. `began_at` would then date a new image by the start of the
+            # collect the manifests of all later pulls. `began_at` would then date a new image by the beginning of the
             # hanging pull, and make the image look old.
-            if lease.starts and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
+            if lease.requests and not lease.digests and self._clock() - lease.created_at < RESOLVE_TIMEOUT_S:
                 with suppress(StoreError):
                     lease.awaited |= locked()
 
@@ -224,14 +226,14 @@ class Leases:
         containerd stores the image before it ends the lease, but on a busy node the event can be seconds late. Without
         this lookup, a pull that has succeeded would count as failed.
         """
-        # Look up only the first names. One of them is the lease's own, and a stranger can add many more.
-        for key in list(lease.starts)[:_MAX_LOOKUPS]:
+        # Look up only the first names. One of them is the lease's own, and an unauthenticated client can add many more.
+        for key in list(lease.requests)[:_MAX_LOOKUPS]:
             with suppress(NotFound):
                 self._on_image(key, self._store.look_up(key))
         if self._alive.get(lease.id) is lease:
             del self._alive[lease.id]
             lease.ended_at = self._clock()
-            if lease.starts:
+            if lease.requests:
                 self._ended.append(lease)
 
 

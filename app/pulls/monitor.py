@@ -1,8 +1,4 @@
-"""Keeps the table of pulls up to date: passes requests on to it, and runs its ticks and its polls of the leases.
-
-A *tick* is the update of all running pulls that runs every `TICK_INTERVAL_S`. A *part* is a manifest, config or layer
-of a pull. A request is *held* while it waits for peers, or gets a body from them.
-"""
+"""Keeps the table of pulls up to date: passes requests on to it, updates it in each tick, and polls the leases."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -10,7 +6,7 @@ from dataclasses import dataclass
 
 from app.background import BackgroundTask
 from app.content.values import StoreError
-from app.oci.key import PROBE_REGISTRY
+from app.oci.key import DOCTOR_REGISTRY
 from app.pulls.record import Origin, Part, Pull
 from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_POLL_SHARE, TICK_INTERVAL_S
 from app.pulls.table import Pulls
@@ -22,7 +18,7 @@ _IDLE_INTERVAL_S = 3600.0
 
 
 @dataclass(eq=False, slots=True)
-class _HeldRequest:
+class _WaitingRequest:
     """A request that waits for peers, or gets a body from them."""
 
     part: Part
@@ -36,7 +32,7 @@ class PullMonitor:
     def __init__(self, pulls: Pulls, clock: Callable[[], float]) -> None:
         self.pulls = pulls
         self._clock = clock
-        self._held: dict[Pull, list[_HeldRequest]] = {}
+        self._waiting: dict[Pull, list[_WaitingRequest]] = {}
         #: A tick has updated the records. The listeners get its time, and the seconds since the previous one.
         self.ticked: Signal[[float, float]] = Signal()
         #: A request is in the record of its pull. The response waits for the listeners.
@@ -59,7 +55,7 @@ class PullMonitor:
 
     def record_request(self, query: Query) -> None:
         """Call this first for every request, also if another source or none will serve it."""
-        if query.key.registry == PROBE_REGISTRY:  # the doctor's test pull is no pull
+        if query.key.registry == DOCTOR_REGISTRY:  # the doctor's test pull is no pull
             return
         was_idle = not self.pulls.running and query.is_download
         self.pulls.record_request(query)
@@ -71,25 +67,27 @@ class PullMonitor:
         self.request_recorded.send(query)
 
     @contextmanager
-    def hold(self, pull: Pull, part: Part, position: Callable[[], int], unread: Callable[[], int]) -> Iterator[None]:
-        """Record that a request is held during the `with` block, and count its bytes."""
-        held = _HeldRequest(part, position, unread)
+    def track_wait(
+        self, pull: Pull, part: Part, position: Callable[[], int], unread: Callable[[], int]
+    ) -> Iterator[None]:
+        """Record that a request waits for peers during the `with` block, and count its bytes."""
+        request = _WaitingRequest(part, position, unread)
         part.origin = Origin.PEERS
-        self._held.setdefault(pull, []).append(held)
-        pull.held += 1
+        self._waiting.setdefault(pull, []).append(request)
+        pull.waiting_requests += 1
         try:
             yield
         finally:
-            self._held[pull].remove(held)
-            if not self._held[pull]:
-                del self._held[pull]
-            pull.held -= 1
+            self._waiting[pull].remove(request)
+            if not self._waiting[pull]:
+                del self._waiting[pull]
+            pull.waiting_requests -= 1
             pull.active_at = self._clock()
             self.pulls.counter.advance(pull, part, position())
 
     def waits_for_containerd(self, pull: Pull) -> bool:
         """Return whether containerd is slow to read what has arrived for this pull, as with a slow disk."""
-        return any(each.unread() for each in self._held.get(pull, ()))
+        return any(each.unread() for each in self._waiting.get(pull, ()))
 
     def tick(self) -> float:
         """Update all running pulls. Return the seconds until the next call."""
@@ -99,8 +97,8 @@ class PullMonitor:
         passed_s = now - self._ticked_at
         self._ticked_at = now
         for pull in self.pulls.running:
-            for held in self._held.get(pull, ()):
-                self.pulls.counter.advance(pull, held.part, held.position())
+            for request in self._waiting.get(pull, ()):
+                self.pulls.counter.advance(pull, request.part, request.position())
             pull.waits_for_containerd = self.waits_for_containerd(pull)
             if pull.silent_s and pull.waits_for_containerd:
                 # Count the time in which containerd has read nothing, but at most two intervals for each tick.
@@ -109,7 +107,7 @@ class PullMonitor:
             # If this periodic update runs late, the mirror had no CPU time or was frozen. Add the delay to each pull
             # that needs the mirror right now. Otherwise the diagnosis of a slow pull would blame the peers for that
             # delay. Skip a pull that only unpacks, or only downloads from the registry: the mirror does not delay it.
-            needs_mirror = pull.held or not (pull.is_whole or pull.is_at_registry)
+            needs_mirror = pull.waiting_requests or not (pull.is_whole or pull.is_at_registry)
             if needs_mirror:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
         self.pulls.update()

@@ -2,7 +2,7 @@
 
 This is the pull part of the OCI distribution spec. It reads WSGI's environment and uses no framework, since Flask's
 view and `FastLayer` call the same `ContentHandler`. Nothing is compressed, since a digest covers the bytes as they are.
-Only the first entry redirects, and only to the registry; see `app/oci/entry.py`.
+The first entry redirects to the registry (`app/oci/entry.py`). Hints and tickets use redirects too.
 """
 
 import re
@@ -25,8 +25,8 @@ from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import PLATFORM_SYNTAX
 from app.pulls.monitor import PullMonitor
 from app.registry.containerd import BUILDKIT, ContainerdClient, major_version
+from app.registry.doctor import DoctorFilter
 from app.registry.oci import OciError, OciFault, OciResponse, parse_path, redirect_or_404, requested_span, unknown
-from app.registry.probes import Probes
 from app.registry.record import RecordedBody, RequestRecord, RequestRecorder
 from app.registry.tickets import Ticket, Tickets
 from app.source import CLIENT_LEFT, ENTRY, Client, Content, Kind, Query, Source, SourceGone, Span
@@ -54,15 +54,15 @@ log = structlog.get_logger()
 class ContentHandler:
     """Responds to GET and HEAD below `/v2/`.
 
-    `attempts` records every query first. `probes` says whether its name may be served, and `tag_rule` who resolves a
-    tag. Then the `sources` are asked in their order: `LocalSource` (app/local/source.py), `GrowingSource`
+    `attempts` records every query first. `doctor_filter` says whether its name may be served, and `tag_rule` who
+    resolves a tag. Then the `sources` are asked in their order: `LocalSource` (app/local/source.py), `GrowingSource`
     (app/herd/parent.py) and `PeerSource` (app/fetch/source.py). `uploads` limits what is sent to other mirrors.
     """
 
     sources: Sequence[Source]
     recorder: RequestRecorder
     default_registry: str
-    probes: Probes
+    doctor_filter: DoctorFilter
     uploads: Uploads
     tag_rule: TagRule
     retries: Retries
@@ -143,7 +143,7 @@ class ContentHandler:
     def _search(self, query: Query) -> bool:
         """Return whether a source would serve this request. If none would, this node may have become its root."""
         self.monitor.record_request(query)
-        if self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or self.tag_rule.withholds(query):
+        if self.doctor_filter.screen(query.key, query.kind is Kind.MANIFEST) or self.tag_rule.withholds(query):
             return False
         for _, content in self._ask_sources(query):
             with suppress(SourceGone):
@@ -153,7 +153,7 @@ class ContentHandler:
         return False
 
     def _adapted(self, query: Query, environ: Environ) -> Query:
-        """Adapt a download to the client. This learns about containerd, so a stranger's request must not get here."""
+        """Adapt a download to the client. This learns about containerd, so pass no unauthenticated request."""
         if query.forwarded_by is not None or query.client.is_measuring or not _is_full_get(environ):
             return query
         has_ns = bool(_ns(environ.get("QUERY_STRING", "")))
@@ -191,7 +191,7 @@ class ContentHandler:
     def _find(self, query: Query, environ: Environ, record: RequestRecord, ticket: Ticket | None) -> OciResponse:
         self.monitor.record_request(query)
         self.tag_rule.record_request(query)
-        reason = self.probes.exclusion(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
+        reason = self.doctor_filter.screen(query.key, query.kind is Kind.MANIFEST) or _lazy_mount(query, environ)
         if reason is not None:
             record.refusal = reason
             record.is_left = query.forwarded_by is None

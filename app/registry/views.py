@@ -19,8 +19,8 @@ from app.directory import DirectoryError
 from app.net.address import client_address
 from app.peers.messages import BadMessage, MessageHandler
 from app.registry.content import ContentHandler
+from app.registry.doctor import DOCTOR_PATH, LARGE
 from app.registry.oci import API_VERSION, OciError, OciFault, OciResponse
-from app.registry.probes import DOCTOR_PATH, LARGE
 from app.source import ResponseBody, WsgiApp
 from app.telemetry.metrics import Metrics
 

@@ -11,9 +11,9 @@ Links can vanish while the manifest's file stays. After a failed pull, the colle
 files later. An attempt that begins in between makes new records from the files, and may request only layers. So the
 mirror checks the links in each attempt.
 
-Kept layers must never cost a pull or a pod. So layer retention measures the disk before it lets a pull begin, and again
-and again while it keeps anything. If the reserve is in danger, it *drops* layers: it removes their links, and runs the
-collector. `room.py` has the rules.
+Kept layers could fill the disk, which fails pulls and evicts pods. So layer retention measures the disk before it lets
+a pull begin, and again and again while it keeps anything. If the reserve is in danger, it *drops* layers: it removes
+their links, and runs the collector. `room.py` has the rules.
 
 See docs/decisions/0014-keeping-layers.md.
 """
@@ -318,9 +318,9 @@ class LayerRetention:
         """Return the parts of the pulls that download or unpack, and of those that have just ended."""
         since = self.clock() - _CONTENT_LEASE_TTL_S
         pulls = self.pulls
-        held = {digest for pull in pulls.running if pull.ready_at is None for digest in pull.parts}
+        in_use = {digest for pull in pulls.running if pull.ready_at is None for digest in pull.parts}
         ready = (pull for pull in (*pulls.running, *pulls.finished) if (pull.ready_at or -inf) > since)
-        return held, {digest for pull in ready for digest in pull.parts}
+        return in_use, {digest for pull in ready for digest in pull.parts}
 
     def _latest(self) -> set[Digest]:
         """Return the layers of the image that was pulled last from each repository."""
@@ -342,18 +342,18 @@ class LayerRetention:
         containerd is going to delete count as freed.
         """
         contents = self.store.contents
-        held, released = self._in_use()
+        in_use, released = self._in_use()
         latest = self._latest()
         leaving = {layer: contents[layer].size for layer in self._dropped() - kept.keys() if layer in contents}
-        measured -= sum(leaving[layer] for layer in leaving.keys() & held)
-        freed = sum(leaving[layer] for layer in (leaving.keys() & released) - held)
+        measured -= sum(leaving[layer] for layer in leaving.keys() & in_use)
+        freed = sum(leaving[layer] for layer in (leaving.keys() & released) - in_use)
         chosen = set[Digest]()
-        idle = kept.keys() - held
+        idle = kept.keys() - in_use
         for layers, shortage, max_excess in (
             (idle - latest, expected, gap),
             (idle - latest, expected, inf),
             (idle & latest, expected, inf),
-            (kept.keys() & held, measured, inf),
+            (kept.keys() & in_use, measured, inf),
         ):
             order = {layer: (self._spareness(layer), kept[layer]) for layer in in_turns(layers) if freed < shortage}
             for layer in sorted(order, key=order.__getitem__, reverse=True):

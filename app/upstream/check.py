@@ -135,7 +135,7 @@ class RegistryCheck:
         check = self._running.get(digest)
         if check is None:
             return None
-        if entry.follows_registry:
+        if entry.is_after_registry:
             # The first entry has led to the registry already. containerd 1 asks for a blob only if all hosts respond
             # 404 for the manifest, so any other error would make each layer look missing.
             needs_404 = check.targets["blobs"] != _NOWHERE and _CONTAINERD_1.match(environ.get("HTTP_USER_AGENT", ""))

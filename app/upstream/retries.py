@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from app.limited_dict import LimitedDict
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Digest, Tag, is_local
+from app.oci.key import DOCTOR_REGISTRY, Digest, Tag, is_local
 from app.pulls.table import Pulls
 from app.source import Kind, Query
 from app.upstream import hints
@@ -76,12 +76,12 @@ class Retries:
     def hint(self, query: Query) -> str | None:
         """Return where to redirect containerd in order to decline this request, or None for a 404."""
         key = query.key
-        if query.containerd_major is None or key.registry == PROBE_REGISTRY:  # the doctor's image is in no registry
+        if query.containerd_major is None or key.registry == DOCTOR_REGISTRY:  # the doctor's image is in no registry
             return None
         is_download = query.is_download and isinstance(key.reference, Digest)
         if not (is_download or (query.begins_pull and query.containerd_major >= 2)):
             return None
-        if query.entry.follows_registry:
+        if query.entry.is_after_registry:
             return hints.NEXT_HOST_HINT
         if query.entry.redirects and self._may_redirect(query):
             return hints.NEXT_ATTEMPT_HINT
@@ -102,7 +102,7 @@ class Retries:
 
 def can_redirect(registry: str) -> bool:
     """Return whether a redirect can lead there. containerd has its own rules for TLS on localhost, which it loses."""
-    return registry != PROBE_REGISTRY and not is_local(registry)
+    return registry != DOCTOR_REGISTRY and not is_local(registry)
 
 
 def _id(query: Query) -> tuple[Digest | Tag, bool]:

@@ -22,7 +22,7 @@ from app.directory.service import DirectoryService
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Digest, Key, Tag
+from app.oci.key import DOCTOR_REGISTRY, Digest, Key, Tag
 from app.pulls.record import TagResolution
 from app.pulls.table import Pulls
 from app.source import Kind, Query
@@ -37,13 +37,13 @@ from app.upstream.watch import PullWatcher
 log = structlog.get_logger()
 
 #: For this long after the cluster has resolved a name, requests for the same repository count as part of that pull. If
-#: such a request finds no content, the name becomes a dead end (see below). And if the name is a policy registry's, the
-#: cluster may serve that image's manifests, which the pull needs in an outage.
+#: such a request finds no content, the name counts as incomplete (see below). And if the name is a policy registry's,
+#: the cluster may serve that image's manifests, which the pull needs in an outage.
 _RESOLUTION_TTL_S = 60.0
-#: An immutable tag is a *dead end* if the cluster has resolved it to an image with content that no node has. The
+#: An immutable tag is incomplete if the cluster has resolved it to an image with content that no node has. The
 #: registry may have deleted that content, and then every retry would fail too. So for this long, the tag is treated
 #: as a stale tag, and the registry is asked first.
-_DEAD_END_TTL_S = 600.0
+_INCOMPLETE_TTL_S = 600.0
 #: Maximum number of entries in each of the tables below. The oldest are forgotten first.
 _MAX_TAGS = 4096
 #: The actions by which the cluster resolves a name, with their values of `TagResolution.resolver`.
@@ -84,8 +84,8 @@ class TagRule:
     directory: DirectoryService
     metrics: Metrics
     clock: Callable[[], float]  # monotonic
-    #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise a
-    #: stranger could make containerd send requests to any host.
+    #: Whether anybody can send requests (`--open`). Then only names that a node has may cause a check. Otherwise an
+    #: unauthenticated client could make containerd send requests to any host.
     is_open: bool
     checks_with_secret: bool
 
@@ -95,7 +95,7 @@ class TagRule:
         # The index or manifest that the cluster has resolved a name to -> when it last did so.
         self._images: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
         # Tag -> when it led to content that no node has.
-        self._dead_ends: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
+        self._incomplete_at: LimitedDict[Key, float] = LimitedDict(_MAX_TAGS)
 
     # -- questions --
 
@@ -183,13 +183,13 @@ class TagRule:
 
     def record_redirect(self, name: Key) -> bool:
         """Record that the first entry sends a pull to the registry. Return whether it is known to be a new one."""
-        return self.watcher.record_redirect(self.pulls.names.start_of(name), has_holder=self._has_holder(name))
+        return self.watcher.record_redirect(self.pulls.names.latest_request(name), has_holder=self._has_holder(name))
 
     def record_request(self, query: Query) -> None:
         """Call this first for each request that has the token."""
         key = query.key
         names_manifest = query.begins_pull and query.kind is Kind.MANIFEST
-        if names_manifest and isinstance(key.reference, Digest) and key.registry != PROBE_REGISTRY:
+        if names_manifest and isinstance(key.reference, Digest) and key.registry != DOCTOR_REGISTRY:
             self.confirmations.record_manifest(key.reference)
 
     def record_resolution(self, name: Key, action: TagAction, digest: Digest, age_s: float | None) -> None:
@@ -208,12 +208,12 @@ class TagRule:
     def record_decline(self, query: Query) -> None:
         """Record that an entry with the token declines this request, so that the client asks its next host."""
         key = query.key
-        if query.begins_pull and query.kind is Kind.MANIFEST and key.registry != PROBE_REGISTRY:
+        if query.begins_pull and query.kind is Kind.MANIFEST and key.registry != DOCTOR_REGISTRY:
             self._watch(query)
         if isinstance(key.reference, Digest) and query.is_download:
             name, at = self._resolved.get((key.registry, key.repository), (None, -inf))
             if name is not None and self.clock() - at < _RESOLUTION_TTL_S:
-                self._dead_ends[name] = self.clock()
+                self._incomplete_at[name] = self.clock()
 
     def record_image(self, tag: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name. Returns at once."""
@@ -250,7 +250,7 @@ class TagRule:
         if has_holder and isinstance(key.reference, Tag):
             self.registries.track(key).has_delivered = True
         if has_holder or not self.is_open:
-            self.watcher.record_decline(self.pulls.names.start_of(key), has_holder=has_holder)
+            self.watcher.record_decline(self.pulls.names.latest_request(key), has_holder=has_holder)
 
     def _is_of_resolved_image(self, manifest: Key) -> bool:
         """Return whether this is the index or a manifest of an image that the cluster has just resolved a name to.
@@ -270,8 +270,8 @@ class TagRule:
         if self.admission.has_policy(name):
             return TagSetting.POLICY
         if self.immutable.search(name.image_name):
-            is_dead_end = self.clock() - self._dead_ends.get(name, -inf) < _DEAD_END_TTL_S
-            return TagSetting.STALE if is_dead_end else TagSetting.IMMUTABLE
+            is_incomplete = self.clock() - self._incomplete_at.get(name, -inf) < _INCOMPLETE_TTL_S
+            return TagSetting.STALE if is_incomplete else TagSetting.IMMUTABLE
         return TagSetting.STALE if self.stale.search(name.image_name) else TagSetting.DEFAULT
 
     def _has_holder(self, tag: Key) -> bool:

@@ -13,8 +13,8 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask
 from app.limited_dict import LimitedDict
+from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_INTERVAL_S
-from app.pulls.start import PullStart
 from app.upstream.health import CHECK_TIMEOUT_S
 from app.upstream.registries import Registries
 from app.upstream.result import WORKS, CheckReport, CheckResult
@@ -27,7 +27,7 @@ CHECK_DELAY_S = 5.0
 _MAX_WATCHED = 512
 #: Maximum number of checks that watched pulls cause at the same time. Further ones wait.
 _MAX_CHECKS = 16
-#: Time between two looks while nothing is watched. A new pull wakes the task.
+#: Time between two updates while nothing is watched. A new pull wakes the task.
 _IDLE_INTERVAL_S = 3600.0
 _HANGS = CheckReport(CheckResult.SILENT, f"a pull has waited more than {CHECK_TIMEOUT_S:.0f} s for its digest")
 
@@ -46,7 +46,7 @@ class PullWatcher:
     def __init__(self, registries: Registries, clock: Callable[[], float]) -> None:
         self._registries = registries
         self._clock = clock
-        self._watched: LimitedDict[PullStart, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
+        self._watched: LimitedDict[ResolveRequest, _Watched] = LimitedDict(_MAX_WATCHED, lambda each: each.has_holder)
         self._checks = Group()
         self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
 
@@ -58,66 +58,66 @@ class PullWatcher:
         self._task.stop()
         self._checks.kill()
 
-    def record_redirect(self, start: PullStart, *, has_holder: bool) -> bool:
+    def record_redirect(self, request: ResolveRequest, *, has_holder: bool) -> bool:
         """Watch a pull that the first entry has redirected. Return whether it is a new one.
 
         Anybody can send such a request. So it needs a lease, and only a name that some node may have can cause a check.
-        Otherwise a stranger could make containerd send requests to any host.
+        Otherwise an unauthenticated client could make containerd send requests to any host.
         """
-        is_new = bool(start.leases) and start not in self._watched
+        is_new = bool(request.leases) and request not in self._watched
         if is_new:
-            self._add(start, _Watched(has_holder))
+            self._add(request, _Watched(has_holder))
         return is_new
 
-    def record_decline(self, start: PullStart, *, has_holder: bool) -> None:
+    def record_decline(self, request: ResolveRequest, *, has_holder: bool) -> None:
         """Watch a pull that an entry with the token has left to the registry."""
-        if start not in self._watched:
-            self._add(start, _Watched(has_holder))
-        self._watched[start].may_be_refused = True
+        if request not in self._watched:
+            self._add(request, _Watched(has_holder))
+        self._watched[request].may_be_refused = True
 
     def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
-        for start, watched in list(self._watched.items()):
-            if self._advance(start, watched):
-                del self._watched[start]
+        for request, watched in list(self._watched.items()):
+            if self._advance(request, watched):
+                del self._watched[request]
         return LEASE_INTERVAL_S if self._watched else _IDLE_INTERVAL_S
 
-    def _add(self, start: PullStart, watched: _Watched) -> None:
+    def _add(self, request: ResolveRequest, watched: _Watched) -> None:
         if not self._watched:
             self._task.wake()
-        self._watched[start] = watched
+        self._watched[request] = watched
 
-    def _advance(self, start: PullStart, watched: _Watched) -> bool:
+    def _advance(self, request: ResolveRequest, watched: _Watched) -> bool:
         """Do what is due for this pull. Return whether nothing is left to do."""
-        age_s = self._clock() - start.at
-        if start.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:
+        age_s = self._clock() - request.at
+        if request.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:
             return True
-        if start.has_digest:
-            self._registries.track(start.key).record_pull(start.key, start.at)
+        if request.has_digest:
+            self._registries.track(request.key).record_pull(request.key, request.at)
             return True
         if age_s < CHECK_DELAY_S:
             return False
-        if not watched.has_check and _lacks_digest(start, watched):
+        if not watched.has_check and _lacks_digest(request, watched):
             if len(self._checks) < _MAX_CHECKS:
                 watched.has_check = True
-                self._checks.spawn(self._check, start)
+                self._checks.spawn(self._check, request)
             return False
         # If the registry hangs behind its login, checks don't see it, and an older containerd never comes back with the
         # secret. Without this, the status would say "up" while the pull blocks the node.
-        is_waiting = bool(start.leases) and all(each.is_alive and each.may_lack_digest for each in start.leases)
-        if is_waiting and age_s > CHECK_TIMEOUT_S and self._registries.last_report(start.key) != WORKS:
-            self._registries.track(start.key).record_pull_outage(_HANGS, start.at, self._clock())
-        return not any(each.is_alive for each in start.leases)
+        is_waiting = bool(request.leases) and all(each.is_alive and each.may_lack_digest for each in request.leases)
+        if is_waiting and age_s > CHECK_TIMEOUT_S and self._registries.last_report(request.key) != WORKS:
+            self._registries.track(request.key).record_pull_outage(_HANGS, request.at, self._clock())
+        return not any(each.is_alive for each in request.leases)
 
-    def _check(self, start: PullStart) -> None:
+    def _check(self, request: ResolveRequest) -> None:
         try:
-            self._registries.check_unresolved(start.key, start.at)
+            self._registries.check_unresolved(request.key, request.at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
 
 
-def _lacks_digest(start: PullStart, watched: _Watched) -> bool:
+def _lacks_digest(request: ResolveRequest, watched: _Watched) -> bool:
     """Return whether a check is worthwhile. It is not if the pull only waits for a download slot, or for a manifest."""
     if not watched.may_be_refused:
-        return watched.has_holder and start.may_be_resolving
-    return not start.leases or any(each.may_lack_digest for each in start.leases)
+        return watched.has_holder and request.may_be_resolving
+    return not request.leases or any(each.may_lack_digest for each in request.leases)

@@ -16,7 +16,7 @@ from app.local.verification import Verifier
 from app.oci.admission import Admission
 from app.oci.key import Key
 from app.pulls.table import Pulls
-from app.registry.probes import Probes
+from app.registry.doctor import DoctorFilter
 from app.source import Query
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
@@ -52,9 +52,9 @@ def make_uploads(
     return Uploads(metrics, bytes_per_s, SimpleNamespace(can_share=can_share, caught_up=caught_up), **more)
 
 
-def make_probes(exclusion: Callable[[Key, bool], str | None] = lambda _key, _is_manifest: None) -> Probes:
-    """Return probes whose admission is this function."""
-    return Probes(SimpleNamespace(exclusion=exclusion))
+def make_doctor_filter(exclusion: Callable[[Key, bool], str | None] = lambda _key, _is_manifest: None) -> DoctorFilter:
+    """Return a filter whose admission is this function."""
+    return DoctorFilter(SimpleNamespace(exclusion=exclusion))
 
 
 class NoMonitor:

@@ -27,7 +27,7 @@ from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
-from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_retries, make_tag_rule
 
@@ -64,7 +64,7 @@ class FakeService:
             [make_local_source(store, Verifier(store, metrics))],
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
-            make_probes(),
+            make_doctor_filter(),
             make_uploads(metrics),
             rule,
             make_retries(rule),

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Self
 
 from app.commands.keygen import new_key
-from app.oci.key import PROBE_REGISTRY
+from app.oci.key import DOCTOR_REGISTRY
 from lab.nodes import leftovers
 from lab.nodes.agent import Agent
 from lab.nodes.containerd import Containerd, Release
@@ -66,7 +66,7 @@ class Lab:
         self.key_file.touch(mode=0o600)
         self.key_file.write_text(f"{new_key()}\n")
         # the hosts have no DNS server, so the doctor's test registry gets an address here, at which nobody listens
-        names = f"127.0.0.1 localhost\n{_SUBNET}.250 {NAME.partition(':')[0]}\n127.0.0.2 {PROBE_REGISTRY}\n"
+        names = f"127.0.0.1 localhost\n{_SUBNET}.250 {NAME.partition(':')[0]}\n127.0.0.2 {DOCTOR_REGISTRY}\n"
         self._hosts.write_text(names)
         self._switch = Switch.create(self.name)
         self.upstream = Upstream(

@@ -127,7 +127,7 @@ def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str, login_requ
         ("skip_verify = true\n", False, [Entry.PLAIN, Entry.LAST]),
         ("skip_verify = true\n", True, [Entry.PLAIN]),
     ],
-    ids=["redirect", "enclose a cache", "enclose options", "single"],
+    ids=["redirect", "wrap a cache", "wrap options", "single"],
 )
 def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, entries: list[Entry]) -> None:
     """With each layout, the registry never gets the token, and an impostor without TLS never gets the password."""

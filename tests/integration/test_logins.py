@@ -199,9 +199,9 @@ class SecretPath:
 
 SECRET_PATHS = {
     "redirect": SecretPath(may_ask=True),
-    "enclose a cache": SecretPath('[host."https://{registry}/cache"]\n', may_ask=True),
-    "enclose skip_verify": SecretPath("skip_verify = true\n[host]\n"),
-    "enclose an own CA": SecretPath(_OWN_CA, UNTRUSTED),
+    "wrap a cache": SecretPath('[host."https://{registry}/cache"]\n', may_ask=True),
+    "wrap skip_verify": SecretPath("skip_verify = true\n[host]\n"),
+    "wrap an own CA": SecretPath(_OWN_CA, UNTRUSTED),
     "single": SecretPath("skip_verify = true\n[host]\n", is_shared=True),
     "a hand-written file for checks with a CA": SecretPath(check_has_ca=True),
     "the node's address": SecretPath(mirror_node="node"),

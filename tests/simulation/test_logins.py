@@ -32,7 +32,7 @@ OUTAGE = RegistryFault(500, AT_S - 1, FOREVER_S, is_behind_login=True)
 REFUSED = ["", "", ""]
 
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
-both_layouts = pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.ENCLOSE])
+both_layouts = pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.WRAP])
 
 
 def run(simulator: Simulator, host: Host, pods: Sequence[Pull], *faults: RegistryFault, **settings: Any) -> Outcome:

@@ -177,7 +177,7 @@ def test_a_broken_repository(simulator: Simulator) -> None:
 
 @pytest.mark.parametrize("status", [401, 404, 429])
 @pytest.mark.parametrize(
-    ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.ENCLOSE), (True, Layout.REDIRECT)]
+    ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.WRAP), (True, Layout.REDIRECT)]
 )
 def test_stale_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
     """Without a secret, the second attempt of a stale tag works after any refusal, unless it is private."""

@@ -22,7 +22,7 @@ _OPTION = 'header.X-Team = "web"\n'
 #: For each layout: the registry and the earlier file with which `rykte mirror add` chooses it.
 _SET_UPS = {
     Layout.REDIRECT: (_REGISTRY, ""),
-    Layout.ENCLOSE: (_REGISTRY, f'server = "{_REGISTRY.server}"\n{_OPTION}[host]\n'),
+    Layout.WRAP: (_REGISTRY, f'server = "{_REGISTRY.server}"\n{_OPTION}[host]\n'),
     Layout.SINGLE: (Registry.parse(DEFAULT), f"{_OPTION}[host]\n"),
 }
 

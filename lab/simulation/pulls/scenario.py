@@ -39,7 +39,7 @@ class Layout(Enum):
     """The order of the hosts in a hosts.toml; see `app/hosts/layouts.py`."""
 
     REDIRECT = "redirect"
-    ENCLOSE = "enclose"
+    WRAP = "wrap"
     SINGLE = "single"
 
 
@@ -429,7 +429,7 @@ def _with_outage_behind_login(scenario: Scenario) -> Scenario:
 
 def _with_set_ups(scenario: Scenario, rng: Random) -> Scenario:
     """Sometimes give the hosts other layouts of hosts.toml or an image verifier, and the pods several secrets."""
-    layouts = rng.choice([[Layout.REDIRECT], [Layout.REDIRECT], [Layout.REDIRECT], [Layout.ENCLOSE], list(Layout)])
+    layouts = rng.choice([[Layout.REDIRECT], [Layout.REDIRECT], [Layout.REDIRECT], [Layout.WRAP], list(Layout)])
     secrets = rng.choice([[0], [0], [0, 1, 2]])
     verifies_s = rng.choice([0.0, 0.0, 0.0, 0.05])
     hosts = [replace(host, layout=rng.choice(layouts), verifies_s=verifies_s) for host in scenario.hosts]

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from app.cli import cli
 from app.commands import doctor
 from app.doctor.diagnosis import FAULTS
-from app.registry.probes import DOCTOR_PATH
+from app.registry.doctor import DOCTOR_PATH
 from tests.app.commands.node_api import NodeApi
 
 
@@ -56,7 +56,7 @@ def test_not_everything_could_be_checked(node: NodeApi) -> None:
     result = _run("--api", node.url)
     assert (result.exit_code, result.stdout.splitlines()) == (
         3,
-        ["not inspected: active probe: no CRI", "nothing wrong was found"],
+        ["not inspected: test pull: no CRI", "nothing wrong was found"],
     )
 
 
@@ -82,7 +82,7 @@ def test_a_node_of_another_version(node: NodeApi, document: object, tmp_path: Pa
 
 def _seen(node: str, *findings: tuple[str, str], skipped: str = "") -> dict[str, Any]:
     """Return the response of a node that has inspected itself."""
-    blind = [{"topic": "active probe", "reason": skipped}] if skipped else []
+    blind = [{"topic": "test pull", "reason": skipped}] if skipped else []
     found = [{"name": name, "what": what, **asdict(FAULTS[name])} for name, what in findings]
     return {"node": node, "member": f"{node}-a", "findings": found, "skipped": blind}
 
@@ -186,7 +186,7 @@ def test_fault_of_several_nodes(cluster: list[NodeApi]) -> None:
         "  n2: timed out",
         f"  {FAULTS['mirror-not-asked'].meaning}",
         f"  Fix: {FAULTS['mirror-not-asked'].fix}",
-        "not inspected: active probe: n2: no CRI",
+        "not inspected: test pull: n2: no CRI",
         "3 nodes inspected",
     ]
 

@@ -65,7 +65,9 @@ def test_peers_at_half_the_expected_rate_are_fast_enough() -> None:
         pytest.param(pull_of(30 * MB, "small"), False, 13, id="a smaller one"),
         pytest.param(pull_of(900 * MB, "large"), False, 20, id="a larger one gets as much as the pull"),
         pytest.param(pull_of(900 * MB, "large", 1), True, 20, id="also if it is behind in the queue"),
-        pytest.param(replace(pull_of(900 * MB, "large", -1), held=1), True, 20, id="or ahead, but has left a slot"),
+        pytest.param(
+            replace(pull_of(900 * MB, "large", -1), waiting_requests=1), True, 20, id="or ahead, but has left a slot"
+        ),
         pytest.param(pull_of(900 * MB, "large", -1), True, 10, id="one without a sign of life gets nothing"),
         pytest.param(
             replace(pull_of(30 * MB, "small"), state=PullState.FAILED), False, 10, id="nor one that has ended"
@@ -84,7 +86,7 @@ def test_rivals(rival: Pull, shares_slots: bool, work_s: float) -> None:
 def test_a_rival_that_has_all_slots() -> None:
     """All its bytes may come first. Once the pull has a slot, only those that did so count in full."""
     lag = Lag(replace(pull_of(100 * MB), shares_slots=True, layers_at=None))
-    wait(lag, 100 + SLACK_S, {replace(pull_of(900 * MB, "large", -1), held=1): 400 * MB})
+    wait(lag, 100 + SLACK_S, {replace(pull_of(900 * MB, "large", -1), waiting_requests=1): 400 * MB})
     assert used(lag) < 1
     lag.pull.layers_at = 100
     assert used(lag) == pytest.approx(1)
@@ -123,7 +125,7 @@ def test_a_pause(size: int, is_slow: bool) -> None:
 @pytest.mark.parametrize("is_from_peers", [False, True])
 def test_a_download_that_waits_for_another(is_from_peers: bool) -> None:
     """A node is not slow while another pull gets the registry's bytes. Bytes from peers are no such excuse."""
-    lag, other = Lag(pull_of(100 * MB)), replace(pull_of(900 * MB, "other"), held=int(is_from_peers))
+    lag, other = Lag(pull_of(100 * MB)), replace(pull_of(900 * MB, "other"), waiting_requests=int(is_from_peers))
     assert lag.judge_download(20, {lag.pull: 0, other: 200 * MB}, _EXPECTED_RATE) is is_from_peers
 
 

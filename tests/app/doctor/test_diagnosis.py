@@ -6,7 +6,7 @@ from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
 
 _VERSIONS = Finding("versions-differ", "n2 (0.0.9)")
 _SOCKET = Finding("socket-refused", "mode 0600")
-_DIAGNOSIS = Diagnosis((Finding("hosts-missing", "none"),), (Skipped(Topic.PROBE, "no CRI"),))
+_DIAGNOSIS = Diagnosis((Finding("hosts-missing", "none"),), (Skipped(Topic.TEST_PULL, "no CRI"),))
 
 
 def test_order_of_findings() -> None:
@@ -18,4 +18,4 @@ def test_conversion_to_json() -> None:
     """The JSON of a diagnosis also has the fixes."""
     document = json.loads(json.dumps(_DIAGNOSIS.to_json()))
     assert document["findings"][0]["fix"] == FAULTS["hosts-missing"].fix
-    assert document["skipped"] == [{"topic": "active probe", "reason": "no CRI"}]
+    assert document["skipped"] == [{"topic": "test pull", "reason": "no CRI"}]

@@ -111,9 +111,9 @@ def test_only_new_faults_are_confirmed(bench: Bench) -> None:
 def test_skipped_topics_are_logged_once(bench: Bench) -> None:
     """A topic that could not be checked is logged once."""
     with capture_logs() as lines:
-        bench.run(Skipped(Topic.PROBE, "no CRI"))
-        bench.run(Skipped(Topic.PROBE, "no CRI"))
-    assert [(each["log_level"], each["topic"]) for each in lines] == [("info", "active probe")]
+        bench.run(Skipped(Topic.TEST_PULL, "no CRI"))
+        bench.run(Skipped(Topic.TEST_PULL, "no CRI"))
+    assert [(each["log_level"], each["topic"]) for each in lines] == [("info", "test pull")]
 
 
 def test_errors_are_looked_at_again_sooner(bench: Bench) -> None:

@@ -10,7 +10,7 @@ from gevent.pool import Pool
 from app.fetch.race import RaceRules
 from app.fetch.resolver import CONFIRM_BYTES
 from app.fetch.steps import Searched, SourceFailure
-from app.local.body import HELD_BYTES
+from app.local.body import TAIL_BYTES
 from app.oci.key import Digest
 from lab.fakes import peers as fake_peers
 from lab.fakes.peers import FakePeer, good, members, query_for, tag_query
@@ -91,7 +91,7 @@ def test_confirm_requests_only_the_start(content: bytes, span: tuple[int, int] |
         (peer,) = bench.holders
         assert bench.resolver.confirm(peer.member, query_for(content).key) == Digest.of(content)
         assert [(each.method, each.span) for each in peer.requests] == [("HEAD", None), ("GET", span)]
-    assert CONFIRM_BYTES > HELD_BYTES
+    assert CONFIRM_BYTES > TAIL_BYTES
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ OPTIONS = [CA, {"client": "c.crt"}, {"skip_verify": True}, {"header": {"X": "1"}
         ("docker.io", {"server": "https://registry-1.docker.io"}, {}, [FIRST, SECOND]),
         ("a.test", {}, {CACHE: PULLS | CA}, [FIRST, SECOND, CACHE]),
         ("a.test", {"server": REGISTRY}, {REGISTRY: {}}, [FIRST, SECOND, REGISTRY]),
-        # enclose
+        # wrap
         ("a.test", {}, {CACHE: {}}, [MIRROR, CACHE, FIRST, LAST]),
         (None, {}, {CACHE: {}}, [MIRROR, CACHE, FIRST, LAST]),
         ("a.test", {}, {"http://a.test": {}}, [MIRROR, "http://a.test", FIRST, LAST]),

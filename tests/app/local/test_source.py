@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import Blob, Descriptor, Image, StoreUnavailable
-from app.local.body import HELD_BYTES, LocalBody
+from app.local.body import TAIL_BYTES, LocalBody
 from app.local.source import LocalSource
 from app.local.verification import STEP_BYTES, Verdict, Verification, Verifier
 from app.oci.key import Digest, Key
@@ -341,7 +341,7 @@ def test_damaged_content_is_never_sent_completely(has_files: bool, span: Span) -
     rest = Rest(WRONG, has_files=has_files)
     received, failure = receive(rest.body(span))
     assert isinstance(failure, Interrupted)
-    assert len(received) <= max(0, span.length - HELD_BYTES)
+    assert len(received) <= max(0, span.length - TAIL_BYTES)
     assert CONTENT[span.start :].startswith(received)
     assert rest.store.quarantined() == 1
 
@@ -372,7 +372,7 @@ def test_a_body_is_never_ahead_of_its_check(span: Span) -> None:
     sending = gevent.spawn(receive, LocalBody(blob, span, FairScheduler(), verification, pytest.fail))
     for share in (3, 2, 1):
         verification.advance(len(CONTENT) // share - verification.hashed)
-        most = min(span.length // share, span.length - HELD_BYTES)
+        most = min(span.length // share, span.length - TAIL_BYTES)
         with gevent.Timeout(10):
             while blob.read - span.start < most - 1:
                 gevent.sleep(0.001)

@@ -168,11 +168,11 @@ def test_api(tmp_path: Path) -> None:
         assert first.node.not_alive() is None
         doctor = admin.get("/api/v1/doctor").json
         assert (doctor["node"], doctor["member"]) == ("node-2", second.name)
-        probe = f"sha256:{7:064x}"
+        digest = f"sha256:{7:064x}"
         with Client(second.node.registry_addr) as client:
-            assert client.get(f"/v2/doctor/probe/manifests/{probe}?ns=rykte.invalid", method="HEAD").status == 404
+            assert client.get(f"/v2/doctor/test/manifests/{digest}?ns=rykte.invalid", method="HEAD").status == 404
             assert client.get("/v2/").headers["rykte-version"] == __version__
-        assert list(second.node._probes.noted) == [probe]
+        assert list(second.node._doctor_filter.noted) == [digest]
 
 
 def test_the_api_shows_the_whole_cluster(tmp_path: Path) -> None:

@@ -502,7 +502,7 @@ def test_unseen_download_is_counted(scene: Scene) -> None:
 def test_mirror_does_not_check_itself(scene: Scene) -> None:
     """A hosts.toml may list the mirror like any other host. The mirror knows it by its token, and leaves it out."""
     pulls = [Pull(0, "app", by_tag=True), Pull(0, "app", 3, by_tag=True)]
-    scenario = Scenario([Host(layout=Layout.ENCLOSE)], _SMALL, pulls, registry_faults=[RegistryFault(503, 2, 100)])
+    scenario = Scenario([Host(layout=Layout.WRAP)], _SMALL, pulls, registry_faults=[RegistryFault(503, 2, 100)])
     outcome = scene.simulate(scenario)
     assert logged(outcome, "n0", f"has checked a registry url=https://{registry.NAME}/")
     assert not logged(outcome, "n0", "has checked a registry url=http://127.0.0.1")

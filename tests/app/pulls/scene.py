@@ -5,7 +5,7 @@ from random import Random
 from app.content.values import Image, Ingest
 from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Pull
-from app.pulls.start import PullStart
+from app.pulls.resolve import ResolveRequest
 from app.pulls.table import Pulls
 from app.source import Client, Kind, Query
 from app.telemetry.metrics import Metrics
@@ -41,12 +41,12 @@ class PullScene:
     def update(self) -> None:
         self.pulls.update()
 
-    def start(self, name: Key, lease: str | None = None) -> PullStart:
+    def start(self, name: Key, lease: str | None = None) -> ResolveRequest:
         """Create a lease, and request the name. Without an id, the client has no lease that the mirror can see."""
         if lease is not None:
             self.store.pulls[lease] = self.clock(), set()
         self.record_request(Query(Kind.MANIFEST, name, begins_pull=True))
-        return self.pulls.names.start_of(name)
+        return self.pulls.names.latest_request(name)
 
     def request(self, blob: TestBlob, start: int = 0, kind: Kind = Kind.BLOB) -> Query:
         """Begin a download, and request the blob."""

@@ -27,7 +27,7 @@ class MonitoredScene(PullScene):
 def test_late_ticks_are_recorded() -> None:
     """The pull knows for how long its own mirror has stood still."""
     scene = MonitoredScene()
-    with scene.monitor.hold(scene.pull, scene.layer, lambda: 0, lambda: 0):
+    with scene.monitor.track_wait(scene.pull, scene.layer, lambda: 0, lambda: 0):
         scene.wait(2)
         scene.clock.now += 3
         scene.wait(1)
@@ -38,7 +38,7 @@ def test_late_ticks_are_recorded() -> None:
 def test_a_body_stands_still(unread: int, unread_s: float) -> None:
     """The pause counts as containerd's only if the mirror has more bytes ready."""
     scene = MonitoredScene()
-    with scene.monitor.hold(scene.pull, scene.layer, lambda: MB, lambda: unread):
+    with scene.monitor.track_wait(scene.pull, scene.layer, lambda: MB, lambda: unread):
         scene.wait(2.2)
         assert scene.layer.from_peers == MB
     assert scene.pull.unread_s == pytest.approx(unread_s)

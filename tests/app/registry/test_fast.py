@@ -16,7 +16,7 @@ from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from lab.fakes.permissive import NoMonitor, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
 from lab.images import build_image
@@ -62,7 +62,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
     recorder = RequestRecorder(metrics, ["docker.io"])
     settings = {
         "default_registry": "docker.io",
-        "probes": make_probes(lambda key, _: "private" if key.registry == "private.io" else None),
+        "doctor_filter": make_doctor_filter(lambda key, _: "private" if key.registry == "private.io" else None),
         "uploads": make_uploads(metrics),
         "monitor": NoMonitor(),
         "tag_rule": make_tag_rule(store),
@@ -100,7 +100,7 @@ def test_a_bug_looks_the_same_both_ways() -> None:
     def broken(_key: Key, _is_manifest: bool) -> str | None:
         raise RuntimeError("a bug")
 
-    fast, flask = make_servers(probes=make_probes(broken))
+    fast, flask = make_servers(doctor_filter=make_doctor_filter(broken))
     path = f"/v2/a/blobs/{Digest.of(b'layer one')}"
     assert fast.ask("GET", path, {}) == flask.ask("GET", path, {})
     assert fast.heard["status"] == "500 INTERNAL SERVER ERROR"

@@ -18,7 +18,7 @@ from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from app.registry.content import ContentHandler
-from app.registry.probes import DOCTOR_PATH
+from app.registry.doctor import DOCTOR_PATH
 from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
@@ -26,7 +26,7 @@ from app.source import Body, Content, Interrupted, Query, SourceGone, Span, Wsgi
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.rule import TagRule
-from lab.fakes.permissive import NoMonitor, make_admission, make_local_source, make_probes, make_uploads
+from lab.fakes.permissive import NoMonitor, make_admission, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
 from lab.images import TestImage, build_image
@@ -138,7 +138,7 @@ class Registry:
             ],
             recorder,
             default_registry,
-            make_probes(exclusion),
+            make_doctor_filter(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
             make_retries(rule),

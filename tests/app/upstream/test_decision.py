@@ -95,7 +95,7 @@ def test_only_an_outage_needs_no_option() -> None:
 def test_who_is_asked_for_a_secret() -> None:
     """Only a pull that has failed is asked, only once, and only after a check without a secret was refused."""
     for entry, request, facts in inputs_for(TagAction.ASK_FOR_SECRET):
-        assert all((entry.follows_registry, request.begins_pull, request.has_holder))
+        assert all((entry.is_after_registry, request.begins_pull, request.has_holder))
         assert request.setting is not TagSetting.POLICY
         assert facts.secret is SecretState.NOT_ASKED
         assert facts.check.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS)

@@ -42,7 +42,7 @@ def test_a_retry(pause_s: float, is_retry: bool) -> None:
 
 @pytest.mark.parametrize("has_source", [True, False])
 def test_a_retry_causes_one_search(has_source: bool) -> None:
-    """A stranger can neither repeat the search nor choose its client. If it finds a source, there is no redirect."""
+    """A client without the token can neither repeat the search nor choose its client. A hit prevents the redirect."""
     bench = RetryBench(replace(DOWNLOAD, client=Client(is_containerd=True)))
     assert [bench.request(DOWNLOAD, has_source=has_source) for _ in range(2)] == [not has_source] * 2
     assert [each.client.is_containerd for each in bench.searched] == [True]

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
-from app.oci.key import PROBE_REGISTRY, Key, parse_image_name
+from app.oci.key import DOCTOR_REGISTRY, Key, parse_image_name
 from app.source import Client, Kind, Query
 from app.upstream.decision import MAX_WAIT_S, TagAction
 from app.upstream.result import CheckResult
@@ -338,7 +338,7 @@ def test_an_immutable_tag_that_leads_nowhere(make: Make) -> None:
 
 @pytest.mark.parametrize(("is_open", "checked"), [(False, [TAG, UNHELD]), (True, [TAG])])
 def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
-    """A stranger can't make containerd send requests for a name that no node has."""
+    """An unauthenticated client can't make containerd send requests for a name that no node has."""
     bench = make(is_open=is_open)
     bench.attempt(TAG), bench.attempt(UNHELD)
     bench.wait()
@@ -443,7 +443,7 @@ def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
 
 
-@pytest.mark.parametrize("registry", ["localhost:5000", "127.0.0.1:5000", PROBE_REGISTRY])
+@pytest.mark.parametrize("registry", ["localhost:5000", "127.0.0.1:5000", DOCTOR_REGISTRY])
 def test_registries_without_a_redirect(make: Make, registry: str) -> None:
     """containerd has its own rules for TLS on localhost, and the doctor's test image is in no registry."""
     assert not make().rule.redirects(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))

@@ -7,8 +7,8 @@ import pytest
 
 from app.oci.key import Key, parse_image_name
 from app.pulls.record import TagResolution
+from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S
-from app.pulls.start import PullStart
 from app.upstream.health import ANONYMOUS, CHECK_TIMEOUT_S
 from app.upstream.result import CheckResult
 from app.upstream.watch import CHECK_DELAY_S, PullWatcher
@@ -133,7 +133,7 @@ def test_invented_names_push_nothing_out(scene: WatchScene) -> None:
     scene.watch("redirected")
     for number in range(600):
         scene.watcher.record_decline(
-            PullStart(parse_image_name(f"r{number}.test/app:v1"), scene.clock()), has_holder=False
+            ResolveRequest(parse_image_name(f"r{number}.test/app:v1"), scene.clock()), has_holder=False
         )
     scene.run()
     assert TAG in scene.upstream.checked

@@ -7,9 +7,9 @@ that name (RFC 6761 §6.4), so the request goes nowhere else.
 from collections import deque
 
 from app.oci.admission import Admission
-from app.oci.key import PROBE_REGISTRY, Key
+from app.oci.key import DOCTOR_REGISTRY, Key
 
-PROBE_REPOSITORY = "doctor/probe"
+DOCTOR_REPOSITORY = "doctor/test"
 #: A request for this path makes a node diagnose itself, and respond with what it found.
 DOCTOR_PATH = "/_rykte/v1/doctor"
 #: With this query, the response to `GET /v2/` has 64 KiB. If it does not arrive, the MTU may be wrong.
@@ -18,7 +18,7 @@ LARGE = "large"
 _KEPT = 64
 
 
-class Probes:
+class DoctorFilter:
     """Wraps the admission, and records the doctor's test requests."""
 
     def __init__(self, admission: Admission) -> None:
@@ -26,9 +26,9 @@ class Probes:
         #: The digests or tags of the latest test requests.
         self.noted: deque[str] = deque(maxlen=_KEPT)
 
-    def exclusion(self, key: Key, is_manifest: bool) -> str | None:
-        """See `Admission.exclusion`. A test request is recorded, and always refused."""
-        if key.registry != PROBE_REGISTRY:
+    def screen(self, key: Key, is_manifest: bool) -> str | None:
+        """Record and refuse a test request. For other keys, return `Admission.exclusion`."""
+        if key.registry != DOCTOR_REGISTRY:
             return self._admission.exclusion(key, is_manifest)
         self.noted.append(str(key.reference))
         return "it is a test request of the doctor"

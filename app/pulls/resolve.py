@@ -1,8 +1,9 @@
-"""The start of a pull, and containerd's leases that may belong to it. Pure. Times are those of a monotonic clock.
+"""A pull's resolve request, and containerd's leases that may belong to it. Pure. Times are monotonic.
 
 Each pull begins with a HEAD request for the image's name. If the registry resolves the name, the mirror may see nothing
 more for minutes: the pull can wait for a download slot, or for another pull that downloads the same manifest. Its lease
-shows that it is still running. That names pulls, dates confirmations and starts checks, but it decides about no tag.
+shows that it is still running. The mirror uses leases to name pulls, to notice that one hangs, and to date
+confirmations. In an outage, those dates decide which digest of a tag wins.
 """
 
 from dataclasses import dataclass, field
@@ -18,8 +19,8 @@ class Lease:
 
     id: str
     created_at: float
-    #: The earliest start of each name that may own this lease. It has no image name, so only the time connects them.
-    starts: dict[Key, "PullStart"] = field(default_factory=dict)
+    #: The earliest request of each name that may own this lease. It has no image name, so only the time connects them.
+    requests: dict[Key, "ResolveRequest"] = field(default_factory=dict)
     #: The first parts that the lease has listed, including the top manifest. Empty until the pull opens a download.
     digests: set[Digest] = field(default_factory=set)
     #: The manifests that other pulls were downloading while this lease listed nothing. If this pull needs one of them,
@@ -39,13 +40,13 @@ class Lease:
         A pull of an image that the node has is too quick to list anything. But its lease ends with it, so it owns this
         one if all others that it may own are alive. Case: `test_a_healthy_registry_is_never_checked`.
         """
-        done = (each for each in self.starts.values() if each.has_image)
+        done = (each for each in self.requests.values() if each.has_image)
         is_done = not self.is_alive and any(all(it is self or it.is_alive for it in each.leases) for each in done)
         return not (self.digests or self.awaited or is_done)
 
 
 @dataclass(eq=False, slots=True)
-class PullStart:
+class ResolveRequest:
     """The request with which a pull begins. `key` is the image's name, with a tag or a digest."""
 
     key: Key
