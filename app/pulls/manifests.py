@@ -40,6 +40,7 @@ class Manifests:
         return ()
 
     def has_part(self, pull: Pull, digest: Digest) -> bool:
+        """Return whether the pull has this part. A running pull's manifest is parsed first if necessary."""
         if digest not in pull.parts and not pull.state.is_over:
             self.load_children(pull)
         return digest in pull.parts
