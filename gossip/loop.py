@@ -149,7 +149,7 @@ class SocketLoop:
     def _carry_out_effects(self) -> None:
         while True:
             with self._lock:
-                effects = self._swim.effects()
+                effects = self._swim.take_effects()
             if not effects:
                 return
             for effect in effects:

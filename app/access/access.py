@@ -193,7 +193,7 @@ class AccessLayer:
     _next_line: float = field(default=0.0, init=False)
     _unreported: int = field(default=0, init=False)
 
-    def refused(self, reason: str, client: str) -> None:
+    def record_refusal(self, reason: str, client: str) -> None:
         """Count a refusal, and log at most one line per second. `reason` is a value of the metric's label."""
         self.metrics.access_refused.labels(reason).inc()
         self._unreported += 1
@@ -220,7 +220,7 @@ class AccessLayer:
                 environ.setdefault(_FORWARDED_BY, "")
             except Denied as denied:
                 if not self.is_open:
-                    self.refused(str(denied), environ["REMOTE_ADDR"])
+                    self.record_refusal(str(denied), environ["REMOTE_ADDR"])
                     start_response("401 Unauthorized", [("Content-Length", "0"), *_challenge(environ)])
                     return ()
         environ[ADMITTED] = True

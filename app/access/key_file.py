@@ -75,7 +75,7 @@ class KeyFile:
     def __post_init__(self) -> None:
         self._keys: tuple[ClusterKey, ...] = ()
         self._problem = ""
-        self._task = BackgroundTask("key file", self.look, retry_s=KEY_FILE_INTERVAL_S)
+        self._task = BackgroundTask("key file", self.reload, retry_s=KEY_FILE_INTERVAL_S)
 
     def load(self) -> None:
         """Read the keys. Raises `KeyFileError`."""
@@ -87,7 +87,7 @@ class KeyFile:
             self.keyring = Keyring(_gossip_keys(self._keys))
         path, count = str(self.path), len(self._keys)
         log.info("read the key file", path=path, keys=count, encrypts_gossip=self.encrypts_gossip)
-        with suppress(OSError):  # the file was deleted in the meantime; `look` reports it
+        with suppress(OSError):  # the file was deleted in the meantime; `reload` reports it
             if self.path.stat().st_mode & stat.S_IROTH:
                 log.warning("all users can read the key file: make it readable for this process only", path=path)
 
@@ -102,7 +102,7 @@ class KeyFile:
     def stop(self) -> None:
         self._task.stop()
 
-    def look(self) -> float:
+    def reload(self) -> float:
         """Read the file again, and use its keys if they have changed. Returns the seconds until the next look."""
         keys, problem = self._keys, ""
         try:

@@ -150,13 +150,13 @@ class PullHistories:
 
     def earlier(self) -> list[Totals]:
         """Return the sums of the runs that have ended, on this node or on others."""
-        histories = [each.history for each in self._ended()]
+        histories = [each.history for each in self._prune_ended()]
         listed = {each.name for each in self.cluster.members()} if histories else set()
         return [self._totals(each, is_listed=each.member in listed) for each in histories]
 
     def earlier_details(self) -> list[Details]:
         """Return the pulls and the history of this node's earlier runs, the latest run first."""
-        runs = _runs_of(node_name(self.cluster.local()), self._ended())
+        runs = _runs_of(node_name(self.cluster.local()), self._prune_ended())
         self._decoded = {each: self._decoded.get(each) or each.details() for each in runs[:_READ]}
         return list(self._decoded.values())
 
@@ -173,7 +173,7 @@ class PullHistories:
         places = list(map(_place, ring))
         senders = Group()
         try:
-            for kept in filter(None, (self._own, *self._ended())):
+            for kept in filter(None, (self._own, *self._prune_ended())):
                 # Forget the receivers that the gossip has forgotten. A mirror has a new name after each start, so the
                 # set would otherwise grow with each new or restarted neighbour.
                 kept.sent_to &= listed
@@ -208,7 +208,7 @@ class PullHistories:
             if copies == 0:
                 return
 
-    def _ended(self) -> list[_Kept]:
+    def _prune_ended(self) -> list[_Kept]:
         """Return the pull histories of ended runs, and drop those that are too old to count."""
         if not self._others:
             return []

@@ -256,7 +256,7 @@ class Reports:
             if told := [key for key in all_keys if self._is_told(key, for_peer)]:
                 # containerd stores each tagged image under its digest too. That name would only repeat the digest.
                 named = [key for key in told if isinstance(key.reference, Tag)] or told
-                images.append(self._held(digest, sorted({key.image_name for key in named})))
+                images.append(self._describe_image(digest, sorted({key.image_name for key in named})))
         if for_peer:
             room = MAX_REPORT_BYTES - 1024
             images = fit_entries(images, room, lambda it: replace(it, names=sorted(it.names, key=len)[:_MIN_NAMES]))
@@ -266,7 +266,7 @@ class Reports:
         """Return whether a report may name this image. Peers must not learn of excluded ones."""
         return not for_peer or self._admission.admits(key.registry, key.repository)
 
-    def _held(self, digest: Digest, names: list[str]) -> HeldImage:
+    def _describe_image(self, digest: Digest, names: list[str]) -> HeldImage:
         if digest not in self._parts:
             with suppress(StoreError):
                 for found, manifest in islice(manifests_for(digest, own_platform(), self._store.read_manifest), 1):

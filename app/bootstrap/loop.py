@@ -90,7 +90,7 @@ class Bootstrap:
         except (BootstrapError, GossipError) as error:
             self._problem = str(error)
             self._log("warning", "bootstrap failed", reason=self._problem)
-            return self._schedule.ended(self.clock() - self._began, alone=self._is_alone())
+            return self._schedule.end_round(self.clock() - self._began, alone=self._is_alone())
         self._problem = ""
         others = sum(1 for _ in self._others())
         if not others:
@@ -99,7 +99,7 @@ class Bootstrap:
             self._log("info", "cluster joined", members=others + 1)
         else:
             self._logged = ""
-        return self._schedule.ended(self.clock() - self._began, alone=not others, is_first=not others)
+        return self._schedule.end_round(self.clock() - self._began, alone=not others, is_first=not others)
 
     def _join_non_members(self) -> int:
         """Join addresses that belong to no member, and stop when one responds. Returns how many were tried.

@@ -33,7 +33,7 @@ JOIN_GROUPS = 5
 
 
 class SearchSchedule:
-    """Plans search rounds. Join the `groups` one after another until an address responds, then call `ended`."""
+    """Plans search rounds. Join the `groups` one after another until an address responds, then call `end_round`."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -52,7 +52,7 @@ class SearchSchedule:
         for start in range(0, min(len(non_members), JOIN_WIDTH * JOIN_GROUPS), JOIN_WIDTH):
             yield non_members[start : start + JOIN_WIDTH]
 
-    def ended(self, age_s: float, *, alone: bool, is_first: bool = False) -> float:
+    def end_round(self, age_s: float, *, alone: bool, is_first: bool = False) -> float:
         """Record the end of a round, `age_s` after the node's start. Return the seconds until the next one.
 
         `is_first`: the round has shown that no other member runs.

@@ -206,7 +206,7 @@ def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callabl
     )
     @click.option("--timeout", type=click.FloatRange(0.1, 600), default=timeout_s, help="Seconds to wait.")
     @wraps(command)
-    def called(address: str | None, timeout: float, **more: Any) -> None:
+    def run_with_api(address: str | None, timeout: float, **more: Any) -> None:
         running = click.get_current_context()
         given = {name: more.pop(name) for name in ("kubeconfig", "context", "namespace", "node")}
         if any(given.values()) and running.get_parameter_source("address") is ParameterSource.COMMANDLINE:
@@ -226,7 +226,7 @@ def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callabl
         is_overruled = is_wanted and running.get_parameter_source("address") is ParameterSource.ENVIRONMENT
         command(api=ApiClient(None if is_overruled else address, timeout, find_tunnel), **more)
 
-    return called
+    return run_with_api
 
 
 def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable[..., None]:

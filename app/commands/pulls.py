@@ -100,9 +100,9 @@ def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bo
         finish(answer, text(answer), _exit_code(answer), as_json=as_json)
     with suppress(KeyboardInterrupt):
         if terminal.is_interactive and not as_json:
-            last = _redraw(_follow(ask), text, terminal)
+            last = _redraw(_poll(ask), text, terminal)
         else:
-            last = _append(_follow(ask), (lambda each: click.echo(json_text(each))) if as_json else _printer(cluster))
+            last = _append(_poll(ask), (lambda each: click.echo(json_text(each))) if as_json else _printer(cluster))
         raise click.exceptions.Exit(_exit_code(last).value)
 
 
@@ -184,7 +184,7 @@ def _is_of(name: str, digest: str | None, image: str) -> bool:
 _Update = tuple[PullInfo | PullList, str | None]
 
 
-def _follow(ask: Callable[[], PullInfo | PullList]) -> Iterator[_Update]:
+def _poll(ask: Callable[[], PullInfo | PullList]) -> Iterator[_Update]:
     """Ask again and again, until a single pull has ended. Only the first request can raise `ApiError`."""
     answer, problem = ask(), None
     while True:

@@ -163,10 +163,10 @@ class _TaintRemover:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         taints, wake = self.taints, asyncio.Event()
         scope = {"namespace": namespace, "labels": labels}
-        pods = _Watch(self.client, Pod, scope, _POD_WATCH_S, taints.pod_changed, taints.pod_deleted, wake)
-        nodes = _Watch(self.client, Node, {}, _NODE_WATCH_S, taints.node_changed, taints.node_deleted, wake)
+        pods = _Watch(self.client, Pod, scope, _POD_WATCH_S, taints.update_pod, taints.forget_pod, wake)
+        nodes = _Watch(self.client, Node, {}, _NODE_WATCH_S, taints.update_node, taints.forget_node, wake)
         failures = {"namespace": namespace, "fields": {"reason": "Failed"}}
-        events = _Watch(self.client, Event, failures, _POD_WATCH_S, taints.event_changed, taints.event_deleted, wake)
+        events = _Watch(self.client, Event, failures, _POD_WATCH_S, taints.update_event, taints.forget_event, wake)
         async with asyncio.TaskGroup() as tasks:
             for watch in (pods, nodes, events):
                 tasks.create_task(watch.run())

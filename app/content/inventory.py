@@ -215,7 +215,7 @@ class Inventory:
         self._weights.pop(digest, None)
         for entry in self._entries_of(digest):
             self._tell(entry)
-        self._changes.append(lambda watcher: watcher.removed(digest))
+        self._changes.append(lambda watcher: watcher.on_removed(digest))
 
     def put_image(self, image: Image) -> None:
         """Set the target of an image name. A name that is not a valid reference is skipped."""
@@ -317,7 +317,7 @@ class Inventory:
         """
         work = 0
 
-        def worked(weight: int) -> None:
+        def count_work(weight: int) -> None:
             nonlocal work
             if (work := work + weight) >= MAX_TURN_WEIGHT:
                 pause(work)
@@ -330,20 +330,20 @@ class Inventory:
                 with suppress(StoreError):
                     self._read(tree, read)
                     unfinished.pop()
-                self._notify(worked)
-                worked(min(tree.weight, MAX_IMAGE_WEIGHT))
+                self._notify(count_work)
+                count_work(min(tree.weight, MAX_IMAGE_WEIGHT))
         finally:
             self._unread.update((tree, None) for tree in unfinished if tree.entries)
-        self._notify(worked)
+        self._notify(count_work)
 
-    def _notify(self, worked: Callable[[int], None]) -> None:
+    def _notify(self, count_work: Callable[[int], None]) -> None:
         while self.watcher is not None and (self._changes or self._renamed):
             if self._changes:
                 self._changes.popleft()(self.watcher)
-                worked(_CHANGE_WEIGHT)
+                count_work(_CHANGE_WEIGHT)
             elif (digest := self._renamed.pop()) in self.contents:
-                self.watcher.renamed(digest)
-                worked(_CHANGE_WEIGHT * (1 + sum(len(tree.repositories) for tree in self._naming.get(digest, ()))))
+                self.watcher.on_renamed(digest)
+                count_work(_CHANGE_WEIGHT * (1 + sum(len(tree.repositories) for tree in self._naming.get(digest, ()))))
 
     def _entries_of(self, target: Digest) -> Iterable[_Entry]:
         return self._trees[target].entries.values() if target in self._trees else ()
@@ -356,7 +356,7 @@ class Inventory:
         known = self.contents.get(digest)
         self.contents[digest] = content
         if known is None:
-            self._changes.append(lambda watcher: watcher.added(digest))
+            self._changes.append(lambda watcher: watcher.on_added(digest))
             for tree in self._naming.get(digest, ()):
                 # The manifests of a large index can arrive one by one. Then the next listing reads the rest at once.
                 if digest == tree.target.digest or (digest in tree.awaits and tree.walked < MAX_IMAGE_WEIGHT):
@@ -372,7 +372,7 @@ class Inventory:
         if (entry := self._entries.get(name)) is None:
             return
         if entry.told is not None:
-            self._changes.append(lambda watcher: watcher.tagged(name, None))
+            self._changes.append(lambda watcher: watcher.on_tagged(name, None))
         self._detach(entry)
         del self._entries[name], self._by_key[entry.key][name]
         if not self._by_key[entry.key]:
@@ -496,4 +496,4 @@ class Inventory:
         image = entry.image if self._is_shown(entry) else None
         if image != entry.told:
             entry.told = image
-            self._changes.append(lambda watcher: watcher.tagged(name, image))
+            self._changes.append(lambda watcher: watcher.on_tagged(name, image))

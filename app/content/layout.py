@@ -75,7 +75,7 @@ class LayoutStore(ContentStore):
         self._files = BlobFiles(path)
         super().__init__(self._files, metrics)
         self._path = path
-        self._task = BackgroundTask("layout", self._follow, retry_s=_UNWATCHED_SCAN_INTERVAL_S)
+        self._task = BackgroundTask("layout", self._rescan, retry_s=_UNWATCHED_SCAN_INTERVAL_S)
         self._watch_problem = ""
         self._images: dict[str, Image] = {}
         self._refused: dict[str, str] = {}  # invalid names -> the reasons
@@ -99,7 +99,7 @@ class LayoutStore(ContentStore):
                 "(make one with: skopeo copy docker://IMAGE oci:DIRECTORY:REGISTRY/REPOSITORY:TAG)"
             )
 
-    def _follow(self) -> float:
+    def _rescan(self) -> float:
         """Read the directory now and after each change. If it can't be watched, return the seconds to the next call."""
         try:
             watch = DirectoryWatch([self._path, self._path / "blobs", *map(self._files.directory, ALGORITHMS)])

@@ -124,14 +124,14 @@ class Ingest:
 class StoreWatcher(Protocol):
     """Receives each change of the inventory. Its methods must not block or raise."""
 
-    def added(self, digest: Digest) -> None:
+    def on_added(self, digest: Digest) -> None:
         """The blob can be served from now on."""
 
-    def removed(self, digest: Digest) -> None:
+    def on_removed(self, digest: Digest) -> None:
         """The blob can't be served any more."""
 
-    def renamed(self, digest: Digest) -> None:
+    def on_renamed(self, digest: Digest) -> None:
         """The repositories or tags of this blob may have changed."""
 
-    def tagged(self, name: str, image: Image | None) -> None:
+    def on_tagged(self, name: str, image: Image | None) -> None:
         """The image name is new or points to another digest, or its `updated_at` has changed. None: it was removed."""

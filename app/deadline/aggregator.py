@@ -236,7 +236,7 @@ class RateAggregator:
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
             known.samples["", 0] = True, report.known.alone  # an earlier aggregator's rate counts as one solid sample
-        pause_s = max(RATE_INTERVAL_S, self._backpressure.next_s(now))
+        pause_s = max(RATE_INTERVAL_S, self._backpressure.assign_pause_s(now))
         if now >= known.counted_at + RATE_INTERVAL_S:  # `count` reads all nodes, which is too slow for each report
             known.count(now)
         self._make_room()

@@ -154,7 +154,7 @@ class Announcer:
         self._heard = 0.0  # deltas received per second, averaged over about the last second
         self._counted_at = now
 
-    def key_added(self, fingerprint: int, holders: int, members: int, now: float) -> None:
+    def add_key(self, fingerprint: int, holders: int, members: int, now: float) -> None:
         """Announce a new key of this node. `holders` is the number of other nodes that have the key."""
         if not self._own.add(fingerprint) or self._epoch_at < inf:
             return
@@ -177,12 +177,12 @@ class Announcer:
             self._own.epoch = version.epoch
             self._epoch_at = now
 
-    def heard(self, now: float) -> None:
+    def count_peer_delta(self, now: float) -> None:
         """Count a delta that another node sent."""
         self._count(now)
         self._heard += 1.0
 
-    def due(self, members: int, holders: Callable[[int], int], now: float) -> list[Delta]:
+    def take_due(self, members: int, holders: Callable[[int], int], now: float) -> list[Delta]:
         """Return the deltas to broadcast now. `holders` returns the number of other nodes that have a key."""
         deltas = []
         if min(self._epoch_at, self._own.rebuild_at()) <= now:
@@ -198,7 +198,7 @@ class Announcer:
         return deltas
 
     def next_deadline(self) -> float:
-        """Return when to call `due` next."""
+        """Return when to call `take_due` next."""
         return min(self._epoch_at, self._batch_at, self._own.rebuild_at(), self._refresh_at)
 
     def _count(self, now: float) -> None:

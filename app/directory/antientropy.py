@@ -202,7 +202,7 @@ class SyncReason(Enum):
 
 
 class SyncSchedule:
-    """Decides which requests are due. The caller reports the end of each with `done` or `failed`."""
+    """Decides which requests are due. The caller reports the end of each with `record_success` or `record_failure`."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -223,19 +223,19 @@ class SyncSchedule:
         #: The running requests. Read-only for callers.
         self.asked: dict[Origin, SyncReason] = {}
 
-    def peer_joined(self, peer: Origin, members: int, now: float) -> None:
+    def add_peer(self, peer: Origin, members: int, now: float) -> None:
         """Record a new or returned peer, whose filter may be unknown or outdated."""
         is_comparing = any(reason is not SyncReason.GAP for reason in self.asked.values())
         if self._round_at == inf and not is_comparing:
             self._round_at = now + FIRST_SYNC_DELAY_S
         if self.synchronised:
-            self.gap(peer, members, now)
+            self.schedule_fetch(peer, members, now)
 
-    def peer_left(self, peer: Origin) -> None:
-        self.closed(peer)
+    def remove_peer(self, peer: Origin) -> None:
+        self.cancel_fetch(peer)
         self._silent.discard(peer)
 
-    def gap(self, peer: Origin, members: int, now: float) -> bool:
+    def schedule_fetch(self, peer: Origin, members: int, now: float) -> bool:
         """Schedule a fetch of this peer's filter. Returns False if one is pending, or if not `synchronised`.
 
         If a fetch has failed, this call brings the retry forward, because the peer may be reachable by now.
@@ -250,7 +250,7 @@ class SyncSchedule:
                 self._gap_at = min(self._gap_at, at)
         return known is None
 
-    def closed(self, peer: Origin) -> None:
+    def cancel_fetch(self, peer: Origin) -> None:
         """Cancel the fetch of this peer's filter; nothing is missing any more."""
         if self._gaps.pop(peer, None) is not None:
             self._gap_at = None
@@ -260,13 +260,13 @@ class SyncSchedule:
         if self._round_at < inf:
             self._round_at = min(self._round_at, now + self._rng.uniform(0.0, jitter_s(0)))
 
-    def peer_differs(self, peer: Origin, now: float) -> None:
+    def record_difference(self, peer: Origin, now: float) -> None:
         """Compare soon with this peer, which found a difference to this node, unless a comparison is due anyway."""
         if self.synchronised and now + SHORT_SYNC_INTERVAL_S * (1.0 + _SPREAD) < self._round_at < inf:
             self._next = peer
             self._round_at = max(self._rests_until, now + self._rng.uniform(0.0, SHORT_SYNC_INTERVAL_S))
 
-    def due(self, peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
+    def take_due(self, peers: Collection[Origin], now: float) -> dict[Origin, SyncReason]:
         """Return the requests to send now. `peers` are the present peers."""
         asks: dict[Origin, SyncReason] = {}
         if self._round_at <= now and self._room():
@@ -290,18 +290,18 @@ class SyncSchedule:
         return asks
 
     def next_deadline(self) -> float:
-        """Return when to call `due` next. It is infinite if nothing is scheduled."""
+        """Return when to call `take_due` next. It is infinite if nothing is scheduled."""
         if not self._room():
             return inf
         if self._gap_at is None:
             self._gap_at = min((at for peer, (at, _) in self._gaps.items() if peer not in self.asked), default=inf)
         return min(self._round_at, self._gap_at)
 
-    def done(self, peer: Origin, differs: bool, now: float) -> None:
+    def record_success(self, peer: Origin, differs: bool, now: float) -> None:
         """Record a successful request. `differs` says whether the two directories were different before it."""
         self._gap_at = None
         if self.asked.pop(peer, None) is SyncReason.GAP:
-            self.closed(peer)
+            self.cancel_fetch(peer)
             return
         self.synchronised = True
         self._silent.clear()
@@ -310,7 +310,7 @@ class SyncSchedule:
         self._rests_until = now + min(_SYNC_PAUSE_FACTOR * (now - self._began_at), SYNC_INTERVAL_S)
         self._round_at = max(self._rests_until, now + self._spread(self._pause_s))
 
-    def failed(self, peer: Origin, now: float) -> None:
+    def record_failure(self, peer: Origin, now: float) -> None:
         """Record a request that failed or did not return what was missing."""
         self._gap_at = None
         reason = self.asked.pop(peer, None)

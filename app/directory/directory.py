@@ -121,7 +121,7 @@ class Directory:
                 self._update_index(origin)
         return silent
 
-    def heard(self, origin: Origin, now: float) -> None:
+    def confirm_filter(self, origin: Origin, now: float) -> None:
         """Record that the peer itself has confirmed its filter."""
         peer = self.peers[origin]
         peer.heard_at = now
@@ -143,7 +143,7 @@ class Directory:
         if delta.origin not in self.index:
             self.index.put(delta.origin, Bloom(bloom.MIN_LOG2))
         peer.keys += sum(self.index.add(delta.origin, key) for key in delta.keys)
-        self.heard(delta.origin, now)
+        self.confirm_filter(delta.origin, now)
         return True
 
     def load(self, snapshot: FilterSnapshot, now: float) -> bool:
@@ -156,7 +156,7 @@ class Directory:
             return False
         self.index.put(snapshot.origin, snapshot.filter, merge=is_same_epoch)  # each may have keys that the other lacks
         peer.keys = max(snapshot.filter.estimated_keys(), peer.keys if is_same_epoch else 0)
-        self.heard(snapshot.origin, now)
+        self.confirm_filter(snapshot.origin, now)
         return True
 
     def vector(self) -> dict[Origin, Version]:
@@ -201,13 +201,13 @@ class Directory:
 
     # -- 404 responses --
 
-    def missed(self, member: Member, fingerprint: int, now: float) -> None:
+    def record_miss(self, member: Member, fingerprint: int, now: float) -> None:
         """Record that a candidate answered 404 for this key. Repeated ones count once."""
         origin = origin_of(member.name)
         if len(self._misses) < MAX_OPEN_MISSES and origin in self.index and self.index.has(origin, fingerprint):
             self._misses.setdefault((origin, fingerprint), (self.peers[origin].replica.version.epoch, now))
 
-    def miss_causes(self, now: float) -> list[MissCause]:
+    def take_miss_causes(self, now: float) -> list[MissCause]:
         """Return why peers responded with 404 for keys in their filters, as far as found since the last call.
 
         The next epoch of the peer's filter shows the cause. If the new filter lacks the key, the previous one was

@@ -33,7 +33,7 @@ _SLICE = 8  # filters loaded before other work may run; takes about 2 ms
 
 @dataclass(frozen=True, slots=True)
 class DirectoryRequest:
-    """An effect: the caller sends this request to `member` by HTTP, then calls `fetched` or `fetch_failed`."""
+    """An effect: the caller sends this request to `member` by HTTP, then calls `finish_fetch` or `fail_fetch`."""
 
     member: Member
     what: str
@@ -56,7 +56,7 @@ class DirectoryProtocol:
         self._metrics = metrics
         self._effects: list[Delta | DirectoryRequest] = []
 
-    def effects(self) -> list[Delta | DirectoryRequest]:
+    def take_effects(self) -> list[Delta | DirectoryRequest]:
         """Return the deltas to broadcast and the requests to send, in order. Each is returned once."""
         effects, self._effects = self._effects, []
         return effects
@@ -67,13 +67,13 @@ class DirectoryProtocol:
 
     # -- own keys --
 
-    def key_added(self, fingerprint: int, now: float) -> None:
+    def add_key(self, fingerprint: int, now: float) -> None:
         holders = self.directory.index.count(fingerprint)
-        self._announcer.key_added(fingerprint, holders, self.directory.members, now)
+        self._announcer.add_key(fingerprint, holders, self.directory.members, now)
 
     # -- membership --
 
-    def joined(self, member: Member, now: float) -> None:
+    def add_member(self, member: Member, now: float) -> None:
         """A member joined or returned, or its state or tags changed."""
         origin = origin_of(member.name)
         known = self.directory.peers.get(origin)
@@ -81,23 +81,23 @@ class DirectoryProtocol:
         # After a mirror's restart, its old filter is invalid. The member's name does not always show the restart: a
         # Serf agent keeps its name. The tag `start` has another value after each start.
         if not is_peer or (known is not None and known.member.tags.get("start") != member.tags.get("start")):
-            self.left(member)
+            self.remove_member(member)
         if is_peer and self.directory.set_member(member, now):
-            self.schedule.peer_joined(origin, self.directory.members, now)
+            self.schedule.add_peer(origin, self.directory.members, now)
 
-    def left(self, member: Member) -> None:
+    def remove_member(self, member: Member) -> None:
         """A member left the cluster. Its filter is removed."""
         self.directory.drop(member)
-        self.schedule.peer_left(origin_of(member.name))
+        self.schedule.remove_peer(origin_of(member.name))
 
-    def failed(self, member: Member) -> None:
+    def mark_failed(self, member: Member) -> None:
         """A member failed. It may return, so its filter is kept for some time."""
         self.directory.fail(member)
-        self.schedule.peer_left(origin_of(member.name))
+        self.schedule.remove_peer(origin_of(member.name))
 
     # -- broadcasts --
 
-    def received(self, payload: bytes, now: float) -> None:
+    def receive(self, payload: bytes, now: float) -> None:
         """Apply a broadcast on one of the `TOPICS`. Invalid ones are counted and ignored."""
         try:
             delta = decode_delta(payload)
@@ -109,12 +109,12 @@ class DirectoryProtocol:
             return
         self._metrics.directory_deltas.labels("received").inc()
         if delta.topic != REFRESH_TOPIC:
-            self._announcer.heard(now)
+            self._announcer.count_peer_delta(now)
         if self.directory.apply(delta, now):
             if not self.directory.peers[origin].replica.gap:
-                self.schedule.closed(origin)
+                self.schedule.cancel_fetch(origin)
             # The filter of a failed member is not fetched until the member returns.
-            elif origin in self.directory.present and self.schedule.gap(origin, self.directory.members, now):
+            elif origin in self.directory.present and self.schedule.schedule_fetch(origin, self.directory.members, now):
                 self._metrics.directory_gaps.inc()
 
     # -- anti-entropy --
@@ -126,41 +126,41 @@ class DirectoryProtocol:
         if what == COMPARE:
             answer, other = antientropy.answer_compare(body, self._vector())
             if other is not None:
-                self.schedule.peer_differs(other, now)
+                self.schedule.record_difference(other, now)
             return iter([answer])
         return antientropy.answer_filters(body, self._vector(), self._snapshot)
 
-    def fetched(self, member: Member, what: str, answer: bytes, now: float) -> Iterator[None]:
+    def finish_fetch(self, member: Member, what: str, answer: bytes, now: float) -> Iterator[None]:
         """Process a request's response. Exhaust the iterator; other inputs may be processed between its steps."""
         origin = origin_of(member.name)
         try:
             if what == COMPARE:
-                self._compared(member, origin, antientropy.decode_comparison(answer), now)
+                self._finish_comparison(member, origin, antientropy.decode_comparison(answer), now)
             else:
                 yield from self._load(origin, answer, now)
         except DirectoryError as error:
             log.info("peer's response about filters can't be used", peer=member.name, what=what, reason=str(error))
-            self.fetch_failed(member, now)
+            self.fail_fetch(member, now)
 
-    def fetch_failed(self, member: Member, now: float) -> None:
+    def fail_fetch(self, member: Member, now: float) -> None:
         self._metrics.directory_syncs.labels("failed").inc()
-        self.schedule.failed(origin_of(member.name), now)
+        self.schedule.record_failure(origin_of(member.name), now)
 
     # -- time --
 
     def tick(self, now: float) -> None:
         """Do everything that is due."""
-        for delta in self._announcer.due(self.directory.members, self.directory.index.count, now):
+        for delta in self._announcer.take_due(self.directory.members, self.directory.index.count, now):
             if self.directory.present:
                 self._effects.append(delta)
                 self._metrics.directory_deltas.labels("sent").inc()
         if self._expire_at <= now:
             self._expire_at = now + _EXPIRY_INTERVAL_S
             for silent in self.directory.expire(now):
-                self.schedule.gap(silent, self.directory.members, now)
-            for cause in self.directory.miss_causes(now):
+                self.schedule.schedule_fetch(silent, self.directory.members, now)
+            for cause in self.directory.take_miss_causes(now):
                 self._metrics.directory_misses.labels(cause.value).inc()
-        for peer, reason in self.schedule.due(self.directory.present, now).items():
+        for peer, reason in self.schedule.take_due(self.directory.present, now).items():
             self._ask(peer, reason)
 
     def _vector(self) -> dict[Origin, Version]:
@@ -188,7 +188,9 @@ class DirectoryProtocol:
             body = antientropy.encode_wanted(known, everything=False)
         self._effects.append(DirectoryRequest(peers[peer].member, what, body))
 
-    def _compared(self, member: Member, origin: Origin, theirs: dict[Origin, Version] | None, now: float) -> None:
+    def _finish_comparison(
+        self, member: Member, origin: Origin, theirs: dict[Origin, Version] | None, now: float
+    ) -> None:
         wanted = {}
         for owner, version in (theirs or {}).items():
             peer = self.directory.peers.get(owner)
@@ -198,18 +200,18 @@ class DirectoryProtocol:
                 wanted[owner] = peer.replica.version
             elif peer is not None and peer.expired and owner in self.directory.present:
                 # This node was suspended, or the peer's refresh was lost. Only the peer itself can confirm its filter.
-                self.schedule.gap(owner, self.directory.members, now)
+                self.schedule.schedule_fetch(owner, self.directory.members, now)
         if wanted:
             body = antientropy.encode_wanted(wanted, everything=False)
             self._effects.append(DirectoryRequest(member, FILTERS, body))
         else:
             self._metrics.directory_syncs.labels("equal").inc()  # the other node had nothing newer
-            self.schedule.done(origin, differs=theirs is not None, now=now)
+            self.schedule.record_success(origin, differs=theirs is not None, now=now)
 
     def _load(self, origin: Origin, answer: bytes, now: float) -> Iterator[None]:
         for number, snapshot in enumerate(antientropy.decode_filters(answer), 1):
             if self.directory.load(snapshot, now) and not self.directory.peers[snapshot.origin].replica.gap:
-                self.schedule.closed(snapshot.origin)
+                self.schedule.cancel_fetch(snapshot.origin)
             if number % _SLICE == 0:
                 yield
         reason = self.schedule.asked.get(origin)
@@ -217,9 +219,9 @@ class DirectoryProtocol:
         if reason is SyncReason.GAP and peer is not None:
             if peer.replica.gap:
                 raise DirectoryError("the peer did not send what is missing of its own filter")
-            self.directory.heard(origin, now)
+            self.directory.confirm_filter(origin, now)
         self._metrics.directory_syncs.labels("repaired").inc()
-        self.schedule.done(origin, differs=True, now=now)
+        self.schedule.record_success(origin, differs=True, now=now)
         if reason is SyncReason.JOIN:
             for missing in self.directory.gaps():
-                self.schedule.gap(missing, self.directory.members, now)
+                self.schedule.schedule_fetch(missing, self.directory.members, now)

@@ -79,7 +79,7 @@ class DirectoryService:
         self._directory = protocol.directory
         for member in self.membership.members():
             if member.name != local.name:
-                protocol.joined(member, now)
+                protocol.add_member(member, now)
         self.metrics.directory_filters.set_function(protocol.directory.index.live)
         self.metrics.filters(lambda: self._directory.fill_and_age(self.clock()))
         self._task.start()
@@ -93,7 +93,7 @@ class DirectoryService:
 
     def announce(self, fingerprint: int) -> None:
         """Announce a key that this node can serve. Never blocks."""
-        self._handle(lambda protocol, now: protocol.key_added(fingerprint, now))
+        self._handle(lambda protocol, now: protocol.add_key(fingerprint, now))
 
     def withdraw(self, fingerprint: int) -> None:
         """Withdraw a key that this node can no longer serve. Never blocks."""
@@ -114,9 +114,9 @@ class DirectoryService:
         """Return whether some peer's filter may contain the key. Filters give some false positives."""
         return bool(self.sample(fingerprint, 1))
 
-    def missed(self, member: Member, fingerprint: int) -> None:
+    def record_miss(self, member: Member, fingerprint: int) -> None:
         """Record a candidate's 404 response for a key. A metric later shows if its filter was stale. Never blocks."""
-        self._directory.missed(member, fingerprint, self.clock())
+        self._directory.record_miss(member, fingerprint, self.clock())
 
     def has_filter(self, member: Member) -> bool:
         """Return whether `sample` can name this member."""
@@ -144,28 +144,28 @@ class DirectoryService:
     # -- MembershipListener --
 
     def joined(self, member: Member) -> None:
-        self._handle(lambda protocol, now: protocol.joined(member, now))
+        self._handle(lambda protocol, now: protocol.add_member(member, now))
         self._note("joined", member)
 
     def updated(self, member: Member) -> None:
-        self._handle(lambda protocol, now: protocol.joined(member, now))
+        self._handle(lambda protocol, now: protocol.add_member(member, now))
         log.debug("member updated", node=node_name(member), state=member.state.value)
         if registry_port(member) is None:
             self.member_gone.send(member)  # its mirror has stopped, but its Serf agent still runs
 
     def left(self, member: Member) -> None:
-        self._handle(lambda protocol, _: protocol.left(member))
+        self._handle(lambda protocol, _: protocol.remove_member(member))
         self._note("left", member)
         self.member_gone.send(member)
 
     def failed(self, member: Member) -> None:
-        self._handle(lambda protocol, _: protocol.failed(member))
+        self._handle(lambda protocol, _: protocol.mark_failed(member))
         self._note("failed", member)
         self.member_gone.send(member)
 
     def received(self, topic: str, payload: bytes) -> None:
         if topic in TOPICS:
-            self._handle(lambda protocol, now: protocol.received(payload, now))
+            self._handle(lambda protocol, now: protocol.receive(payload, now))
 
     def lost(self) -> None:
         self._handle(lambda protocol, now: protocol.schedule.compare_soon(now))
@@ -193,7 +193,7 @@ class DirectoryService:
 
     def _process_effects(self, protocol: DirectoryProtocol) -> None:
         """Carry out new effects. If something is due before the next planned tick, run that tick now."""
-        for effect in protocol.effects():
+        for effect in protocol.take_effects():
             if isinstance(effect, Delta):
                 self.membership.broadcast(effect.topic, encode_delta(effect))
             else:
@@ -207,14 +207,14 @@ class DirectoryService:
         what = fetch.what
         try:
             answer = self.peers.post(member, f"{DIRECTORY_PREFIX}/{what}", fetch.body, MAX_ANSWER_BYTES)
-            for _ in in_turns(protocol.fetched(member, what, answer, self.clock()), 1):
+            for _ in in_turns(protocol.finish_fetch(member, what, answer, self.clock()), 1):
                 pass
         except Exception as error:  # the protocol must learn about every failure
             if isinstance(error, PeerError):
                 log.debug("can't reach a peer to compare directories", peer=member.name, what=what, error=str(error))
             else:
                 log.exception("directory request failed", greenlet="directory request", peer=member.name)
-            protocol.fetch_failed(member, self.clock())
+            protocol.fail_fetch(member, self.clock())
         if protocol.schedule.synchronised or protocol.schedule.failures >= _MAX_FAILED_REQUESTS:
             self.first_sync.set()
         self._process_effects(protocol)

@@ -128,7 +128,7 @@ class Bodies:
         if self.recent.may_be_corrupt(digest):
             if _verified(fetch, keeps=False) is None:
                 return None
-            self.recent.right(digest, fetch.peer)
+            self.recent.record_verified(digest, fetch.peer)
             fetch.select(span)
             if not fetch.advance():
                 return None
@@ -236,7 +236,7 @@ def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
     digest = fetch.descriptor.digest
     verified = fetch.services.metrics.verified_bytes.labels("peer")
     state = hashlib.new(digest.algorithm, beginning)
-    held = b""
+    last_piece = b""
     verified.inc(len(beginning))
     if beginning:
         yield beginning
@@ -246,12 +246,12 @@ def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
         if fetch.left:
             yield piece
         else:
-            held = piece
+            last_piece = piece
     if state.hexdigest() != digest.hex:
         fetch.blame(fetch.bytes_by_peer)
         raise _interrupted(fetch, "the peers sent wrong bytes")
-    if held:
-        yield held
+    if last_piece:
+        yield last_piece
 
 
 @dataclass(eq=False, slots=True)

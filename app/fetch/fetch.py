@@ -75,7 +75,7 @@ class FetchServices:
     #: The parts whose body has ended early, and why. containerd's next request for one goes to the registry at once.
     pending_fallbacks: WeakKeyDictionary[Part, FallbackReason] = field(default_factory=WeakKeyDictionary)
 
-    def arrived(self, digest: Digest) -> None:
+    def record_arrival(self, digest: Digest) -> None:
         """Call this for each blob that the store gets. It resets its count of empty responses for later pulls."""
         self.empties.pop((digest, 0), None)
 
@@ -176,12 +176,12 @@ class Fetch:
                 self.services.searched.add(self.part)
                 searched, hit = self.services.resolver.search(self.query, known, self._last_holder())
                 if hit is not None and self.descriptor is None:
-                    self._found(hit)
+                    self._accept_hit(hit)
                 return searched
             case steps.Open():
                 return self._open(action)
             case steps.Ask(long_poll_s, avoid, holder, failed) if share is not None:
-                self._resolved("miss")
+                self._record_resolution("miss")
                 return steps.Advised(
                     share.ask(self.offset, long_poll_s, avoid, failed, holder, self.total if holder else 0)
                 )
@@ -228,12 +228,12 @@ class Fetch:
     def _record(self, action: Action) -> None:
         if not isinstance(action, steps.Leave):
             return
-        self._resolved("miss")
+        self._record_resolution("miss")
         if (share := self._share) is None:
             return
         share.end_wait(action.end)
         if action.end is WaitEnd.CANCELLED:
-            share.cancelled()
+            share.cancel()
         elif action.end is WaitEnd.UPSTREAM:
             share.use_registry()
         elif action.end is WaitEnd.GIVEN_UP:
@@ -252,29 +252,29 @@ class Fetch:
         source = action.source
         began = time.monotonic()
         try:
-            member = source.member or self._parent(source.name, began)
+            member = source.member or self._find_parent(source.name, began)
             path, headers = self._path_and_headers(action)
             connect_s = action.limit_s if action.is_awaited else None
             if self.span is None and not (self.is_manifest or self.query.is_download):
                 self._accept(source, member, self.services.peers.head(member, path, headers, action.limit_s, connect_s))
                 return None
             self.peer = source.name
-            self._health.began(source.name)
+            self._health.begin_transfer(source.name)
             try:
                 stream = self.services.peers.get(member, path, headers, action.limit_s, connect_s)
             except BaseException:
-                self._health.ended(source.name)
+                self._health.end_transfer(source.name)
                 raise
             zones = {self.services.resolver.zone, zone(member)} if self.query.is_download else set()
             self._transfer = _Transfer(source, stream, zones)
             self._begin(self._transfer, action.limit_s)
         except PeerError as error:
-            return self._failed(source, error)
+            return self._fail_source(source, error)
         return steps.Opened()
 
-    def _parent(self, name: str, asked_at: float) -> Member:
+    def _find_parent(self, name: str, asked_at: float) -> Member:
         if self._share is None or (member := self._share.member(name)) is None:
-            self._health.unanswered(name, asked_at, is_connected=False)
+            self._health.record_no_response(name, asked_at, is_connected=False)
             raise NoConnection("refused", name, "is no live member")
         return member
 
@@ -308,14 +308,14 @@ class Fetch:
         if self._share is None:
             return
         if source.parent is not None:
-            self._share.adopted(source.parent, self.offset)
+            self._share.record_parent(source.parent, self.offset)
             return
         self._share.end_wait(None)
         # If the holder is sending to other nodes too, report this download, so that this node can become their parent.
         # Otherwise the coordinator would not know of the download, and all nodes would queue at the holder.
         # Case: `test_children_of_a_holder`.
         if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
-            self._share.copies(source.name)
+            self._share.report_copy(source.name)
 
     def _accept(self, source: Candidate, member: Member, head: ResponseHead) -> Descriptor:
         """Return the descriptor that the response must match. Raises `PeerError`.
@@ -338,12 +338,12 @@ class Fetch:
         if is_manifest and (media_type not in IMAGE_TYPES or size > VERIFIED_BYTES):
             problem = f"offers {size} bytes of the type {media_type!r}, not an OCI or schema 2 manifest up to 4 MiB"
             raise PeerError("protocol", source.name, problem)
-        return self._found(answer)
+        return self._accept_hit(answer)
 
-    def _found(self, hit: Hit) -> Descriptor:
+    def _accept_hit(self, hit: Hit) -> Descriptor:
         descriptor = hit.descriptor
         if self.descriptor is None:
-            self._resolved("hit")
+            self._record_resolution("hit")
             self.is_manifest |= descriptor.media_type in MANIFEST_TYPES
             if not isinstance(self.query.key.reference, Digest):  # the tag may move, so ask for the digest from now on
                 self.age_s = hit.age_s
@@ -353,7 +353,7 @@ class Fetch:
             self.span = Span(0, self.descriptor.size)
         return self.descriptor
 
-    def _resolved(self, outcome: str) -> None:
+    def _record_resolution(self, outcome: str) -> None:
         if self._searching_at is not None:
             self.services.metrics.resolve_duration.labels(outcome).observe(time.monotonic() - self._searching_at)
             self._searching_at = None
@@ -413,7 +413,7 @@ class Fetch:
             return 0
         if count is None:
             transfer.renew()
-            self._tell(steps.Slow(self._gained()))
+            self._tell(steps.Slow(self._take_new_bytes()))
             return 0
         self.offset += count
         if not self.restarts:
@@ -444,10 +444,10 @@ class Fetch:
             # Record the timeout as a failure of the peer, unless the peer is a parent that has sent bytes already. Such
             # a parent may only be waiting for its own source, and a healthy peer would be blamed.
             if not (transfer.source.parent and stream.received):
-                self._health.failed(name, 0.0 if self._health.is_delivering(name) else waited_s)
+                self._health.record_failure(name, 0.0 if self._health.is_delivering(name) else waited_s)
             return None
         if stream.received // PROOF_BYTES > received // PROOF_BYTES:
-            self._health.delivered(name)
+            self._health.record_delivery(name)
         transfer.silent_s = 0.0
         transfer.missing -= count
         if transfer.missing <= 0:
@@ -463,13 +463,13 @@ class Fetch:
         if transfer.silent_s < settings.SILENCE_TIMEOUT_S:
             return
         member = transfer.stream.member
-        misses = self.services.peers.liveness.misses(member)
+        misses = self.services.peers.liveness.poll_misses(member)
         # Keep the source unless a test connection to it has failed (a miss), and the registry is known to work. Ask
         # about the registry from the first miss on, so that the answer is ready when `MAX_MISSES` is reached.
         if not (misses and self.check_registry()):
             return
         if misses >= MAX_MISSES and not self._health.is_delivering(member.name):
-            self._health.died(member.name)
+            self._health.record_death(member.name)
             raise NoConnection("timeout", member.name, "is silent, and its machine accepts no connection")
 
     def count(self, count: int) -> None:
@@ -482,7 +482,7 @@ class Fetch:
         elif len(self._transfer.zones) > 1:
             self.services.metrics.cross_zone_bytes.inc(count)
 
-    def _gained(self) -> int:
+    def _take_new_bytes(self) -> int:
         """Return how many new bytes have arrived since the last call."""
         gained = max(0, self.offset - self._reached)
         self._reached = max(self.offset, self._reached)
@@ -493,17 +493,17 @@ class Fetch:
     def reject(self, error: PeerError) -> None:
         """Give up the open body."""
         assert self._transfer is not None
-        self._tell(self._failed(self._transfer.source, error))
+        self._tell(self._fail_source(self._transfer.source, error))
 
     def blame(self, names: Collection[str]) -> None:
         """Record that one of these peers has sent wrong bytes."""
         assert self.descriptor is not None
         self.services.metrics.verification_failures.labels("peer").inc()
         for name in names:
-            self._health.gave_wrong_bytes(name, self.descriptor.digest)
+            self._health.record_wrong_bytes(name, self.descriptor.digest)
         self.services.rejections.request(self.descriptor.digest, names)
 
-    def _failed(self, source: Candidate, error: PeerError) -> steps.Failed:
+    def _fail_source(self, source: Candidate, error: PeerError) -> steps.Failed:
         """Record the error in the health table, close the body, and return the event for the plan."""
         failure = failure_of(error)
         transfer = self._transfer
@@ -511,10 +511,12 @@ class Fetch:
         if error.reason == "corrupt":
             self.blame([source.name])
         elif has_head and failure is SourceFailure.CLOSED and source.parent is None:
-            self._health.broke_off(source.name)  # a parent is not blamed, since its own download may be cancelled
+            self._health.record_truncation(
+                source.name
+            )  # a parent is not blamed, since its own download may be cancelled
         elif transfer is not None and failure is SourceFailure.WRONG:
-            self._health.failed(source.name)
-        event = steps.Failed(failure, has_head, self._gained())
+            self._health.record_failure(source.name)
+        event = steps.Failed(failure, has_head, self._take_new_bytes())
         is_refusal = failure in (SourceFailure.ABSENT, SourceFailure.BUSY)
         if not is_refusal and (has_head or self._is_news(source)):
             self._lose(source, error)
@@ -558,7 +560,7 @@ class Fetch:
         if transfer is None:
             return
         transfer.stream.close()
-        self._health.ended(transfer.source.name)
+        self._health.end_transfer(transfer.source.name)
         is_complete = transfer.stream.head.status < 300 and not transfer.stream.left
         if self._attempt is not None and transfer.source.parent is None and is_complete:
             self._attempt.holder, self._attempt.holder_at = transfer.stream.member, self.now

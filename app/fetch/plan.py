@@ -83,7 +83,7 @@ class Plan:
         source = rounds.source
         match self.action, event:
             case _, steps.Searched() as found:
-                rounds.searched(found, self._acted_at)
+                rounds.record_search(found, self._acted_at)
                 if wait and not rounds.queue:
                     # The search has found no holder, so cancel the time limit that a parent's refusal has started. No
                     # node can serve the request yet, and that old refusal would otherwise end the wait.
@@ -94,12 +94,12 @@ class Plan:
                 self._has_only_headers = False
                 return steps.Copy()
             case steps.Open(opened), steps.Failed() as failed:
-                return self._failed(opened, failed)
+                return self._record_failure(opened, failed)
             case _, steps.Failed() as failed if source:
                 rounds.source = None
-                return self._failed(source, failed)
+                return self._record_failure(source, failed)
             case _, steps.Slow(gained) if source:
-                return self._failed(source, steps.Failed(SourceFailure.SLOW, has_head=True, gained=gained))
+                return self._record_failure(source, steps.Failed(SourceFailure.SLOW, has_head=True, gained=gained))
             case _, steps.RangeChanged() if source:
                 return rounds.open(source)
             case _, steps.Advised(advice) if wait:
@@ -109,14 +109,14 @@ class Plan:
                 return self._enter(wait, WaitState.PAUSED)
         return None
 
-    def _failed(self, source: Candidate, event: steps.Failed) -> Action | None:
+    def _record_failure(self, source: Candidate, event: steps.Failed) -> Action | None:
         """Record a source's failure. If a parent fails before its body begins, the same wait goes on."""
         if source.parent and self._wait and not event.has_head:
             self._wait.failure = event.failure
             return self._enter(self._wait, WaitState.REFUSED)
         if source.parent:
             self._wait = None
-        self.rounds.failed(source, event, self._acted_at)
+        self.rounds.record_failure(source, event, self._acted_at)
         return None
 
     def _next_action(self) -> Action:
@@ -170,7 +170,7 @@ class Plan:
             if not self._has_only_headers:  # a response with an early head is counted already
                 empty.count += 1
             return steps.SendEmpty(wait.size)
-        self.rounds.waited(is_in_line=end is WaitEnd.IN_LINE)
+        self.rounds.record_wait(is_in_line=end is WaitEnd.IN_LINE)
         if self.rounds.queue and end is not WaitEnd.CANCELLED:
             return self._next_action()
         return steps.Leave(self.rounds.fallback_reason or _REASONS.get(end, FallbackReason.NO_HOLDER), end)

@@ -64,7 +64,7 @@ class Race:
         self._deadline = now + rules.deadline_s
 
     def ask(self, now: float) -> list[Member]:
-        """Return the members to probe now. Call `answered` for each of them."""
+        """Return the members to probe now. Call `record_answer` for each of them."""
         if self._hits or now >= self._deadline or not self._can_widen:
             return []
         if self._awaited and now < self._widen_at:  # the peers that were asked last still have time to respond
@@ -76,7 +76,7 @@ class Race:
         self._awaited += len(chosen)
         return chosen
 
-    def answered(self, member: Member, answer: Answer) -> None:
+    def record_answer(self, member: Member, answer: Answer) -> None:
         """Record the result of a member's probe."""
         self._answers[member.name] = answer
         self._awaited -= 1

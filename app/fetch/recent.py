@@ -23,11 +23,11 @@ class RecentDownloads:
         self._sent: LimitedDict[Digest, tuple[float, frozenset[str]]] = LimitedDict(maximum)
         self._right: LimitedDict[tuple[Digest, str], float] = LimitedDict(maximum)
 
-    def sent_unverified(self, digest: Digest, peers: Collection[str]) -> None:
+    def record_unverified(self, digest: Digest, peers: Collection[str]) -> None:
         """Record that a client received all of this content from these peers, and that nobody has verified it."""
         self._sent[digest] = self._clock(), frozenset(peers)
 
-    def right(self, digest: Digest, peer: str) -> None:
+    def record_verified(self, digest: Digest, peer: str) -> None:
         """Record that this peer's bytes for the digest were verified and are right."""
         self._right[digest, peer] = self._clock()
 
@@ -44,13 +44,13 @@ class RecentDownloads:
         """Return whether a client received this content unverified, and it has not arrived in the store since."""
         return digest in self._sent
 
-    def rejected(self, digest: Digest) -> None:
+    def record_rejection(self, digest: Digest) -> None:
         """Record that containerd rejected the last download. Earlier verifications of its peers no longer count."""
         for peer in self._sent.get(digest, (0.0, frozenset()))[1]:
             self._right.pop((digest, peer), None)
 
-    def arrived(self, digest: Digest) -> None:
+    def record_arrival(self, digest: Digest) -> None:
         """Record that the store has the content. containerd has verified it, so the peers that sent it were right."""
         _, peers = self._sent.pop(digest, (0.0, frozenset()))
         for peer in peers:
-            self.right(digest, peer)
+            self.record_verified(digest, peer)

@@ -56,7 +56,7 @@ class Rejections:
 
         `was_downloading` is `is_downloading` from before the last byte was sent: containerd may have deleted it since.
         """
-        self.recent.sent_unverified(digest, holders)
+        self.recent.record_unverified(digest, holders)
         # Watch for a rejection only if the store shows a download of the blob. Without a download, the client is not
         # containerd, or its verdict can't be seen, and the missing blob would look like a rejection.
         if (was_downloading or self.is_downloading(digest)) and not self._greenlets.full():
@@ -77,9 +77,9 @@ class Rejections:
             if has_ended:
                 break
         log.warning("containerd did not accept a layer from peers", digest=str(digest), peers=sorted(holders))
-        self.recent.rejected(digest)
+        self.recent.record_rejection(digest)
         for name in holders:  # their other layers may be wrong too
-            self.peers.health.may_have_given_wrong_bytes(name)
+            self.peers.health.put_on_probation(name)
         self._send(digest, holders)
 
     def _send(self, digest: Digest, holders: frozenset[str]) -> None:

@@ -124,12 +124,12 @@ class Resolver:
         """Evaluate and count a candidate's first response to a request for the bytes from `offset` on."""
         answer = read_answer(query.key, head, offset)
         if isinstance(answer, Hit):
-            self.peers.health.reported_load(member.name, answer.load)
+            self.peers.health.record_load(member.name, answer.load)
         elif isinstance(answer, Miss):
-            self.directory.missed(member, query.key.fingerprint)
+            self.directory.record_miss(member, query.key.fingerprint)
         elif isinstance(answer, ProbeFailure):
-            self.peers.health.failed(member.name)
-        return self._counted(query, member, answer)
+            self.peers.health.record_failure(member.name)
+        return self._count_answer(query, member, answer)
 
     def confirm(self, member: Member, key: Key) -> Digest | None:
         """Return the content's digest if the member delivers it now. Of a blob, only the start is requested."""
@@ -174,7 +174,7 @@ class Resolver:
                 # Convert the age of each peer's digest to its value when the race began. The responses arrive at
                 # different times, so their ages could not be compared otherwise.
                 answer = replace(answer, age_s=answer.age_s - (self.clock() - now))
-            race.answered(member, answer)
+            race.record_answer(member, answer)
         return verdict
 
     def _probe(self, query: Query, member: Member, answers: "Queue[tuple[Member, Answer]]") -> None:
@@ -189,9 +189,9 @@ class Resolver:
         try:
             return self.judge(query, member, self.peers.head(member, *request_of(query), self.rules.deadline_s))
         except PeerError as error:
-            return self._counted(query, member, ProbeFailure(str(error), error))
+            return self._count_answer(query, member, ProbeFailure(str(error), error))
 
-    def _counted(self, query: Query, member: Member, answer: Answer) -> Answer:
+    def _count_answer(self, query: Query, member: Member, answer: Answer) -> Answer:
         self.metrics.probes.labels(_RESULTS[type(answer)]).inc()
         if isinstance(answer, ProbeFailure):
             log.info("probe failed", peer=member.name, key=str(query.key), reason=answer.detail)

@@ -146,7 +146,7 @@ class HolderRounds:
         is_awaited = self._health.is_delivering(source.name) or self._context.registry_has_failed
         return Open(source, limit_s, self._is_forced, is_awaited)
 
-    def searched(self, event: Searched, began_at: float) -> None:
+    def record_search(self, event: Searched, began_at: float) -> None:
         """Queue the holders that a search has found."""
         self.stage = RoundStage.WAIT
         own_zone = self._request.zone
@@ -165,13 +165,13 @@ class HolderRounds:
         for member, failure in event.failed:
             self._put_back(Candidate(member.name, member, is_due=False), Failed(failure), began_at)
 
-    def waited(self, *, is_in_line: bool) -> None:
+    def record_wait(self, *, is_in_line: bool) -> None:
         """Record that the wait has ended without a parent."""
         self.stage = RoundStage.IN_LINE if is_in_line else RoundStage.PAUSE
         if not self.queue:
             self._use_far_holders()
 
-    def failed(self, source: Candidate, event: Failed, began_at: float) -> None:
+    def record_failure(self, source: Candidate, event: Failed, began_at: float) -> None:
         """Record that a source has failed, or was slow, in an action that `began_at` this time."""
         if event.gained >= PROOF_BYTES:
             self._stalled_since = inf
@@ -258,7 +258,7 @@ class HolderRounds:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:
             # Record the timeout in the peers' health table. Otherwise each further layer would wait just as long for
             # this holder. See the case `large-packets-lost-no-deadline` of the fault matrix.
-            self._health.timed_out(source.name)
+            self._health.record_timeout(source.name)
         self.queue = [each for each in self.queue if each is not source]
         self.dropped[source.name] = None
         if source.failure is not SourceFailure.BUSY:

@@ -552,7 +552,7 @@ class Coordinator:
             root = row.root
         return True
 
-    def confirmed(self, digest: Digest, root: str) -> None:
+    def confirm_root(self, digest: Digest, root: str) -> None:
         """Record that `root` has agreed to download the digest."""
         now = self._clock()
         herd = self._use(digest, now)

@@ -62,7 +62,7 @@ class ReportedDownload:
         """The time between two regular reports."""
         return max(settings.CHILD_REPORT_INTERVAL_S, self.pause_s) if self.parent else settings.ROOT_REPORT_INTERVAL_S
 
-    def grown_to(self, size: int) -> None:
+    def record_size(self, size: int) -> None:
         """Record the size of its file."""
         if self.pending_at is not None and size > self.pending_at:
             self.pending_at = None
@@ -113,13 +113,13 @@ class Reporter:
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
         return RootQueryReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
-    def follow(self, digest: Digest, registry: str, parent: str = "") -> None:
+    def track(self, digest: Digest, registry: str, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
         if digest not in self.downloads:
             free = _MAX_REPORTED - len(self.downloads)
             if sum(each.registry == registry for each in self.downloads.values()) >= free:
                 return
-            self._greenlets.spawn(self._follow, digest)
+            self._greenlets.spawn(self._track, digest)
         download = self.downloads.setdefault(digest, ReportedDownload(registry))
         # Restart the stall timer when this node switches from a peer to the registry. Otherwise the old peer's silence
         # would make the new download look stalled at once. This node would stop offering it to the others, and the
@@ -160,7 +160,7 @@ class Reporter:
             file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)
         current = self._store.ingest(ingest.digest)
         if current is not None and current.offset > ingest.offset and ingest.digest not in self.downloads:
-            self.follow(ingest.digest, "")
+            self.track(ingest.digest, "")
 
     def _size(self, digest: Digest) -> int | None:
         """Return the size of the content if it is complete on this node, else None."""
@@ -169,7 +169,7 @@ class Reporter:
         except StoreError:
             return None
 
-    def _follow(self, digest: Digest) -> None:
+    def _track(self, digest: Digest) -> None:
         """Report one download to the coordinator until it ends."""
         download = self.downloads[digest]
         try:
@@ -179,10 +179,10 @@ class Reporter:
                 self._wait_for_repository(digest)
             finally:
                 # Remove the download before the last report, which blocks. If containerd requested the digest again
-                # meanwhile, `follow` would find the old entry, and nobody would report the new download.
+                # meanwhile, `track` would find the old entry, and nobody would report the new download.
                 del self.downloads[digest]
             if size is None:
-                self._roots.given_up(self._roots.pull_of(digest, download.registry))
+                self._roots.record_give_up(self._roots.pull_of(digest, download.registry))
             self._report(digest, download, size or 0, size or 0, complete=size is not None, ended=size is None)
         except Exception:
             log.exception("download not reported", digest=str(digest), greenlet="herd")
@@ -253,7 +253,7 @@ class Reporter:
             if offset > size:
                 size = offset
                 grew_at = self._grew_at = now
-            download.grown_to(offset)
+            download.record_size(offset)
             if self._has_ended(pull, ingest.digest) or self._is_stuck(download, grew_at):
                 return
             self._hand_over_if_slow(ingest.digest, download)
@@ -322,7 +322,7 @@ class Reporter:
                 self._stop_sharing(blob)
 
     def _stop_sharing(self, digest: Digest) -> None:
-        """Make the children and `_follow` treat the download as given up. containerd continues it for this node.
+        """Make the children and `_track` treat the download as given up. containerd continues it for this node.
 
         The file is marked as private, and that mark lasts only while somebody watches the file. So keep watching it for
         a while: children that the coordinator has already sent here may still arrive.

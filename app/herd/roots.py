@@ -47,11 +47,11 @@ class Roots:
 
     def root(self, pull: Pull | None) -> str:
         """Return the node that downloads this image from the registry. Empty if it is unknown."""
-        return self._of(pull).node
+        return self._touch(pull).node
 
     def set_root(self, pull: Pull | None, node: str, *, is_first: bool = False) -> None:
         """Record that `node` downloads this image from the registry. `is_first`: it is the image's first root."""
-        known = self._of(pull)
+        known = self._touch(pull)
         if is_first:
             known.is_first = True
             known.is_handed_over = False
@@ -65,15 +65,15 @@ class Roots:
         containerd skips layers that it has already unpacked, and other nodes would wait for those in vain. Only a real
         containerd shows this: see `test_the_downloading_node_skips_a_layer`.
         """
-        is_left_out = self._of(pull).is_handed_over or pull.parts[digest].is_skipped
+        is_left_out = self._touch(pull).is_handed_over or pull.parts[digest].is_skipped
         return self._is_worth_waiting_for(pull) and not is_left_out
 
-    def given_up(self, pull: Pull | None) -> None:
+    def record_give_up(self, pull: Pull | None) -> None:
         """Record that a download was given up. Its whole pull has then probably failed.
 
         Other nodes must not wait for that pull until it shows activity again. Case: `test_all_are_refused`.
         """
-        self._of(pull).given_up_at = self._clock()
+        self._touch(pull).given_up_at = self._clock()
 
     def owes(self, node: str, besides: Pull | None) -> bool:
         """Return whether `node` is the root of a running pull other than `besides`.
@@ -108,16 +108,16 @@ class Roots:
         Only an image's first root is replaced. If the registry itself is slow, each root would be replaced in turn, and
         all their downloads would share the uplink. Case: `test_each_root_would_be_slow`.
         """
-        return pull is not None and pull.is_slow and self._of(pull).is_first
+        return pull is not None and pull.is_slow and self._touch(pull).is_first
 
     def hand_over(self, pull: Pull, successor: str) -> None:
         self.set_root(pull, successor)
-        self._of(pull).is_handed_over = True
+        self._touch(pull).is_handed_over = True
 
     def is_handed_over(self, pull: Pull | None) -> bool:
-        return self._of(pull).is_handed_over
+        return self._touch(pull).is_handed_over
 
-    def _of(self, pull: Pull | None) -> _Root:
+    def _touch(self, pull: Pull | None) -> _Root:
         if pull is None or pull.manifest is None:
             return _Root()
         key = pull.registry, pull.manifest
@@ -128,4 +128,4 @@ class Roots:
     def _is_worth_waiting_for(self, pull: Pull) -> bool:
         """Return whether a pull runs and makes progress. One that is stuck would hold up all nodes below this one."""
         is_recent = self._clock() - pull.active_at < DOWNLOAD_STALL_TIMEOUT_S
-        return not pull.state.is_over and is_recent and pull.active_at > self._of(pull).given_up_at
+        return not pull.state.is_over and is_recent and pull.active_at > self._touch(pull).given_up_at

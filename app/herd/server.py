@@ -110,7 +110,7 @@ class CoordinatorServer:
         Without this backpressure, thousands of nodes would use up the coordinator's CPU. The simulation has no CPU
         limits, so see `test_thousands_of_nodes_send_messages`.
         """
-        return int(1000 * self._pauses.next_s(self._clock()))
+        return int(1000 * self._pauses.assign_pause_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Hold the request until there is a decision, for `ask.hold_ms` at most."""
@@ -125,7 +125,7 @@ class CoordinatorServer:
                         return RootLost(decision.confirm)
                     # Record the root's agreement, but don't wake the other long polls. If they name different roots,
                     # each confirmation would replace the previous one and wake the requests again, without end.
-                    self._coordinator.confirmed(ask.herd, decision.confirm)
+                    self._coordinator.confirm_root(ask.herd, decision.confirm)
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
                 else:

@@ -137,7 +137,7 @@ class Share:
             log.info("downloading an image from the registry for the cluster", image=str(self.pull.manifest))
         self._roots.set_root(self.pull, root, is_first=is_first)
 
-    # -- recording where the content comes from; only `cancelled` blocks --
+    # -- recording where the content comes from; only `cancel` blocks --
 
     def end_wait(self, outcome: str | None) -> None:
         """Record the end of a wait for a parent, if there was one. The metric counts only those with an `outcome`."""
@@ -145,22 +145,22 @@ class Share:
         if began_at is not None and outcome is not None:
             self._herd.metrics.herd_wait.labels(outcome).observe(self._herd.clock() - began_at)
 
-    def adopted(self, parent: UseParent, offset: int) -> None:
+    def record_parent(self, parent: UseParent, offset: int) -> None:
         """Record that this parent sends the content."""
         log.info("sharing a download", peer=parent.node, digest=str(self._digest), offset=offset)
         self.end_wait("parent")
         self._herd.metrics.herd_depth.observe(parent.depth)
-        self.copies(parent.node)
+        self.report_copy(parent.node)
 
-    def copies(self, name: str) -> None:
+    def report_copy(self, name: str) -> None:
         """Report the download from this peer, so that other nodes can copy it while it grows."""
-        self._reporter.follow(self._digest, self._registry, name)
+        self._reporter.track(self._digest, self._registry, name)
 
     def use_registry(self) -> None:
         """Record that containerd downloads this content for all nodes."""
         if self._is_manifest:
             self._set_root(self._own, is_first=True)
-        self._reporter.follow(self._digest, self._registry)
+        self._reporter.track(self._digest, self._registry)
 
     def take_over(self) -> None:
         """Record that this node has given up waiting, and that its containerd gets the content from the registry.
@@ -170,10 +170,10 @@ class Share:
         `make bench NAME=herd`). The root stays if the coordinator had assigned a parent, since the root has then done
         its part. Case: `test_an_occupied_root`.
         """
-        self._reporter.follow(self._digest, self._registry)
+        self._reporter.track(self._digest, self._registry)
         if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):
             self._reporter.spawn(self.replace_root, self._roots.root(self.pull))
 
-    def cancelled(self) -> None:
+    def cancel(self) -> None:
         """Tell the coordinator that this node no longer waits."""
         self._reporter.withdraw(self._digest, self._registry)

@@ -65,7 +65,7 @@ class StartupTaints:
         self._mirrors: dict[str, _MirrorPod] = {}
         self._failed_pulls: dict[str, tuple[str, int]] = {}  # name of an Event -> the pod's UID, and the Event's count
 
-    def node_changed(self, node: Document, now: float) -> None:
+    def update_node(self, node: Document, now: float) -> None:
         name, uid = node["metadata"]["name"], node["metadata"]["uid"]
         before = self._nodes.pop(name, None)
         taints = node.get("spec", {}).get("taints") or ()
@@ -86,23 +86,23 @@ class StartupTaints:
             deadline = min(deadline, before.deadline)
         self._nodes[name] = TaintedNode(name, uid, positions, is_ready, deadline)
 
-    def node_deleted(self, name: str) -> None:
+    def forget_node(self, name: str) -> None:
         self._nodes.pop(name, None)
 
-    def pod_changed(self, pod: Document, _now: float) -> None:
+    def update_pod(self, pod: Document, _now: float) -> None:
         metadata = pod["metadata"]
         is_ready = _ready_condition(pod) is not None and not metadata.get("deletionTimestamp")
         self._mirrors[metadata["name"]] = _MirrorPod(metadata["uid"], pod["spec"].get("nodeName", ""), is_ready)
 
-    def pod_deleted(self, name: str) -> None:
+    def forget_pod(self, name: str) -> None:
         self._mirrors.pop(name, None)
 
-    def event_changed(self, event: Document, _now: float) -> None:
+    def update_event(self, event: Document, _now: float) -> None:
         """Count a pod's failed pulls. Its status does not: that looks the same after each failure, and lags by one."""
         if event.get("message", "").startswith(_FAILED_PULL):
             self._failed_pulls[event["metadata"]["name"]] = event["involvedObject"].get("uid"), event.get("count", 1)
 
-    def event_deleted(self, name: str) -> None:
+    def forget_event(self, name: str) -> None:
         self._failed_pulls.pop(name, None)
 
     def due(self, now: float) -> Iterator[tuple[TaintedNode, RemovalReason]]:

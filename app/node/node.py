@@ -304,7 +304,7 @@ class Node:
         )
         self.registry_app = EntryLayer(self._registry_check, self._content_handler, self._tickets, access_layer)
         self.admits = self.registry_app.admits
-        self.refused = access_layer.refused
+        self.record_refusal = access_layer.record_refusal
 
         # The metrics port.
         self.admin_app: WsgiApp = create_admin(
@@ -314,13 +314,13 @@ class Node:
     def _connect(self) -> None:
         """Connect each signal to its listeners, which are called in this order. `app/deadline` connects itself."""
         tracker = self._tracker
-        tracker.blob_arrived.connect(self._recent_downloads.arrived)
+        tracker.blob_arrived.connect(self._recent_downloads.record_arrival)
         tracker.blob_arrived.connect(self._retries.record_arrival)
-        tracker.blob_arrived.connect(self._fetch_services.arrived)
+        tracker.blob_arrived.connect(self._fetch_services.record_arrival)
         tracker.blob_arrived.connect(self.pulls.record_blob)
         tracker.image_named.connect(self.pulls.record_image)
         tracker.image_named.connect(self._tag_rule.record_image)
-        self.directory.member_gone.connect(self.peers.member_gone)
+        self.directory.member_gone.connect(self.peers.forget_member)
         self.directory.member_gone.connect(lambda _member: self._bootstrap.wake())  # this node may be alone now
         if self._retention is not None:
             tracker.blob_arrived.connect(self._retention.record_blob)

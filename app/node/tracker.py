@@ -30,7 +30,7 @@ class Tracker:
 
     def __post_init__(self) -> None:
         self.blob_arrived: Signal[[Digest]] = Signal()  # for each blob that the store has or gets
-        self.blob_renamed: Signal[[Digest]] = Signal()  # see `StoreWatcher.renamed`
+        self.blob_renamed: Signal[[Digest]] = Signal()  # see `StoreWatcher.on_renamed`
         self.image_named: Signal[[Key, Image]] = Signal()  # for each name of an image
         self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
         self._uses: Counter[int] = Counter()  # fingerprint -> number of digests that it is advertised for
@@ -39,18 +39,18 @@ class Tracker:
 
     # -- StoreWatcher --
 
-    def added(self, digest: Digest) -> None:
+    def on_added(self, digest: Digest) -> None:
         self.blob_arrived.send(digest)
         self._update(digest)
 
-    def removed(self, digest: Digest) -> None:
+    def on_removed(self, digest: Digest) -> None:
         self._update(digest)
 
-    def renamed(self, digest: Digest) -> None:
+    def on_renamed(self, digest: Digest) -> None:
         self.blob_renamed.send(digest)
         self._update(digest)
 
-    def tagged(self, name: str, image: Image | None) -> None:
+    def on_tagged(self, name: str, image: Image | None) -> None:
         key = parse_image_name(name)
         if image is not None:
             self.image_named.send(key, image)

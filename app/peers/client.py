@@ -111,7 +111,7 @@ class Peers:
         before = time.monotonic() - idle_s
         self._drop([each for each in self.idle if each.peer == member.name and each.idle_since <= before])
 
-    def member_gone(self, member: Member) -> None:
+    def forget_member(self, member: Member) -> None:
         """Forget a member that has left or failed: its connections, and how it has behaved."""
         self.forget(member)
         self.health.forget(member.name)
@@ -147,9 +147,9 @@ class Peers:
             if _is_telling(error, method, timeout_s):
                 is_connected = not isinstance(error, NoConnection)
                 is_refused = error.reason == "refused"
-                self.health.unanswered(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
+                self.health.record_no_response(member.name, asked_at, is_connected=is_connected, is_refused=is_refused)
             raise
-        self.health.answered(member.name, None if method == "POST" else time.monotonic() - asked_at)
+        self.health.record_response(member.name, None if method == "POST" else time.monotonic() - asked_at)
         length = 0 if method == "HEAD" else head.content_length
         try:
             self._check(member.name, authorization, head)
@@ -157,7 +157,7 @@ class Peers:
                 raise PeerError("protocol", member.name, "sent a body without a length, or a longer one than it said")
         except PeerError:
             connection.close()
-            self.health.failed(member.name)
+            self.health.record_failure(member.name)
             raise
         return PeerStream(member, head, connection, early, length, self._settle)
 

@@ -164,7 +164,7 @@ class PeerHealth:
 
     # -- requests --
 
-    def answered(self, name: str, latency_s: float | None) -> None:
+    def record_response(self, name: str, latency_s: float | None) -> None:
         """Record a response head with any status. `latency_s` is None if the peer may have held the request."""
         record = self._record(name)
         if latency_s is not None:
@@ -175,9 +175,11 @@ class PeerHealth:
         failures.refused_at = inf
         failures.is_unreachable = False
 
-    def unanswered(self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False) -> None:
+    def record_no_response(
+        self, name: str, asked_at: float, *, is_connected: bool = True, is_refused: bool = False
+    ) -> None:
         """Record a request that got no response. `is_refused`: its port is closed, so the link is not just full."""
-        self.failed(name, self._clock() - asked_at)
+        self.record_failure(name, self._clock() - asked_at)
         record = self._record(name)
         failures = record.failures
         if is_refused:
@@ -187,18 +189,18 @@ class PeerHealth:
             failures.is_unreachable |= asked_at >= failures.refused_at
             failures.refused_at = min(failures.refused_at, self._clock())
 
-    def died(self, name: str) -> None:
+    def record_death(self, name: str) -> None:
         """Record that the peer's machine accepts no connection; see `liveness.py`. That makes it unresponsive."""
-        self.unanswered(name, self._clock(), is_connected=False)
+        self.record_no_response(name, self._clock(), is_connected=False)
         self._record(name).failures.is_unreachable = True
 
-    def reported_load(self, name: str, load: int) -> None:
+    def record_load(self, name: str, load: int) -> None:
         """Record how many bodies the peer is sending, according to itself."""
         record = self._record(name)
         record.load = load
         record.load_until = self._clock() + _LOAD_TTL_S
 
-    def failed(self, name: str, awaited_s: float = 0.0) -> None:
+    def record_failure(self, name: str, awaited_s: float = 0.0) -> None:
         """Record any failure, and for how long the peer was awaited in vain before it."""
         record = self._record(name)
         now = self._clock()
@@ -213,42 +215,42 @@ class PeerHealth:
             failures.back_off_s = min(max(2 * failures.back_off_s, _MIN_BACK_OFF_S), _MAX_BACK_OFF_S)
         failures.until = now + failures.back_off_s
 
-    def timed_out(self, name: str) -> None:
+    def record_timeout(self, name: str) -> None:
         """Record that a request has given the peer up after `UNRESPONSIVE_TIMEOUT_S`, partly spent on other peers."""
-        self.failed(name)
+        self.record_failure(name)
         failures = self._record(name).failures
         failures.awaited_s = max(failures.awaited_s, UNRESPONSIVE_TIMEOUT_S)
-        self.failed(name)
+        self.record_failure(name)
 
     # -- bodies --
 
-    def began(self, name: str) -> None:
-        """Record the start of a transfer. Call `ended` at its end."""
+    def begin_transfer(self, name: str) -> None:
+        """Record the start of a transfer. Call `end_transfer` at its end."""
         self._in_flight[name] += 1
 
-    def ended(self, name: str) -> None:
+    def end_transfer(self, name: str) -> None:
         """Record the end of a transfer, successful or not."""
         self._in_flight[name] -= 1
         if self._in_flight[name] <= 0:
             del self._in_flight[name]
 
-    def delivered(self, name: str) -> None:
+    def record_delivery(self, name: str) -> None:
         """Record that the peer sent `PROOF_BYTES` of a body, or as many again."""
         record = self._record(name)
         record.delivering_until = self._clock() + _DELIVERING_TTL_S
         if record.failures.back_off_s:
             record.failures = _Failures()
 
-    def broke_off(self, name: str) -> None:
+    def record_truncation(self, name: str) -> None:
         """Record that a body of the peer ended early."""
-        self.failed(name)
-        self.may_have_given_wrong_bytes(name)
+        self.record_failure(name)
+        self.put_on_probation(name)
 
-    def may_have_given_wrong_bytes(self, name: str) -> None:
+    def put_on_probation(self, name: str) -> None:
         """Put the peer on probation. It is not excluded, since another sender or this node's disk may be the cause."""
         self._record(name).suspect_until = self._clock() + _WRONG_BYTES_TTL_S
 
-    def gave_wrong_bytes(self, name: str, digest: Digest) -> None:
+    def record_wrong_bytes(self, name: str, digest: Digest) -> None:
         self._record(name).suspect_until = self._excluded[name, digest] = self._clock() + _WRONG_BYTES_TTL_S
 
     def forget(self, name: str) -> None:

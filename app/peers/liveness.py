@@ -45,7 +45,7 @@ class LivenessChecker:
         """End the background work. May be called twice."""
         self._greenlets.kill()
 
-    def misses(self, member: Member) -> int:
+    def poll_misses(self, member: Member) -> int:
         """Return how many connections in a row its machine has not accepted. Call this often while a body is silent."""
         if member.name not in self._watches:
             self._watches[member.name] = _Watch(self._clock())

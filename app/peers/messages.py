@@ -37,7 +37,7 @@ class Backpressure:
     def __init__(self) -> None:
         self._next_at = 0.0
 
-    def next_s(self, now: float) -> float:
+    def assign_pause_s(self, now: float) -> float:
         """Count a message, and return how long its sender must wait before the next one."""
         self._next_at = min(max(now, self._next_at) + _MIN_MESSAGE_INTERVAL_S, now + MAX_PAUSE_S)
         return self._next_at - now

@@ -144,7 +144,7 @@ class Connection:
     app: WsgiApp
     settings: GunicornConfig
     last: Callable[[], bool]  # returns whether the connection has to end after this request
-    refused: Callable[[str, str], None]  # called with the reason and the client's address for each invalid request
+    record_refusal: Callable[[str, str], None]  # gets the reason and the client's address of each invalid request
     idle_s: float = 60.0  # wait this long for the next request; other mirrors close their idle connections earlier
     head_s: float = 10.0  # time limit for a request's head, from its first byte to its last
     stall_s: float = 300.0  # limit while the client accepts no byte, like containerd's `image_pull_progress_timeout`
@@ -228,7 +228,7 @@ class Connection:
             self._refuse("408 Request Timeout")
         except errors.ParseException as error:
             log.debug("client %s sent an invalid request: %s", self.address[0], error)
-            self.refused("malformed", self.address[0])
+            self.record_refusal("malformed", self.address[0])
             self._refuse(next(status for kind, status in _REFUSALS if isinstance(error, kind)))
         return None
 

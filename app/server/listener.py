@@ -66,7 +66,7 @@ class Listener:
     #: Returns whether a connection above `max_anonymous` may stay. Gets its first bytes and the result of `environ_of`.
     admits: Callable[[bytes, Mapping[str, Any]], bool]
     #: Called with the reason and the client for each invalid request, and for each connection beyond the limits.
-    refused: Callable[[str, str], None]
+    record_refusal: Callable[[str, str], None]
     #: Whether to close each connection after the first response.
     one_request: bool = False
 
@@ -161,7 +161,7 @@ class Listener:
             may_stay = self._replace_anonymous(head, client, address)
         has_room = may_stay and (len(self._connections) < self.max_connections or self._make_room(origin))
         if not has_room:
-            self.refused("connections", address[0])
+            self.record_refusal("connections", address[0])
             if not may_stay or len(self._turned_away) >= _TURNED_AWAY_AT_ONCE:
                 client.close()
                 return
@@ -171,7 +171,7 @@ class Listener:
             self.app if has_room else _turn_away,
             settings=self.settings,
             last=lambda: not has_room or self._draining or self.one_request,
-            refused=self.refused,
+            record_refusal=self.record_refusal,
             **({} if has_room else _TURNED_AWAY_TIMEOUTS),
         )
         connections = self._connections if has_room else self._turned_away

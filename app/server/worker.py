@@ -67,7 +67,7 @@ class Service(Protocol):
     def admits(self, environ: Mapping[str, Any], /) -> bool:
         """Return whether `registry_app` would serve a request with this WSGI environment."""
 
-    def refused(self, reason: str, client: str, /) -> None:
+    def record_refusal(self, reason: str, client: str, /) -> None:
         """Called for each request that is refused before it reaches an app. `client` is an address."""
 
     def start(self) -> None:
@@ -85,7 +85,7 @@ class Service(Protocol):
 
 def bind_admin(service: Service, settings: GunicornConfig) -> Listener:
     """Bind the metrics port. Raises `StartError`."""
-    limits = {**_ADMIN_LIMITS, "refused": service.refused}
+    limits = {**_ADMIN_LIMITS, "record_refusal": service.record_refusal}
     return _bind("--metrics-addr", service.metrics_addr, service.admin_app, settings, **limits)
 
 
@@ -96,7 +96,11 @@ def bind_registry(service: Service, settings: GunicornConfig) -> Listener:
         request = peek_known(head, environ)
         return request is not None and service.admits(request)
 
-    limits = {"max_connections": settings.worker_connections, "admits": admits, "refused": service.refused}
+    limits = {
+        "max_connections": settings.worker_connections,
+        "admits": admits,
+        "record_refusal": service.record_refusal,
+    }
     return _bind("--registry-addr", service.registry_addr, service.registry_app, settings, **limits)
 
 

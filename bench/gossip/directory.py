@@ -115,10 +115,10 @@ def slices(size: int) -> Iterator[tuple[str, float]]:
     seed, joiner = (DirectoryProtocol(member, 1000, random.Random(1), Metrics(), 0.0) for member in members[:2])
     filters = [Bloom.of((rng.getrandbits(64) for _ in range(_KEYS)), log2_for(_KEYS, size)) for _ in range(16)]
     for number, member in enumerate(members[1:]):
-        seed.joined(member, 0.0)
+        seed.add_member(member, 0.0)
         seed.directory.load(FilterSnapshot(origin_of(member.name), Version(1000, 1000), 1, filters[number % 16]), 0.0)
     for member in (members[0], *members[2:]):
-        joiner.joined(member, 0.0)
+        joiner.add_member(member, 0.0)
     yield from _conversation("join", joiner, seed, 1.0)
     gc.freeze()  # as a node does after its start
     for member in members[2::2]:  # change half of the filters on one of the two nodes
@@ -131,11 +131,14 @@ def _conversation(
     name: str, asking: DirectoryProtocol, asked: DirectoryProtocol, now: float
 ) -> Iterator[tuple[str, float]]:
     yield f"{name}: request", _longest(_once(partial(asking.tick, now)))
-    question = next(effect for effect in asking.effects() if isinstance(effect, DirectoryRequest))
+    question = next(effect for effect in asking.take_effects() if isinstance(effect, DirectoryRequest))
     pieces: list[bytes] = []
     answer = partial(asked.answer, question.what, question.body, now)
     yield f"{name}: response", _longest(_collected(answer, pieces))
-    yield f"{name}: use the response", _longest(asking.fetched(question.member, question.what, b"".join(pieces), now))
+    yield (
+        f"{name}: use the response",
+        _longest(asking.finish_fetch(question.member, question.what, b"".join(pieces), now)),
+    )
 
 
 def _once(act: Callable[[], object]) -> Iterator[None]:

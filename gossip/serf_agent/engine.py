@@ -241,10 +241,10 @@ class SerfAgentEngine:
             self._members_changed.set()
             return
         received = read_user_event(body)
-        if received is not None and not self._is_own(received.topic, received.payload):
+        if received is not None and not self._take_own_event(received.topic, received.payload):
             self._tell([received])
 
-    def _is_own(self, topic: str, payload: bytes) -> bool:
+    def _take_own_event(self, topic: str, payload: bytes) -> bool:
         """Return whether a user event is one of this node's own. If so, no longer expect it back."""
         if (topic, payload) not in self._expected:
             return False
@@ -281,7 +281,7 @@ class SerfAgentEngine:
         self._expected.append((topic, payload))
         reply = connection.call("event", {"Name": topic, "Payload": payload, "Coalesce": False})
         if reply.error:
-            self._is_own(topic, payload)  # no longer expect it: a refused broadcast does not come back
+            self._take_own_event(topic, payload)  # no longer expect it: a refused broadcast does not come back
             self._notify(Notice("warning", "serf agent refuses a broadcast", (("error", reply.error),)))
 
     def _send_tags(self, connection: AgentConnection) -> None:

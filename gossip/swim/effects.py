@@ -1,7 +1,7 @@
 """The actions that the protocol core requests from its driver: send data, report a change, write a log line.
 
-The driver calls `Swim.effects` after each call into `Swim`, and carries the effects out in order. Streams have numbers.
-The core chooses the numbers of the streams that it opens, and the driver those of accepted streams.
+The driver calls `Swim.take_effects` after each call into `Swim`, and carries the effects out in order. Streams have
+numbers. The core chooses the numbers of the streams that it opens, and the driver those of accepted streams.
 """
 
 from dataclasses import dataclass

@@ -151,7 +151,7 @@ class MemberTable:
         del self._by_name[record.name]
         self.reported = None
 
-    def probe_target(self, eligible: Callable[[MemberRecord], bool]) -> MemberRecord | None:
+    def pick_probe_target(self, eligible: Callable[[MemberRecord], bool]) -> MemberRecord | None:
         """Return the next eligible member to probe, or None. After each round, shuffle the members."""
         for _ in range(len(self.ring) + 1):
             if self._next >= len(self.ring):

@@ -117,7 +117,7 @@ class Prober(Component):
         self._tick = self._timers.at(max(now, self._tick.when) + self._settings.probe_interval_s, self._next)
         if self._probe is not None:
             return
-        target = self._table.probe_target(lambda record: not record.gone and record is not self._own)
+        target = self._table.pick_probe_target(lambda record: not record.gone and record is not self._own)
         if target is None:
             return
         seq_no = self._next_seq_no()

@@ -1,8 +1,8 @@
 """One node of the gossip protocol. A driver provides the sockets and the clock.
 
 The driver passes datagrams, stream data and commands such as `join` to `Swim`. Each call has the time `now` in seconds,
-which must never go back. After each call, the driver carries out `effects()`. It calls `tick` at `next_deadline()`, but
-first passes on the datagrams that are waiting.
+which must never go back. After each call, the driver carries out `take_effects()`. It calls `tick` at
+`next_deadline()`, but first passes on the datagrams that are waiting.
 
 Only mistakes of the caller raise an error (`UsageError`). Invalid input from other nodes is ignored and logged.
 """
@@ -138,7 +138,7 @@ class Swim(Component):
             self._say_goodbye(now)
             self._finish_leaving(True)
 
-    def effects(self) -> list[Effect]:
+    def take_effects(self) -> list[Effect]:
         """Return the effects since the last call, in order. The driver has to carry them out."""
         return self._outbox.drain()
 

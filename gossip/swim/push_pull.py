@@ -37,7 +37,7 @@ class PushPulls(Component):
         self._next_in(self._rng.random() * self._settings.push_pull_interval_s, now)
         self._timers.at(now + self._reconnect_delay_s(0), self._reconnect)
 
-    def soon(self, now: float) -> None:
+    def schedule_soon(self, now: float) -> None:
         """Make the next push/pull soon, because the last one may have been incomplete."""
         self._pause_s = self._settings.push_pull_after_join_s
         if self._tick is not None:
@@ -67,7 +67,7 @@ class PushPulls(Component):
                 reached += 1
                 if reached == 1:
                     self._serf.announce_join(now)
-                    self.soon(now)
+                    self.schedule_soon(now)
             if not waiting:
                 self._outbox.put(Finished(token, reached))
 
@@ -134,7 +134,7 @@ class PushPulls(Component):
             if reason:
                 self._outbox.warn("push/pull failed", now, member=partner.name, error=reason)
             elif len(self._table.ring) > known:
-                self.soon(now)
+                self.schedule_soon(now)
 
         self._with_node(partner.address, False, done, now)
 

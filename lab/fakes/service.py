@@ -83,7 +83,7 @@ class FakeService:
     def admits(self, _environ: Mapping[str, Any]) -> bool:
         return True
 
-    def refused(self, _reason: str, _client: str) -> None:
+    def record_refusal(self, _reason: str, _client: str) -> None:
         pass
 
     def start(self) -> None:

@@ -52,16 +52,16 @@ class RecordingWatcher:
         self.told: list[Change] = []
         self._news = Event()
 
-    def added(self, digest: Digest) -> None:
+    def on_added(self, digest: Digest) -> None:
         self._note(BlobAdded(digest))
 
-    def removed(self, digest: Digest) -> None:
+    def on_removed(self, digest: Digest) -> None:
         self._note(BlobRemoved(digest))
 
-    def renamed(self, digest: Digest) -> None:
+    def on_renamed(self, digest: Digest) -> None:
         pass  # not recorded, since a store may call this more than once
 
-    def tagged(self, name: str, image: Image | None) -> None:
+    def on_tagged(self, name: str, image: Image | None) -> None:
         self._note(Untagged(name) if image is None else Tagged(image))
 
     def wait(self, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:

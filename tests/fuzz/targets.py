@@ -181,7 +181,7 @@ def core(data: bytes) -> None:
             case 5:
                 now += who / 16
                 swim.tick(now)
-        calls += [effect.stream for effect in swim.effects() if isinstance(effect, OpenStream)]
+        calls += [effect.stream for effect in swim.take_effects() if isinstance(effect, OpenStream)]
     assert swim.local().state.takes_part
     assert swim.local() in swim.members()
 
@@ -225,7 +225,7 @@ def feed(data: bytes) -> None:
     """Pass events to a `DirectoryProtocol`. Each is a byte for the kind, two for the data's length, and the data."""
     here, peer, now = member("here"), member("peer"), 0.0
     heard = DirectoryProtocol(here, 1, Random(1), _METRICS, now)
-    heard.joined(peer, now)
+    heard.add_member(peer, now)
     while len(data) >= 3:
         what, length = data[0], int.from_bytes(data[1:3], "big")
         piece, data = data[3 : 3 + length], data[3 + length :]
@@ -233,16 +233,16 @@ def feed(data: bytes) -> None:
         heard.tick(now)
         match what % 3:
             case 0:
-                heard.received(piece, now)
+                heard.receive(piece, now)
             case 1:
                 for kind in KINDS:
-                    list(heard.fetched(peer, kind, piece, now))
+                    list(heard.finish_fetch(peer, kind, piece, now))
             case 2:
                 for kind in KINDS:
                     with suppress(DirectoryError):
                         list(heard.answer(kind, piece, now))
-        heard.effects()
-    heard.key_added(77, now)
+        heard.take_effects()
+    heard.add_key(77, now)
     assert 77 in heard.own.filter
 
 

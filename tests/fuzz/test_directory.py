@@ -122,19 +122,19 @@ def test_protocol_after_invalid_input(inputs: list[tuple[str, bytes]]) -> None:
     """After any mix of invalid broadcasts, responses and requests, the protocol still works."""
     now = 0.0
     protocol = DirectoryProtocol(HERE, 1, random.Random(1), METRICS, now)
-    protocol.joined(PEER, now)
+    protocol.add_member(PEER, now)
     for kind, data in inputs:
         now += 1.0
         protocol.tick(now)
         if kind == "delta":
-            protocol.received(data, now)
+            protocol.receive(data, now)
         elif kind == "answer":
             for what in KINDS:
-                list(protocol.fetched(PEER, what, data, now))
+                list(protocol.finish_fetch(PEER, what, data, now))
         else:
             for what in KINDS:
                 returns_or_refuses(partial(answer, protocol, what, data))
-        protocol.effects()
-    protocol.key_added(77, now)
+        protocol.take_effects()
+    protocol.add_key(77, now)
     assert 77 in protocol.own.filter
     assert protocol.directory.members == 2

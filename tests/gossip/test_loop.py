@@ -29,7 +29,7 @@ class Core:
         self.on_data: Callable[[int], list[Effect]] = lambda _stream: []
         self.deadline: float | None = None
 
-    def effects(self) -> list[Effect]:
+    def take_effects(self) -> list[Effect]:
         wanted, self.wanted = self.wanted, []
         return wanted
 

@@ -125,7 +125,7 @@ class Scene:
                 settings(),
                 max_connections=1000,
                 admits=lambda head, environ: layer.admits(peek_known(head, environ)),
-                refused=gate.refused,
+                record_refusal=gate.record_refusal,
             )
         port.open()
         ending.callback(port.cut)

@@ -94,7 +94,7 @@ def test_rotation_by_a_mounted_secret(tmp_path: Path) -> None:
 
         def arrive(ring: Keyring, text: str = text) -> None:
             secrets[names[id(ring)]].write({"keys": text})
-            files[names[id(ring)]].look()
+            files[names[id(ring)]].reload()
 
         step(cluster, arrive)
         assert untroubled(cluster)

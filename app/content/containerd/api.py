@@ -422,10 +422,10 @@ class ContainerdApi:
 
     def _check_socket(self) -> None:
         """Raise `StoreUnavailable` with the reason if the socket can't be reached. gRPC does not report the reason."""
-        with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(_GRPC_TIMEOUT_S)
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(_GRPC_TIMEOUT_S)
             try:
-                probe.connect(str(self._socket_path))
+                connection.connect(str(self._socket_path))
             except OSError as error:
                 problem = _SOCKET_PROBLEMS.get(error.errno or 0, f"can't be reached: {error}")
                 raise StoreUnavailable(f"containerd's socket {self._socket_path} {problem}") from error

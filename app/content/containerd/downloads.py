@@ -54,11 +54,11 @@ class Downloads:
         with suppress(OSError):  # there is no such directory until the first download
             newest = nlargest(MAX_INGESTS, ((_began_at(each), each) for each in ingests.iterdir()))
             for began_at, directory in reversed(newest):
-                self.began(directory)
+                self.add(directory)
                 if not started_at <= began_at <= time.time():  # if it is in the future, the clock has started anew
                     self._inherited.add(directory)
 
-    def began(self, directory: Path) -> None:
+    def add(self, directory: Path) -> None:
         """Add a download. The next `read` finds its digest."""
         if directory not in self._digests:
             self._unread.setdefault(directory, _REF_TRIES)
@@ -76,12 +76,12 @@ class Downloads:
                 self._others[directory] = digest
                 continue
             if len(self._digests) >= MAX_INGESTS:
-                self.ended(least_needed(self._digests, self._has_progress))
+                self.remove(least_needed(self._digests, self._has_progress))
             self._digests[directory] = digest
             self._kinds.setdefault(digest, {})[directory] = pull[1] if (pull := _PULL.fullmatch(ref)) else None
         return _REF_POLL_INTERVAL_S if any(self._unread.values()) else None
 
-    def ended(self, directory: Path) -> None:
+    def remove(self, directory: Path) -> None:
         """Remove a download that was cancelled or committed. Committed content is in its final place by then."""
         if (digest := self._digests.pop(directory, None)) is not None:
             del self._kinds[digest][directory]

@@ -118,7 +118,7 @@ class ContainerdStore(ContentStore):
         self.problem = "containerd was not asked yet"
         self.listed.clear()
         super().start(watcher)
-        self._greenlets.spawn(self._run, "connection", self._follow)
+        self._greenlets.spawn(self._run, "connection", self._watch_images)
         self._greenlets.spawn(self._run, "listing", self._list_now_and_then)
 
     def stop(self) -> None:
@@ -204,7 +204,7 @@ class ContainerdStore(ContentStore):
                 gevent.sleep(_ERROR_DELAY_S)
             gevent.sleep(_RECONNECT_INTERVAL_S)
 
-    def _follow(self) -> None:
+    def _watch_images(self) -> None:
         """Process the events of one connection. Raises `StoreUnavailable` when it breaks."""
         version = self._api.version(_GRPC_CONNECT_TIMEOUT_S)
         self._find_root()
@@ -269,7 +269,7 @@ class ContainerdStore(ContentStore):
             log.info("content root found", path=str(root))
             self._read_from(BlobFiles(root))
 
-    def _is_foreign(self, files: BlobFiles, lacking: Iterable[Digest]) -> bool:
+    def _switch_if_foreign(self, files: BlobFiles, lacking: Iterable[Digest]) -> bool:
         """Return whether the files here are not containerd's. If so, read blobs through containerd from now on.
 
         `lacking` has blobs that may have no file here. If containerd can read a blob that has no file here, its content
@@ -342,10 +342,10 @@ class ContainerdStore(ContentStore):
                 digest in targets or self.inventory.media_type(digest) is not None or next(loose) < MAX_LOOSE_BLOBS
             )
         )
-        present = self._present(contents)
+        present = self._check_files(contents)
         lacking = (digest for digest in contents.keys() - present.keys() if contents[digest].size)
-        if self._files is not None and self._is_foreign(self._files, lacking):
-            present = self._present(contents)
+        if self._files is not None and self._switch_if_foreign(self._files, lacking):
+            present = self._check_files(contents)
         self._unlisted = {digest: at for digest, at in self._unlisted.items() if at > recent and digest not in contents}
         awaited = {digest: self.contents[digest] for digest in self._unlisted if digest in self.contents}
         self.end_listing(present | awaited, images)
@@ -356,7 +356,7 @@ class ContainerdStore(ContentStore):
             "listed containerd's images and content", images=len(images), contents=len(contents), present=len(present)
         )
 
-    def _present(self, contents: dict[Digest, ContentInfo]) -> dict[Digest, ContentInfo]:
+    def _check_files(self, contents: dict[Digest, ContentInfo]) -> dict[Digest, ContentInfo]:
         """Return the blobs that are readable and have the right size. Switches greenlets."""
         files = self._files
         present = {}
@@ -413,9 +413,9 @@ class ContainerdStore(ContentStore):
                     if event.path is None:
                         self._look_again(files)
                     elif event.path.parent == ingests:
-                        (self._downloads.ended if event.is_gone else self._downloads.began)(event.path)
+                        (self._downloads.remove if event.is_gone else self._downloads.add)(event.path)
                     elif (digest := Digest.parse_or_none(f"{event.path.parent.name}:{event.path.name}")) is not None:
-                        (self._deleted if event.is_gone else self._completed)(digest)
+                        (self._on_deleted if event.is_gone else self._on_completed)(digest)
         finally:
             self._is_watched = False
             self._downloads.forget()
@@ -431,13 +431,13 @@ class ContainerdStore(ContentStore):
         self._is_new = True
         self._list_by(0.0)
 
-    def _deleted(self, digest: Digest) -> None:
+    def _on_deleted(self, digest: Digest) -> None:
         self._landed.discard(digest)
         self._lookups.pop(digest, None)
         self.inventory.drop(digest)
         self.announce()
 
-    def _completed(self, digest: Digest) -> None:
+    def _on_completed(self, digest: Digest) -> None:
         """Add a new blob at once if our namespace was downloading it, without waiting for containerd's record."""
         size = None if self._files is None else self._files.size(digest)
         self._landed.discard(digest)
@@ -477,7 +477,7 @@ class ContainerdStore(ContentStore):
                         continue
                 if self._lookups.get(digest) is not pauses_s:
                     return
-                self._found(digest, content)
+                self._add_found(digest, content)
                 if content.sources:
                     return
                 # An imported blob never gets labels, so ask only three more times (for a manifest: after every pause).
@@ -489,7 +489,7 @@ class ContainerdStore(ContentStore):
             if self._lookups.get(digest) is pauses_s:
                 del self._lookups[digest]
 
-    def _found(self, digest: Digest, content: ContentInfo) -> None:
+    def _add_found(self, digest: Digest, content: ContentInfo) -> None:
         if not self.holds(digest, content.size):
             self.lose(digest, f"its file is damaged or does not have {content.size} bytes")
             return

@@ -52,22 +52,24 @@ class DirectoryCluster:
         for other in self.nodes.values():
             if other is not node:
                 self.at(self._later(), self._input(other, partial(self._join, other, joiner)))
-                protocol.joined(other.member, self.now)
+                protocol.add_member(other.member, self.now)
         self._serve(node)
         return node
 
     def cut(self, name: str) -> None:
         """Disconnect a node. It and the others see each other as dead."""
         self._cut.add(name)
-        self._tell_both_ways(name, lambda node, other: node.protocol.failed(replace(other, state=MemberState.FAILED)))
+        self._tell_both_ways(
+            name, lambda node, other: node.protocol.mark_failed(replace(other, state=MemberState.FAILED))
+        )
 
     def heal(self, name: str) -> None:
         """Reconnect the node. All nodes see each other again."""
         self._cut.discard(name)
-        self._tell_both_ways(name, lambda node, other: node.protocol.joined(other, self.now))
+        self._tell_both_ways(name, lambda node, other: node.protocol.add_member(other, self.now))
 
     def add_key(self, name: str, fingerprint: int) -> None:
-        self._input(self.nodes[name], lambda: self.nodes[name].protocol.key_added(fingerprint, self.now))()
+        self._input(self.nodes[name], lambda: self.nodes[name].protocol.add_key(fingerprint, self.now))()
 
     def remove_key(self, name: str, fingerprint: int) -> None:
         self._input(self.nodes[name], lambda: self.nodes[name].protocol.own.remove(fingerprint, self.now))()
@@ -110,10 +112,10 @@ class DirectoryCluster:
         return one is not other and bool(self._cut & {one.member.name, other.member.name})
 
     def _join(self, node: Node, joiner: Member) -> None:
-        node.protocol.joined(joiner, self.now)
+        node.protocol.add_member(joiner, self.now)
 
     def _receive(self, node: Node, payload: bytes) -> None:
-        node.protocol.received(payload, self.now)
+        node.protocol.receive(payload, self.now)
 
     def _later(self) -> float:
         return self.now + self.rng.uniform(0.001, self.latency_s)
@@ -127,7 +129,7 @@ class DirectoryCluster:
         return happen
 
     def _serve(self, node: Node) -> None:
-        for effect in node.protocol.effects():
+        for effect in node.protocol.take_effects():
             if isinstance(effect, Delta):
                 self._broadcast(node, encode_delta(effect))
             else:
@@ -154,13 +156,13 @@ class DirectoryCluster:
         peer = self.nodes.get(question.member.name)
         lost = peer is None or self._parted(node, peer) or self.rng.random() < self.loss
         if peer is None or lost or peer.listens_at > self.now:
-            self.at(self._later(), self._input(node, lambda: node.protocol.fetch_failed(question.member, self.now)))
+            self.at(self._later(), self._input(node, lambda: node.protocol.fail_fetch(question.member, self.now)))
             return
         answer = b"".join(peer.protocol.answer(question.what, question.body, self.now))
         peer.answered_bytes += len(answer)
 
         def fetched() -> None:
-            for _ in node.protocol.fetched(question.member, question.what, answer, self.now):
+            for _ in node.protocol.finish_fetch(question.member, question.what, answer, self.now):
                 pass
 
         self.at(self._later(), self._input(node, fetched))

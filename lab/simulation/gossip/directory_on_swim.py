@@ -158,7 +158,7 @@ class SwimDirectory:
 
     def add(self, fingerprint: int) -> None:
         self._cluster.landed(fingerprint)
-        self.protocol.key_added(fingerprint, self._simulation.now)
+        self.protocol.add_key(fingerprint, self._simulation.now)
         if fingerprint in self.unaware:
             self._learn(fingerprint)
         self._serve()
@@ -174,7 +174,7 @@ class SwimDirectory:
 
     def know(self, everybody: Directory, one: "SwimDirectory") -> None:
         """Use `everybody` as the directory. Report the node `one` as new, since that starts the regular comparisons."""
-        self.protocol.joined(one.membership.local(), self._simulation.now)
+        self.protocol.add_member(one.membership.local(), self._simulation.now)
         everybody.drop(self.membership.local())
         self.protocol.directory = everybody
 
@@ -186,23 +186,23 @@ class SwimDirectory:
     # -- MembershipListener --
 
     def joined(self, member: Member) -> None:
-        self.protocol.joined(member, self._simulation.now)
+        self.protocol.add_member(member, self._simulation.now)
         self._serve()
 
     updated = joined
 
     def left(self, member: Member) -> None:
         self._cluster.gone_at.setdefault((self.name, member.name), self._simulation.now)
-        self.protocol.left(member)
+        self.protocol.remove_member(member)
 
     def failed(self, member: Member) -> None:
         self._cluster.failures += 1
         self._cluster.gone_at.setdefault((self.name, member.name), self._simulation.now)
-        self.protocol.failed(member)
+        self.protocol.mark_failed(member)
 
     def received(self, topic: str, payload: bytes) -> None:
         if topic in TOPICS:
-            self.protocol.received(payload, self._simulation.now)
+            self.protocol.receive(payload, self._simulation.now)
             self._look()
             self._serve()
 
@@ -212,7 +212,7 @@ class SwimDirectory:
     # -- the tasks of the service --
 
     def _serve(self) -> None:
-        for effect in self.protocol.effects():
+        for effect in self.protocol.take_effects():
             if isinstance(effect, Delta):
                 # broadcast only after the current event has been handled, because a listener must not call its engine
                 self._after(0.0, partial(self.membership.broadcast, effect.topic, encode_delta(effect)))
@@ -236,11 +236,11 @@ class SwimDirectory:
             answer = b"".join(peer.protocol.answer(question.what, question.body, self._simulation.now))
             peer._serve()
             self._cluster.http_bytes += len(question.body) + len(answer)
-            for _ in self.protocol.fetched(question.member, question.what, answer, self._simulation.now):
+            for _ in self.protocol.finish_fetch(question.member, question.what, answer, self._simulation.now):
                 pass
             self._look()
         else:
-            self.protocol.fetch_failed(question.member, self._simulation.now)
+            self.protocol.fail_fetch(question.member, self._simulation.now)
         self._serve()
 
     def _look(self) -> None:

@@ -202,7 +202,7 @@ class SimulatedMembership:
 
     def _input(self, act: Callable[[Swim, float], None]) -> None:
         act(self.swim, self._simulation.now)
-        for effect in self.swim.effects():
+        for effect in self.swim.take_effects():
             self._simulation.record(self.name, effect)
             self._carry_out(effect)
         deadline = self.swim.next_deadline()

@@ -50,7 +50,7 @@ class Speaker:
     def add(self, fingerprint: int) -> None:
         self._cluster.landed(fingerprint)
         holders, now = self._holders[fingerprint], self._simulation.now
-        self._announcer.key_added(fingerprint, holders, self._size, now)
+        self._announcer.add_key(fingerprint, holders, self._size, now)
         self._serve()
 
     def answer(self, what: str, body: bytes, _now: float) -> Iterator[bytes]:
@@ -60,7 +60,7 @@ class Speaker:
         return antientropy.answer_filters(body, vector, lambda _origin: self.own.snapshot())
 
     def received(self, topic: str, payload: bytes) -> None:
-        self._announcer.heard(self._simulation.now)
+        self._announcer.count_peer_delta(self._simulation.now)
         self._holders.update(decode_delta(payload).keys)
 
     def failed(self, member: Member) -> None:
@@ -84,7 +84,7 @@ class Speaker:
         if self._tick_at != deadline:
             return
         self._tick_at = float("inf")
-        for told in self._announcer.due(self._size, self._holders.__getitem__, self._simulation.now):
+        for told in self._announcer.take_due(self._size, self._holders.__getitem__, self._simulation.now):
             self._cluster.metrics.directory_deltas.labels("sent").inc()
             self.membership.broadcast(told.topic, encode_delta(told))
         self._serve()

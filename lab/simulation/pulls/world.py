@@ -91,7 +91,11 @@ class Mirror:
     def _live(self, config: Config) -> None:
         """Start and stop the node in the order of `Worker._live`."""
         node = self._node = Node(config)
-        limits: dict[str, Any] = {"max_connections": 1000, "admits": lambda *_: True, "refused": node.refused}
+        limits: dict[str, Any] = {
+            "max_connections": 1000,
+            "admits": lambda *_: True,
+            "record_refusal": node.record_refusal,
+        }
         gossip = socket.create_server(config.gossip_addr)  # for the doctors of the peers
         port = Listener(node.registry_addr, self._served(node.registry_app), _HTTP, **limits)
         node.start()
@@ -142,7 +146,11 @@ class Mirror:
 
     def _search(self, name: str) -> set[str]:
         """Return the ids of the finished pulls that `rykte pulls NAME` shows."""
-        limits: dict[str, Any] = {"max_connections": 10, "admits": lambda *_: True, "refused": self._node.refused}
+        limits: dict[str, Any] = {
+            "max_connections": 10,
+            "admits": lambda *_: True,
+            "record_refusal": self._node.record_refusal,
+        }
         port = Listener(self._node.metrics_addr, self._node.admin_app, _HTTP, **limits)
         port.open()
         result = CliRunner().invoke(pulls_command, [name, "--json"], catch_exceptions=False)

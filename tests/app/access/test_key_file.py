@@ -49,7 +49,7 @@ def accepted(access: Access) -> list[ClusterKey]:
 def looked(keys: KeyFile) -> list[Any]:
     """Look at the file again, and return the new log lines."""
     with capture_logs() as lines:
-        keys.look()
+        keys.reload()
     return lines
 
 
@@ -58,7 +58,7 @@ def test_no_key_file() -> None:
     keys = KeyFile(None, Access((), float), encrypts_gossip=True)
     keys.load()
     keys.start()
-    keys.look()
+    keys.reload()
     keys.stop()
     assert keys.keyring is None
 

@@ -75,14 +75,14 @@ def test_order_of_dns_records_does_not_matter() -> None:
 def test_waits_grow_without_members() -> None:
     """The pauses of the first node of a cluster grow to fifteen seconds."""
     schedule_ = _schedule()
-    waits = [schedule_.ended(0.0, alone=True, is_first=True) for _ in range(8)]
+    waits = [schedule_.end_round(0.0, alone=True, is_first=True) for _ in range(8)]
     assert waits == [0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 15.0, 15.0]
 
 
 def test_searches_once_a_minute_with_members() -> None:
     """A node that knows others searches once a minute. When it is alone again, it begins with short pauses."""
     schedule_ = _schedule()
-    waits = [schedule_.ended(0.0, alone=alone) for alone in (False, False, True, True)]
+    waits = [schedule_.end_round(0.0, alone=alone) for alone in (False, False, True, True)]
     assert waits == [60.0, 60.0, 0.4, 0.8]
 
 
@@ -90,7 +90,7 @@ def test_a_search_that_always_fails() -> None:
     """A young node searches more than once a second. Later it backs off, so that a name server is not flooded."""
     schedule_, starts = _schedule(), [0.0]
     while starts[-1] < 3600:
-        starts.append(starts[-1] + schedule_.ended(starts[-1], alone=True))
+        starts.append(starts[-1] + schedule_.end_round(starts[-1], alone=True))
     assert sum(each < schedule.YOUTH_S for each in starts) >= 2 * schedule.YOUTH_S
     assert sum(each > schedule.PATIENCE_S for each in starts) <= 4 * 60
     assert not schedule_.settled
@@ -99,13 +99,13 @@ def test_a_search_that_always_fails() -> None:
 def test_back_off_never_overflows() -> None:
     """The pause stays correct after thousands of rounds."""
     schedule_ = _schedule()
-    assert [schedule_.ended(100.0, alone=True) for _ in range(3000)][-1] == 15.0
+    assert [schedule_.end_round(100.0, alone=True) for _ in range(3000)][-1] == 15.0
 
 
 @given(st.integers())
 def test_waits_vary(seed: int) -> None:
     """Pauses vary by a quarter in both directions."""
-    wait_s = SearchSchedule(random.Random(seed)).ended(0.0, alone=False)
+    wait_s = SearchSchedule(random.Random(seed)).end_round(0.0, alone=False)
     assert 45.0 <= wait_s <= 75.0
 
 
@@ -113,6 +113,6 @@ def test_waits_vary(seed: int) -> None:
 def test_ready_node_stays_ready(alone: bool) -> None:
     """A node is settled when it has found others, or is the first. Later failures don't change that."""
     schedule_ = _schedule()
-    schedule_.ended(0.0, alone=alone, is_first=alone)
-    schedule_.ended(1.0, alone=True)
+    schedule_.end_round(0.0, alone=alone, is_first=alone)
+    schedule_.end_round(1.0, alone=True)
     assert schedule_.settled

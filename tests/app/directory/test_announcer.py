@@ -187,10 +187,10 @@ class Bench:
 
     def add(self, keys: range, now: float, holders: int = 0) -> None:
         for key in keys:
-            self.announcer.key_added(key, holders, self.members, now)
+            self.announcer.add_key(key, holders, self.members, now)
 
     def due(self, now: float, suppressed: Callable[[int], bool] = lambda _: False) -> list[Delta]:
-        return self.announcer.due(self.members, lambda key: SUPPRESS_HOLDERS * suppressed(key), now)
+        return self.announcer.take_due(self.members, lambda key: SUPPRESS_HOLDERS * suppressed(key), now)
 
 
 def test_further_keys_wait_for_the_batch_time() -> None:
@@ -222,7 +222,7 @@ def test_new_keys_wait_while_the_cluster_is_busy() -> None:
     """While the others send 20 or more deltas per second, even keys without other holders wait for `BATCH_DELAY_S`."""
     bench = Bench(members=100)
     for _ in range(30):
-        bench.announcer.heard(5.0)
+        bench.announcer.count_peer_delta(5.0)
     bench.add(range(1), now=5.1)
     assert bench.announcer.next_deadline() == 5.1 + BATCH_DELAY_S
     bench.due(5.1 + BATCH_DELAY_S)
@@ -271,10 +271,10 @@ def test_a_node_sends_only_the_burst_while_the_cluster_is_busy() -> None:
     """While the others send many deltas, this node sends only a few. Anti-entropy spreads the remaining keys."""
     bench, sent, now = Bench(members=1000), 0, 1.0
     for _ in range(40):
-        bench.announcer.heard(now)
+        bench.announcer.count_peer_delta(now)
     for key in range(1000):
         for _ in range(10):
-            bench.announcer.heard(now)
+            bench.announcer.count_peer_delta(now)
         bench.add(range(key, key + 1), now)
         sent += sum(bool(told.keys) for told in bench.due(now))
         now += 0.2

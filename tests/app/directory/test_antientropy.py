@@ -243,9 +243,9 @@ def joined(peers: Sequence[bytes] = (A,), now: float = 0.0) -> SyncSchedule:
     """Return the schedule of a node that has got all filters from a member, and misses nothing."""
     it = schedule()
     for peer in peers:
-        it.peer_joined(peer, len(peers) + 1, now)
-    ask = only(it.due(peers, now + FIRST_SYNC_DELAY_S))
-    it.done(ask.peer, differs=True, now=now + FIRST_SYNC_DELAY_S)
+        it.add_peer(peer, len(peers) + 1, now)
+    ask = only(it.take_due(peers, now + FIRST_SYNC_DELAY_S))
+    it.record_success(ask.peer, differs=True, now=now + FIRST_SYNC_DELAY_S)
     return it
 
 
@@ -269,21 +269,21 @@ def test_a_single_node_sends_no_requests() -> None:
     """Without other nodes there are no requests and no timer."""
     it = schedule()
     assert it.next_deadline() == inf
-    assert it.due([], 100.0) == {}
+    assert it.take_due([], 100.0) == {}
 
 
 def test_a_new_node_requests_all_filters_from_one_member() -> None:
     """A new node requests all filters once, from a single member."""
     it = schedule()
     for peer in PEERS:
-        it.peer_joined(peer, 11, 5.0)
+        it.add_peer(peer, 11, 5.0)
     assert next_at(it) == 5.0 + FIRST_SYNC_DELAY_S
-    ask = only(it.due(PEERS, 5.0 + FIRST_SYNC_DELAY_S))
+    ask = only(it.take_due(PEERS, 5.0 + FIRST_SYNC_DELAY_S))
     assert ask.reason is SyncReason.JOIN
-    assert it.due(PEERS, 6.0) == {}
+    assert it.take_due(PEERS, 6.0) == {}
     assert not it.synchronised
 
-    it.done(ask.peer, differs=True, now=6.0)
+    it.record_success(ask.peer, differs=True, now=6.0)
     assert it.synchronised
 
 
@@ -291,13 +291,13 @@ def test_a_new_node_tries_other_members_until_one_responds() -> None:
     """If a member does not respond, a new node tries others, with growing pauses of up to 5 s."""
     it = schedule()
     for peer in PEERS:
-        it.peer_joined(peer, 11, 0.0)
+        it.add_peer(peer, 11, 0.0)
     now, waits, asked = FIRST_SYNC_DELAY_S, [], set()
     for _ in range(len(SYNC_RETRY_DELAYS_S) + 2):
-        ask = only(it.due(PEERS, now))
+        ask = only(it.take_due(PEERS, now))
         assert ask.reason is SyncReason.JOIN
         asked.add(ask.peer)
-        it.failed(ask.peer, now)
+        it.record_failure(ask.peer, now)
         waits.append(round(next_at(it) - now, 6))
         now = next_at(it)
     assert waits == [*SYNC_RETRY_DELAYS_S, SYNC_RETRY_DELAYS_S[-1], SYNC_RETRY_DELAYS_S[-1]]
@@ -309,13 +309,13 @@ def test_a_new_node_tries_all_members_before_it_repeats_one(seed: int) -> None:
     """A new node tries each member once before it tries one again."""
     it, peers, now = SyncSchedule(random.Random(seed)), PEERS[:3], 0.0
     for peer in peers:
-        it.peer_joined(peer, 4, now)
+        it.add_peer(peer, 4, now)
     asked = []
     for _ in range(4):
         now = next_at(it)
-        ask = only(it.due(peers, now))
+        ask = only(it.take_due(peers, now))
         asked.append(ask.peer)
-        it.failed(ask.peer, now)
+        it.record_failure(ask.peer, now)
     assert set(asked[:3]) == set(peers)
     assert asked[3] in peers
 
@@ -332,8 +332,8 @@ def test_the_interval_of_comparisons() -> None:
         (True, 2),
     ):
         now = next_at(it)
-        assert it.due([A], now) == {A: SyncReason.ROUND}
-        it.done(A, differs, now)
+        assert it.take_due([A], now) == {A: SyncReason.ROUND}
+        it.record_success(A, differs, now)
         assert 0.9 * interval <= next_at(it) - now <= 1.1 * interval
 
 
@@ -341,18 +341,18 @@ def test_a_comparison_follows_a_failed_one() -> None:
     """After a failed comparison, the next one follows two seconds later, with any member."""
     it = joined()
     now = next_at(it)
-    it.due([A], now)
-    it.failed(A, now)
+    it.take_due([A], now)
+    it.record_failure(A, now)
     assert 0.9 * SHORT_SYNC_INTERVAL_S <= next_at(it) - now <= 1.1 * SHORT_SYNC_INTERVAL_S
 
 
 def test_comparisons_stop_while_there_is_no_peer() -> None:
     """Comparisons stop when all other nodes have left, and continue when one joins."""
     it = joined()
-    assert it.due([], next_at(it)) == {}
+    assert it.take_due([], next_at(it)) == {}
     assert it.next_deadline() == inf
-    it.peer_joined(B, 2, 100.0)
-    assert it.due([B], 100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.ROUND}
+    it.add_peer(B, 2, 100.0)
+    assert it.take_due([B], 100.0 + FIRST_SYNC_DELAY_S) == {B: SyncReason.ROUND}
 
 
 @pytest.mark.parametrize(("members", "seconds"), [(3, 0.5), (50, 0.5), (100, 1.0), (500, 5.0), (5000, 15.0)])
@@ -364,78 +364,78 @@ def test_requests_for_the_same_gap_are_spread(members: int, seconds: float) -> N
 def test_a_missing_filter_is_fetched_once_from_its_origin() -> None:
     """If a node missed a delta, it requests the filter once from the delta's sender, after a random delay."""
     it = joined([A, B])
-    assert it.gap(A, 3, 1.0) is True
-    assert it.gap(A, 3, 1.1) is False
+    assert it.schedule_fetch(A, 3, 1.0) is True
+    assert it.schedule_fetch(A, 3, 1.1) is False
     assert 1.0 <= next_at(it) <= 1.5
-    assert it.due([A, B], 1.5) == {A: SyncReason.GAP}
+    assert it.take_due([A, B], 1.5) == {A: SyncReason.GAP}
     assert it.asked == {A: SyncReason.GAP}
-    assert it.gap(A, 3, 1.6) is False
-    it.done(A, differs=True, now=1.6)
+    assert it.schedule_fetch(A, 3, 1.6) is False
+    it.record_success(A, differs=True, now=1.6)
     assert it.asked == {}
-    assert it.due([A, B], 2.0) == {}
+    assert it.take_due([A, B], 2.0) == {}
 
 
 def test_a_gap_that_was_closed_is_not_fetched() -> None:
     """If the missing delta arrives before the request, no request is sent."""
     it = joined()
-    it.gap(A, 3, 1.0)
-    it.closed(A)
-    assert it.due([A], 2.0) == {}
+    it.schedule_fetch(A, 3, 1.0)
+    it.cancel_fetch(A)
+    assert it.take_due([A], 2.0) == {}
 
 
 def test_nothing_is_fetched_from_a_peer_that_left() -> None:
     """If the sender of a missing delta has left, no request is sent."""
     it = joined()
-    it.gap(A, 3, 1.0)
-    it.peer_left(A)
-    assert it.due([], 2.0) == {}
+    it.schedule_fetch(A, 3, 1.0)
+    it.remove_peer(A)
+    assert it.take_due([], 2.0) == {}
 
 
 def test_a_new_node_does_not_fetch_single_filters() -> None:
     """A new node does not request single filters, because one response brings all of them."""
     it = schedule()
-    it.peer_joined(A, 3, 0.0)
-    assert it.gap(A, 3, 0.0) is False
+    it.add_peer(A, 3, 0.0)
+    assert it.schedule_fetch(A, 3, 0.0) is False
 
 
 def test_the_filter_of_a_new_peer_is_fetched() -> None:
     """The existing nodes request the filter of a new node after a random delay."""
     it = joined([A])
-    it.peer_joined(B, 3, 1.0)
-    assert it.due([A, B], 1.5) == {B: SyncReason.GAP}
+    it.add_peer(B, 3, 1.0)
+    assert it.take_due([A, B], 1.5) == {B: SyncReason.GAP}
 
 
 def test_a_failed_fetch_is_repeated_five_times() -> None:
     """A failed request for a filter is repeated five times. After that, the regular comparisons get the filter."""
     it = joined([A, B])
     now = next_at(it)
-    assert it.due([B], now) == {B: SyncReason.ROUND}  # this comparison never ends, so no other one starts
-    it.gap(A, 3, now)
+    assert it.take_due([B], now) == {B: SyncReason.ROUND}  # this comparison never ends, so no other one starts
+    it.schedule_fetch(A, 3, now)
     now, waits = next_at(it), []
     for _ in range(len(SYNC_RETRY_DELAYS_S)):
-        assert it.due([A], now) == {A: SyncReason.GAP}
-        it.failed(A, now)
+        assert it.take_due([A], now) == {A: SyncReason.GAP}
+        it.record_failure(A, now)
         waits.append(round(next_at(it) - now, 6))
         now = next_at(it)
     assert waits == list(SYNC_RETRY_DELAYS_S)
-    assert it.due([A], now) == {A: SyncReason.GAP}
-    it.failed(A, now)
+    assert it.take_due([A], now) == {A: SyncReason.GAP}
+    it.record_failure(A, now)
     assert it.next_deadline() == inf
-    assert it.gap(A, 3, now) is True
+    assert it.schedule_fetch(A, 3, now) is True
 
 
 def test_news_of_a_peer_brings_a_retry_forward() -> None:
     """If a request for a peer's filter has failed, the peer's next broadcast brings the retry forward."""
     it = joined([A, B])
-    assert it.due([B], next_at(it)) == {B: SyncReason.ROUND}
-    it.gap(A, 3, 100.0)
+    assert it.take_due([B], next_at(it)) == {B: SyncReason.ROUND}
+    it.schedule_fetch(A, 3, 100.0)
     for _ in range(len(SYNC_RETRY_DELAYS_S) - 1):
-        assert it.due([A], 110.0) == {A: SyncReason.GAP}
-        it.failed(A, 100.0)
+        assert it.take_due([A], 110.0) == {A: SyncReason.GAP}
+        it.record_failure(A, 100.0)
     assert next_at(it) == 102.0
-    assert not it.gap(A, 3, 101.0)
+    assert not it.schedule_fetch(A, 3, 101.0)
     assert 101.0 <= next_at(it) <= 101.0 + jitter_s(3)
-    assert not it.gap(A, 3, 101.9)
+    assert not it.schedule_fetch(A, 3, 101.9)
     assert next_at(it) <= 101.0 + jitter_s(3)
 
 
@@ -443,23 +443,23 @@ def test_the_number_of_requests_is_limited() -> None:
     """The number of simultaneous requests is limited. Further ones wait without a timer."""
     it = joined(PEERS)
     for peer in PEERS:
-        it.gap(peer, 11, 1.0)
-    asks = it.due(PEERS, 2.0)
+        it.schedule_fetch(peer, 11, 1.0)
+    asks = it.take_due(PEERS, 2.0)
     assert len(asks) == MAX_REQUESTS
     assert it.next_deadline() == inf
-    assert it.due(PEERS, 3.0) == {}
-    it.done(next(iter(asks)), differs=True, now=3.0)
+    assert it.take_due(PEERS, 3.0) == {}
+    it.record_success(next(iter(asks)), differs=True, now=3.0)
     assert next_at(it) <= 3.0
-    assert len(it.due(PEERS, 3.0)) == 1
+    assert len(it.take_due(PEERS, 3.0)) == 1
 
 
 def test_each_peer_gets_one_request_at_a_time() -> None:
     """There is at most one request to each node at a time."""
     it = joined([A])
-    it.gap(A, 2, 0.0)
-    it.due([A], 1.0)
+    it.schedule_fetch(A, 2, 0.0)
+    it.take_due([A], 1.0)
     round_at = 1000.0
-    assert it.due([A], round_at) == {}
+    assert it.take_due([A], round_at) == {}
     assert next_at(it) == round_at + SYNC_RETRY_DELAYS_S[0]
 
 
@@ -477,16 +477,16 @@ def test_a_node_compares_back_after_a_difference() -> None:
     """If another node reports a difference, this node compares with it within two seconds."""
     it = joined(PEERS)
     now = next_at(it)
-    it.done(only(it.due(PEERS, now)).peer, differs=False, now=now)
-    it.peer_differs(B, now)
-    it.peer_differs(B, now)
+    it.record_success(only(it.take_due(PEERS, now)).peer, differs=False, now=now)
+    it.record_difference(B, now)
+    it.record_difference(B, now)
     at = next_at(it)
     assert now <= at <= now + SHORT_SYNC_INTERVAL_S
-    back = only(it.due([*PEERS, B], at))
+    back = only(it.take_due([*PEERS, B], at))
     assert back == (B, SyncReason.ROUND)
-    it.done(B, differs=True, now=at)
+    it.record_success(B, differs=True, now=at)
     before = next_at(it)
-    it.peer_differs(A, at)
+    it.record_difference(A, at)
     assert next_at(it) == before
 
 
@@ -495,9 +495,9 @@ def test_a_long_comparison_is_followed_by_a_long_pause(took_s: float, pause_s: f
     """After a comparison that took long, because thousands of filters had changed, the node rests up to 10 s."""
     it = joined()
     now = next_at(it)
-    it.due([A], now)
-    it.done(A, differs=True, now=now + took_s)
-    it.peer_differs(A, now + took_s)
+    it.take_due([A], now)
+    it.record_success(A, differs=True, now=now + took_s)
+    it.record_difference(A, now + took_s)
     assert next_at(it) == pytest.approx(now + took_s + pause_s)
 
 
@@ -505,15 +505,15 @@ def test_a_long_comparison_is_followed_by_a_long_pause(took_s: float, pause_s: f
 def test_a_node_does_not_compare_back_with_a_member_that_left(known: bool) -> None:
     """If a node that reported a difference has left, another one is asked at the next regular time."""
     it = joined(PEERS) if known else schedule()
-    it.peer_joined(PEERS[0], 2, 0.0)
-    ask = only(it.due(PEERS, next_at(it)))
+    it.add_peer(PEERS[0], 2, 0.0)
+    ask = only(it.take_due(PEERS, next_at(it)))
     if known:
-        it.done(ask.peer, differs=False, now=100.0)
-        it.peer_differs(B, 100.0)
-        ask = only(it.due(PEERS, next_at(it)))
+        it.record_success(ask.peer, differs=False, now=100.0)
+        it.record_difference(B, 100.0)
+        ask = only(it.take_due(PEERS, next_at(it)))
         assert ask.peer in PEERS
     else:
-        it.peer_differs(B, 0.0)
+        it.record_difference(B, 0.0)
         assert it.next_deadline() == inf
 
 
@@ -534,16 +534,16 @@ def test_deadline_with_many_gaps(seed: int) -> None:
         peer = rng.choice(PEERS)
         action = rng.randrange(5)
         if action == 0:
-            it.due(PEERS, now)
+            it.take_due(PEERS, now)
         elif action == 1 and it.asked:
             asked = next(iter(it.asked))
-            it.failed(asked, now) if rng.random() < 0.5 else it.done(asked, True, now)
+            it.record_failure(asked, now) if rng.random() < 0.5 else it.record_success(asked, True, now)
         elif action == 2:
-            it.closed(peer)
+            it.cancel_fetch(peer)
         else:
             it.next_deadline()
             before = searches
-            it.gap(peer, 1000, now)
+            it.schedule_fetch(peer, 1000, now)
             it.next_deadline()
             assert searches == before
         waiting = [at for each, (at, _) in dict(gaps).items() if each not in it.asked]

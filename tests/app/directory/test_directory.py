@@ -228,17 +228,17 @@ def missed(*keys: int) -> Directory:
     directory = directory_of(A)
     directory.load(whole(A, *keys), 0.0)
     for key in keys:
-        directory.missed(A, key, 0.0)
+        directory.record_miss(A, key, 0.0)
     return directory
 
 
 def test_the_next_epoch_shows_the_cause_of_a_404() -> None:
     """After a 404, the next filter shows the cause. If it still contains the key, the key was a false positive."""
     directory = missed(1, 2)
-    assert directory.miss_causes(30.0) == []
+    assert directory.take_miss_causes(30.0) == []
     directory.load(whole(A, 2, epoch=6), 31.0)
-    assert directory.miss_causes(32.0) == [MissCause.STALE, MissCause.FALSE_POSITIVE]
-    assert directory.miss_causes(33.0) == []
+    assert directory.take_miss_causes(32.0) == [MissCause.STALE, MissCause.FALSE_POSITIVE]
+    assert directory.take_miss_causes(33.0) == []
     row = directory.row(A, 33.0)
     assert row is not None
     assert row.misses == {MissCause.STALE: 1, MissCause.FALSE_POSITIVE: 1}
@@ -247,24 +247,24 @@ def test_the_next_epoch_shows_the_cause_of_a_404() -> None:
 def test_a_404_without_a_new_epoch_is_a_false_positive() -> None:
     """If no new filter follows a 404 in `MISS_TIMEOUT_S`, the key was a false positive. Repeated 404s count once."""
     directory = missed(1)
-    directory.missed(A, 1, MISS_TIMEOUT_S - 1.0)
-    assert directory.miss_causes(MISS_TIMEOUT_S - 1.0) == []
-    assert directory.miss_causes(MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
+    directory.record_miss(A, 1, MISS_TIMEOUT_S - 1.0)
+    assert directory.take_miss_causes(MISS_TIMEOUT_S - 1.0) == []
+    assert directory.take_miss_causes(MISS_TIMEOUT_S) == [MissCause.FALSE_POSITIVE]
 
 
 def test_a_404_counts_only_if_the_filter_has_the_key() -> None:
     """A 404 is not counted if the filter did not contain the key, or was deleted."""
     directory = missed(1)
-    directory.missed(A, 3, 0.0)
-    directory.missed(B, 1, 0.0)
+    directory.record_miss(A, 3, 0.0)
+    directory.record_miss(B, 1, 0.0)
     directory.drop(A)
-    assert directory.miss_causes(MISS_TIMEOUT_S) == []
+    assert directory.take_miss_causes(MISS_TIMEOUT_S) == []
 
 
 def test_open_misses_are_bounded() -> None:
     """The number of 404s whose cause is not known yet is limited."""
     directory = missed(*range(MAX_OPEN_MISSES + 10))
-    assert len(directory.miss_causes(MISS_TIMEOUT_S)) == MAX_OPEN_MISSES
+    assert len(directory.take_miss_causes(MISS_TIMEOUT_S)) == MAX_OPEN_MISSES
 
 
 def test_a_sample_prefers_the_own_zone() -> None:

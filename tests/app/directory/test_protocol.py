@@ -40,7 +40,7 @@ class Bench:
         self._counted: Counter[str] = Counter()
         self.protocol = DirectoryProtocol(HERE, 7, random.Random(1), self.metrics, self.now)
         for peer in peers:
-            self.protocol.joined(peer, self.now)
+            self.protocol.add_member(peer, self.now)
 
     def after(self, seconds: float) -> "Bench":
         self.now += seconds
@@ -48,10 +48,10 @@ class Bench:
         return self
 
     def broadcasts(self) -> list[Delta]:
-        return [effect for effect in self.protocol.effects() if isinstance(effect, Delta)]
+        return [effect for effect in self.protocol.take_effects() if isinstance(effect, Delta)]
 
     def fetches(self) -> list[DirectoryRequest]:
-        return [effect for effect in self.protocol.effects() if isinstance(effect, DirectoryRequest)]
+        return [effect for effect in self.protocol.take_effects() if isinstance(effect, DirectoryRequest)]
 
     def counted(self) -> dict[str, float]:
         """Return the increases of the directory's metrics since the last call."""
@@ -66,7 +66,7 @@ class Bench:
     def answer(self, question: DirectoryRequest, other: DirectoryProtocol) -> None:
         """Let the protocol of another node respond to the request."""
         answer = b"".join(other.answer(question.what, question.body, self.now))
-        for _ in self.protocol.fetched(question.member, question.what, answer, self.now):
+        for _ in self.protocol.finish_fetch(question.member, question.what, answer, self.now):
             pass
 
     def join(self, other: DirectoryProtocol) -> "Bench":
@@ -80,17 +80,17 @@ class Bench:
 def other_feed(name: str, *keys: int) -> DirectoryProtocol:
     protocol = DirectoryProtocol(member(name), 7, random.Random(2), Metrics(), 0.0)
     for key in keys:
-        protocol.key_added(key, 0.0)
+        protocol.add_key(key, 0.0)
     return protocol
 
 
 def test_a_new_key_is_broadcast_at_once() -> None:
     """A new key is broadcast at once, and counted."""
     bench = Bench(A)
-    bench.protocol.key_added(KEY, bench.now)
+    bench.protocol.add_key(KEY, bench.now)
     assert bench.protocol.next_deadline() <= bench.now
     bench.after(0.0)
-    effects = bench.protocol.effects()
+    effects = bench.protocol.take_effects()
     assert effects == [Delta(origin_of("here"), 7, 1, 1, 0, (KEY,))]
     assert bench.counted() == {"rykte_directory_deltas sent": 1}
 
@@ -98,21 +98,21 @@ def test_a_new_key_is_broadcast_at_once() -> None:
 def test_nothing_is_broadcast_without_peers() -> None:
     """Nothing is broadcast if there is no other mirror. A new node requests the complete filter."""
     bench = Bench(replace(A, tags={}))
-    bench.protocol.key_added(KEY, bench.now)
+    bench.protocol.add_key(KEY, bench.now)
     assert bench.after(1000.0).broadcasts() == []
     newcomer = DirectoryProtocol(A, 7, random.Random(3), Metrics(), 0.0)
-    newcomer.joined(HERE, 0.0)
+    newcomer.add_member(HERE, 0.0)
     newcomer.tick(FIRST_SYNC_DELAY_S)
-    (question,) = [effect for effect in newcomer.effects() if isinstance(effect, DirectoryRequest)]
+    (question,) = [effect for effect in newcomer.take_effects() if isinstance(effect, DirectoryRequest)]
     answer = b"".join(bench.protocol.answer(question.what, question.body, bench.now))
-    list(newcomer.fetched(HERE, question.what, answer, 1.0))
+    list(newcomer.finish_fetch(HERE, question.what, answer, 1.0))
     assert newcomer.directory.candidates(KEY) == [HERE]
 
 
 def test_sender_of_a_broadcast_is_a_candidate() -> None:
     """The sender of a broadcast is a candidate at once, even if its complete filter is still missing."""
     bench = Bench(A)
-    bench.protocol.received(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.receive(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
     assert bench.protocol.directory.candidates(KEY) == [A]
 
 
@@ -120,16 +120,16 @@ def test_sender_of_a_broadcast_is_a_candidate() -> None:
 def test_an_invalid_payload_is_counted(payload: bytes) -> None:
     """An invalid broadcast is counted and changes nothing."""
     bench = Bench(A)
-    bench.protocol.received(payload, bench.now)
+    bench.protocol.receive(payload, bench.now)
     assert bench.counted() == {"rykte_directory_deltas refused": 1}
-    bench.protocol.received(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.receive(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
     assert bench.protocol.directory.candidates(KEY) == [A]
 
 
 def test_own_broadcasts_are_ignored() -> None:
     """A node ignores its own broadcasts."""
     bench = Bench(A)
-    bench.protocol.received(encode_delta(Delta(bench.protocol.own.origin, 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.receive(encode_delta(Delta(bench.protocol.own.origin, 7, 1, 1, 0, (KEY,))), bench.now)
     assert bench.counted() == {}
     assert bench.protocol.directory.candidates(KEY) == []
 
@@ -139,16 +139,16 @@ def test_keys_with_many_holders_are_not_broadcast() -> None:
     peers = [member(f"p{number}") for number in range(SUPPRESS_HOLDERS)]
     bench = Bench(*peers)
     for peer in peers[1:]:
-        bench.protocol.received(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
-    bench.protocol.key_added(KEY, bench.now)
-    bench.protocol.key_added(KEY + 1, bench.now)
+        bench.protocol.receive(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.add_key(KEY, bench.now)
+    bench.protocol.add_key(KEY + 1, bench.now)
     assert [told.keys for told in bench.after(BATCH_DELAY_S).broadcasts()] == [(KEY, KEY + 1)]
 
     bench = Bench(*peers)
     for peer in peers:
-        bench.protocol.received(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
-    bench.protocol.key_added(KEY, bench.now)
-    bench.protocol.key_added(KEY + 1, bench.now)
+        bench.protocol.receive(encode_delta(Delta(origin_of(peer.name), 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.add_key(KEY, bench.now)
+    bench.protocol.add_key(KEY + 1, bench.now)
     (told,) = bench.after(BATCH_DELAY_S).broadcasts()
     assert (told.keys, told.since, told.revision) == ((KEY + 1,), 1, 2)
 
@@ -156,9 +156,9 @@ def test_keys_with_many_holders_are_not_broadcast() -> None:
 def test_a_new_node_gets_all_filters_from_one_member() -> None:
     """A new node gets the filters of all nodes from one member."""
     seed = other_feed("a", 1)
-    seed.joined(B, 0.0)
-    seed.received(encode_delta(Delta(origin_of("b"), 7, 1, 1, 0, (2,))), 0.0)
-    list(seed.fetched(B, FILTERS, b"".join(other_feed("b", 2).answer(*everything(), 0.0)), 0.0))
+    seed.add_member(B, 0.0)
+    seed.receive(encode_delta(Delta(origin_of("b"), 7, 1, 1, 0, (2,))), 0.0)
+    list(seed.finish_fetch(B, FILTERS, b"".join(other_feed("b", 2).answer(*everything(), 0.0)), 0.0))
 
     bench = Bench(A, B)
     bench.after(FIRST_SYNC_DELAY_S)
@@ -191,16 +191,16 @@ def test_lost_broadcast() -> None:
     """If a broadcast was lost, the node requests the sender's complete filter."""
     peer = other_feed("a")
     bench = Bench(A).join(peer)
-    peer.joined(HERE, 0.0)
+    peer.add_member(HERE, 0.0)
     sent = []
     for key in (1, 2, 3):
-        peer.key_added(key, 10.0 * key)
+        peer.add_key(key, 10.0 * key)
         peer.tick(10.0 * key + 1)
-        sent += [encode_delta(effect) for effect in peer.effects() if isinstance(effect, Delta)]
+        sent += [encode_delta(effect) for effect in peer.take_effects() if isinstance(effect, Delta)]
     assert len(sent) == 3
     bench.counted()
-    bench.protocol.received(sent[1], bench.now)
-    bench.protocol.received(sent[2], bench.now)
+    bench.protocol.receive(sent[1], bench.now)
+    bench.protocol.receive(sent[2], bench.now)
     assert bench.counted()["rykte_directory_gaps"] == 1
 
     (question,) = bench.after(0.5).fetches()
@@ -214,7 +214,7 @@ def test_requests_are_small_if_many_filters_are_missing() -> None:
     """Requests for missing filters stay small, even if a thousand are missing."""
     bench = Bench(A).join(other_feed("a"))
     for number in range(1000):
-        bench.protocol.joined(member(f"n{number}"), bench.now)
+        bench.protocol.add_member(member(f"n{number}"), bench.now)
     questions = bench.after(1.0).fetches()
     assert questions
     assert all(question.member != A and len(question.body) < 2000 for question in questions)
@@ -226,7 +226,7 @@ def test_lost_sign_of_life() -> None:
     bench = Bench(A).join(peer)
     peer.own.broadcast((), 1, 1)
     later = peer.own.broadcast((), 1, 1)
-    bench.protocol.received(encode_delta(later), bench.now)
+    bench.protocol.receive(encode_delta(later), bench.now)
     (question,) = bench.after(0.5).fetches()
     bench.counted()
     bench.answer(question, peer)
@@ -237,7 +237,7 @@ def test_a_comparison_finds_keys_that_were_never_broadcast() -> None:
     """A comparison finds keys that were never broadcast. Afterwards both directories are equal."""
     peer = other_feed("a")
     bench = Bench(A).join(peer)
-    peer.key_added(KEY, 1.0)
+    peer.add_key(KEY, 1.0)
     (compare,) = bench.after(6.0).fetches()
     assert compare.what == COMPARE
     bench.answer(compare, peer)
@@ -252,8 +252,8 @@ def test_a_node_compares_back_if_the_other_has_newer_filters() -> None:
     peer = other_feed("a")
     bench = Bench(A).join(peer)
     (first,) = bench.after(6.0).fetches()
-    assert list(bench.protocol.fetched(A, first.what, b"\x01\x01", bench.now)) == []
-    peer.key_added(KEY, bench.now)
+    assert list(bench.protocol.finish_fetch(A, first.what, b"\x01\x01", bench.now)) == []
+    peer.add_key(KEY, bench.now)
     bench.protocol.answer(COMPARE, encode_compare(peer._vector(), peer.own.origin), bench.now)
     (back,) = bench.after(SHORT_SYNC_INTERVAL_S).fetches()
     assert (back.member, back.what) == (A, COMPARE)
@@ -271,11 +271,11 @@ def test_a_comparison_without_newer_filters_counts_as_equal() -> None:
 def test_a_node_whose_clock_was_set_back_gets_a_later_epoch() -> None:
     """If others know a higher epoch of this node, because its clock was set back, it uses an even higher one."""
     earlier = DirectoryProtocol(HERE, 5000, random.Random(4), Metrics(), 0.0)
-    earlier.key_added(1, 0.0)
+    earlier.add_key(1, 0.0)
     peer = other_feed("a")
-    peer.joined(HERE, 0.0)
+    peer.add_member(HERE, 0.0)
     peer.tick(FIRST_SYNC_DELAY_S)
-    list(peer.fetched(HERE, FILTERS, b"".join(earlier.answer(*everything(), 0.0)), 0.1))
+    list(peer.finish_fetch(HERE, FILTERS, b"".join(earlier.answer(*everything(), 0.0)), 0.1))
 
     bench = Bench(A).join(peer)
     (compare,) = bench.after(6.0).fetches()
@@ -290,7 +290,7 @@ def test_an_invalid_response_counts_as_a_failure(answer: bytes) -> None:
     bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
     with capture_logs() as logs:
-        list(bench.protocol.fetched(question.member, question.what, answer, bench.now))
+        list(bench.protocol.finish_fetch(question.member, question.what, answer, bench.now))
     assert [line["peer"] for line in logs] == ["a"]
     assert bench.counted() == {"rykte_directory_syncs failed": 1}
     assert not bench.protocol.schedule.synchronised
@@ -302,7 +302,7 @@ def test_a_failed_request_is_repeated() -> None:
     bench = Bench(A)
     bench.after(FIRST_SYNC_DELAY_S)
     (question,) = bench.fetches()
-    bench.protocol.fetch_failed(question.member, bench.now)
+    bench.protocol.fail_fetch(question.member, bench.now)
     assert bench.counted() == {"rykte_directory_syncs failed": 1}
     (again,) = bench.after(0.1).fetches()
     bench.answer(again, other_feed("a", KEY))
@@ -312,7 +312,7 @@ def test_a_failed_request_is_repeated() -> None:
 def test_a_response_without_the_missing_keys_is_a_failure() -> None:
     """If a response lacks the requested filter, the filter is requested again later."""
     bench = Bench(A).join(other_feed("a"))
-    bench.protocol.received(encode_delta(Delta(origin_of("a"), 9, 4, 4, 3, (KEY,))), bench.now)
+    bench.protocol.receive(encode_delta(Delta(origin_of("a"), 9, 4, 4, 3, (KEY,))), bench.now)
     (question,) = bench.after(0.5).fetches()
     bench.counted()
     bench.answer(question, other_feed("a"))
@@ -327,7 +327,7 @@ def test_a_response_without_the_missing_keys_is_a_failure() -> None:
 def test_members_without_a_mirror_of_this_version_are_no_peers(tags: dict[str, str]) -> None:
     """Members that are not compatible mirrors get no requests, and are never candidates."""
     bench = Bench(replace(A, tags=tags))
-    bench.protocol.received(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
+    bench.protocol.receive(encode_delta(Delta(origin_of("a"), 7, 1, 1, 0, (KEY,))), bench.now)
     assert bench.after(100.0).fetches() == []
     assert bench.protocol.directory.candidates(KEY) == []
 
@@ -335,24 +335,24 @@ def test_members_without_a_mirror_of_this_version_are_no_peers(tags: dict[str, s
 def test_members_can_start_and_stop_being_peers() -> None:
     """If a member's tags change, it can become a mirror, or stop being one."""
     bench = Bench(replace(A, tags={}))
-    bench.protocol.joined(A, bench.now)
+    bench.protocol.add_member(A, bench.now)
     assert len(bench.after(FIRST_SYNC_DELAY_S).fetches()) == 1
-    bench.protocol.joined(replace(A, tags={}), bench.now)
+    bench.protocol.add_member(replace(A, tags={}), bench.now)
     assert not bench.protocol.directory.present
 
 
 def test_a_member_that_failed_can_return() -> None:
     """A member that failed or left is no candidate. If it returns after a failure, it is asked for its changes."""
     bench = Bench(A).join(other_feed("a", KEY))
-    bench.protocol.failed(replace(A, state=MemberState.FAILED))
+    bench.protocol.mark_failed(replace(A, state=MemberState.FAILED))
     assert bench.protocol.directory.candidates(KEY) == []
     assert bench.after(20.0).fetches() == []
 
-    bench.protocol.joined(A, bench.now)
+    bench.protocol.add_member(A, bench.now)
     assert bench.protocol.directory.candidates(KEY) == [A]
     assert [fetch.member for fetch in bench.after(0.5).fetches()] == [A]
 
-    bench.protocol.left(replace(A, state=MemberState.LEFT))
+    bench.protocol.remove_member(replace(A, state=MemberState.LEFT))
     assert bench.protocol.directory.candidates(KEY) == []
 
 
@@ -362,8 +362,8 @@ def test_late_broadcast_of_a_failed_member() -> None:
     bench = Bench(A, B).join(peer)
     peer.own.broadcast((1,), 1, 1)
     late = peer.own.broadcast((2,), 1, 1)
-    bench.protocol.failed(replace(A, state=MemberState.FAILED))
-    bench.protocol.received(encode_delta(late), bench.now)
+    bench.protocol.mark_failed(replace(A, state=MemberState.FAILED))
+    bench.protocol.receive(encode_delta(late), bench.now)
     assert A not in [fetch.member for fetch in bench.after(FILTER_TTL_S).fetches()]
     assert origin_of(A.name) not in bench.protocol.directory.peers
 
@@ -373,12 +373,12 @@ def test_peers_that_leave_during_a_request_block_no_others() -> None:
     bench = Bench(A).join(other_feed("a"))
     for number in range(2 * MAX_REQUESTS):
         newcomer = member(f"n{number}")
-        bench.protocol.joined(newcomer, bench.now)
+        bench.protocol.add_member(newcomer, bench.now)
         asked = [fetch.member for fetch in bench.after(0.5).fetches()]
         assert newcomer in asked
-        bench.protocol.left(newcomer)
+        bench.protocol.remove_member(newcomer)
         for each in asked:
-            bench.protocol.fetch_failed(each, bench.now)
+            bench.protocol.fail_fetch(each, bench.now)
         assert newcomer not in [fetch.member for fetch in bench.after(1.0).fetches()]
 
 
@@ -392,15 +392,15 @@ def test_lost_broadcasts_bring_the_next_comparison_forward() -> None:
 def test_a_removed_key_disappears_from_all_filters() -> None:
     """After a key was removed, a new epoch is announced, and other nodes no longer find the key."""
     bench = Bench(A)
-    bench.protocol.key_added(KEY, bench.now)
+    bench.protocol.add_key(KEY, bench.now)
     bench.after(1.0)
     bench.protocol.own.remove(KEY, bench.now)
     bench.broadcasts()
     (told,) = bench.after(5.0).broadcasts()
     assert (told.epoch, told.keys) == (8, ())
     peer = other_feed("a")
-    peer.joined(HERE, 0.0)
-    list(peer.fetched(HERE, FILTERS, b"".join(bench.protocol.answer(*everything(), 0.0)), 0.0))
+    peer.add_member(HERE, 0.0)
+    list(peer.finish_fetch(HERE, FILTERS, b"".join(bench.protocol.answer(*everything(), 0.0)), 0.0))
     assert peer.directory.candidates(KEY) == []
 
 
@@ -410,7 +410,7 @@ def test_filters_without_news_expire() -> None:
     while bench.now < 100.0 + 590:
         bench.after(bench.protocol.next_deadline() - bench.now)
         for fetch in bench.fetches():
-            bench.protocol.fetch_failed(fetch.member, bench.now)
+            bench.protocol.fail_fetch(fetch.member, bench.now)
     assert bench.protocol.directory.candidates(KEY) == [A]
     bench.after(20.0)
     assert bench.protocol.directory.candidates(KEY) == []
@@ -438,7 +438,7 @@ def test_a_silent_peer_that_does_not_respond_is_given_up() -> None:
     while bench.now < expires_at + 100.0:
         for question in bench.after(1.0).fetches():
             asked += [bench.now] * (question.what == FILTERS)
-            bench.protocol.fetch_failed(question.member, bench.now)
+            bench.protocol.fail_fetch(question.member, bench.now)
     assert bench.protocol.directory.candidates(KEY) == []
     assert asked
     assert max(asked) < expires_at + 15.0
@@ -461,7 +461,7 @@ def test_a_refresh_does_not_change_the_vector() -> None:
     peer = other_feed("a", KEY)
     bench = Bench(A).join(peer)
     before = bench.protocol._vector()
-    bench.protocol.received(encode_delta(peer.own.refresh()), bench.now)
+    bench.protocol.receive(encode_delta(peer.own.refresh()), bench.now)
     assert bench.protocol._vector() == before
 
 
@@ -469,8 +469,8 @@ def test_refreshes_do_not_count_as_a_busy_cluster() -> None:
     """Refreshes don't count as changes, so they don't delay the broadcast of new keys."""
     bench = Bench(A)
     for _ in range(100):
-        bench.protocol.received(encode_delta(Delta(origin_of("a"), 7, 1, 0, 0)), bench.now)
-    bench.protocol.key_added(KEY, bench.now)
+        bench.protocol.receive(encode_delta(Delta(origin_of("a"), 7, 1, 0, 0)), bench.now)
+    bench.protocol.add_key(KEY, bench.now)
     assert [told.keys for told in bench.after(0.0).broadcasts()] == [(KEY,)]
 
 
@@ -499,10 +499,10 @@ def test_a_restart_empties_the_filter_of_a_member() -> None:
     bench = Bench(first).join(other_feed("a", KEY))
     assert bench.protocol.directory.index.count(KEY) == 1
     again = replace(A, tags={**A.tags, "start": "200"})
-    bench.protocol.joined(again, bench.now)
+    bench.protocol.add_member(again, bench.now)
     assert bench.protocol.directory.index.count(KEY) == 0
     newer = DirectoryProtocol(again, 200, random.Random(3), Metrics(), 0.0)
-    newer.key_added(KEY + 1, 0.0)
+    newer.add_key(KEY + 1, 0.0)
     for question in bench.after(FIRST_SYNC_DELAY_S + 1.0).fetches():
         bench.answer(question, newer)
     assert (bench.protocol.directory.index.count(KEY), bench.protocol.directory.index.count(KEY + 1)) == (0, 1)
@@ -511,10 +511,10 @@ def test_a_restart_empties_the_filter_of_a_member() -> None:
 def test_a_mirror_can_stop_while_its_agent_runs() -> None:
     """If a member loses the mirror's tags, its filter is discarded. It can become a mirror again."""
     bench = Bench(A).join(other_feed("a", KEY))
-    bench.protocol.joined(replace(A, tags={"bye": "1"}), bench.now)
+    bench.protocol.add_member(replace(A, tags={"bye": "1"}), bench.now)
     assert bench.protocol.directory.index.count(KEY) == 0
     assert bench.protocol.directory.members == 1
-    bench.protocol.joined(A, bench.now)
+    bench.protocol.add_member(A, bench.now)
     assert bench.protocol.directory.members == 2
 
 
@@ -523,15 +523,15 @@ def test_many_filters_are_loaded_and_sent_in_slices() -> None:
     seed = other_feed("a", 1)
     peers = [member(f"p{number}") for number in range(100)]
     for peer in peers:
-        seed.joined(peer, 0.0)
-        list(seed.fetched(peer, FILTERS, b"".join(other_feed(peer.name, 2).answer(*everything(), 0.0)), 0.0))
+        seed.add_member(peer, 0.0)
+        list(seed.finish_fetch(peer, FILTERS, b"".join(other_feed(peer.name, 2).answer(*everything(), 0.0)), 0.0))
     pieces = list(seed.answer(*everything(), 0.0))
     assert len(pieces) >= 100
 
     joiner = DirectoryProtocol(HERE, 7, random.Random(1), Metrics(), 0.0)
     for peer in (A, *peers):
-        joiner.joined(peer, 0.0)
-    steps = joiner.fetched(A, FILTERS, b"".join(pieces), 1.0)
+        joiner.add_member(peer, 0.0)
+    steps = joiner.finish_fetch(A, FILTERS, b"".join(pieces), 1.0)
     loaded = [joiner.directory.index.live()]
     for _ in steps:
         loaded.append(joiner.directory.index.live())

@@ -212,7 +212,7 @@ def test_the_metrics_show_fill_ratio_and_age_of_the_filters(lab: Lab) -> None:
     b.service.announce(KEY)
     until(lambda: a.service.candidates(KEY))
     (holder,) = a.service.candidates(KEY)
-    a.service.missed(holder, KEY)
+    a.service.record_miss(holder, KEY)
 
     sample = a.metrics.registry.get_sample_value
     fill = sample("rykte_directory_filter_fill_ratio", {"of": "max"})

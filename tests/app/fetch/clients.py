@@ -48,7 +48,7 @@ class FixedDirectory:
     def sample(self, _fingerprint: int, most: int) -> Sequence[Member]:
         return self.members[:most]
 
-    def missed(self, member: Member, fingerprint: int) -> None:
+    def record_miss(self, member: Member, fingerprint: int) -> None:
         self.misses.append((member.name, fingerprint))
 
 

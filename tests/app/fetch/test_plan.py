@@ -148,7 +148,7 @@ class World:
         peer, asked_at = self._peer(source), self.now
         if peer in (SourceFailure.SLOW, SourceFailure.UNREACHABLE):
             self.now += limit_s if peer is SourceFailure.SLOW else 0.3
-            self.health.unanswered(source.name, asked_at, is_connected=peer is SourceFailure.SLOW)
+            self.health.record_no_response(source.name, asked_at, is_connected=peer is SourceFailure.SLOW)
         return Failed(peer) if isinstance(peer, SourceFailure) else Opened()
 
     def _copy(self, source: Candidate) -> PlanEvent:
@@ -157,9 +157,9 @@ class World:
             return Failed(SourceFailure.CLOSED, has_head=True, gained=1000)
         self.now += source.max_pause_s
         if peer == CRAWLS:
-            self.health.delivered(source.name)
+            self.health.record_delivery(source.name)
             return Slow(50_000)
-        self.health.failed(source.name, source.max_pause_s)
+        self.health.record_failure(source.name, source.max_pause_s)
         return Slow()
 
     def count_empty(self, content: ContentRequest) -> int:

@@ -63,7 +63,7 @@ def run(scripts: dict[int, Script], *, compare: bool = False, rules: RaceRules =
         wake_at = race.wake_at()
         if coming and coming[0][0] <= wake_at:
             now, _, answering, answer = heapq.heappop(coming)
-            race.answered(answering, answer)
+            race.record_answer(answering, answer)
         else:
             now = max(now, wake_at)
     record.verdict, record.ended_at = verdict, now

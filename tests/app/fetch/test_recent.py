@@ -19,7 +19,7 @@ def test_requested_again(clock: FakeClock) -> None:
     """Content is doubtful if it was sent without verification before."""
     recent = RecentDownloads(clock)
     assert not recent.may_be_corrupt(DIGEST)
-    recent.sent_unverified(DIGEST, {"a", "b"})
+    recent.record_unverified(DIGEST, {"a", "b"})
     assert recent.may_be_corrupt(DIGEST)
     assert not recent.may_be_corrupt(OTHER)
 
@@ -27,36 +27,36 @@ def test_requested_again(clock: FakeClock) -> None:
 def test_looked_at_since(clock: FakeClock) -> None:
     """Content is doubtful if its last download came from a peer whose bytes have not been verified."""
     recent = RecentDownloads(clock)
-    recent.sent_unverified(DIGEST, {"a", "b"})
-    recent.right(DIGEST, "a")
+    recent.record_unverified(DIGEST, {"a", "b"})
+    recent.record_verified(DIGEST, "a")
     assert recent.may_be_corrupt(DIGEST)
-    recent.sent_unverified(DIGEST, {"a"})
+    recent.record_unverified(DIGEST, {"a"})
     assert not recent.may_be_corrupt(DIGEST)
-    recent.sent_unverified(DIGEST, {"c"})
+    recent.record_unverified(DIGEST, {"c"})
     assert recent.may_be_corrupt(DIGEST)
 
 
 def test_arrived(clock: FakeClock) -> None:
     """Content that containerd has stored is not doubtful, even if the same peers send it again later."""
     recent = RecentDownloads(clock)
-    recent.sent_unverified(DIGEST, {"a"})
-    recent.arrived(DIGEST)
+    recent.record_unverified(DIGEST, {"a"})
+    recent.record_arrival(DIGEST)
     assert not recent.may_be_corrupt(DIGEST)
-    recent.sent_unverified(DIGEST, {"a"})
+    recent.record_unverified(DIGEST, {"a"})
     assert not recent.may_be_corrupt(DIGEST)
 
 
 def test_forgotten(clock: FakeClock) -> None:
     """Records of downloads and of verified bytes are used for ten minutes."""
     recent = RecentDownloads(clock)
-    recent.sent_unverified(DIGEST, {"a"})
+    recent.record_unverified(DIGEST, {"a"})
     clock.now += 599.0
     assert recent.may_be_corrupt(DIGEST)
     clock.now += 1.0
     assert not recent.may_be_corrupt(DIGEST)
-    recent.right(DIGEST, "a")
+    recent.record_verified(DIGEST, "a")
     clock.now += 600.0
-    recent.sent_unverified(DIGEST, {"a"})
+    recent.record_unverified(DIGEST, {"a"})
     assert recent.may_be_corrupt(DIGEST)
 
 
@@ -65,6 +65,6 @@ def test_bounded(clock: FakeClock) -> None:
     recent = RecentDownloads(clock, maximum=2)
     digests = [Digest.of(bytes([number])) for number in range(3)]
     for digest in digests:
-        recent.sent_unverified(digest, {"a"})
-        recent.right(digest, "b")
+        recent.record_unverified(digest, {"a"})
+        recent.record_verified(digest, "b")
     assert [recent.may_be_corrupt(digest) for digest in digests] == [False, True, True]

@@ -37,7 +37,7 @@ def test_containerd_rejects_a_layer(start: int) -> None:
     """If containerd deletes a complete download, the holder is told, and not trusted although it was right earlier."""
     with relay(LIAR) as bench:
         (holder,) = bench.holders
-        bench.recent.right(DIGEST, holder.member.name)
+        bench.recent.record_verified(DIGEST, holder.member.name)
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", start, len(CONTENT))
         receive(bench.open(CONTENT, span=Span(start, len(CONTENT))))
         del bench.store.downloads[DIGEST]
@@ -82,7 +82,7 @@ def test_nothing_is_rejected(end: str) -> None:
         if end == "committed":
             bench.store.put_blob(CONTENT)
         if end == "committed and discarded":
-            bench.recent.arrived(DIGEST)
+            bench.recent.record_arrival(DIGEST)
         bench.store.downloads = {DIGEST: bench.store.downloads[DIGEST]} if end == "still running" else {}
         wait(lambda: any(body == str(later).encode() for _, body in told(holder)))
         assert len(told(holder)) == 1

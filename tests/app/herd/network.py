@@ -76,7 +76,7 @@ class Client:
         self._network.sent.append((member.name, what))
         self._network.timeout_s.append(timeout_s)
         if member.name in self._network.down:
-            self.health.unanswered(member.name, self._clock())
+            self.health.record_no_response(member.name, self._clock())
             raise PeerError(self._network.failure, member.name, "did not answer in time")
         try:
             return self._network.nodes[member.name].server.answer(

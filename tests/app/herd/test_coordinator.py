@@ -241,11 +241,11 @@ def test_root_fails(bench: Bench) -> None:
 def test_nodes_wait_for_a_confirmed_root(bench: Bench) -> None:
     """If the root has confirmed that it will download a layer, the other nodes wait for it."""
     assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
-    bench.coordinator.confirmed(DIGEST, "a")
+    bench.coordinator.confirm_root(DIGEST, "a")
     assert bench.ask("b", root="a") == KeepWaiting()
     bench.clock.now += ROOT_QUERY_INTERVAL_S
     assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
-    bench.coordinator.confirmed(DIGEST, "a")
+    bench.coordinator.confirm_root(DIGEST, "a")
     bench.end("a")  # the confirmation does not outlive the download
     assert bench.ask("b", root="a") == KeepWaiting(confirm="a")
 

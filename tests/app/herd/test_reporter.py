@@ -51,7 +51,7 @@ class Bench(Pulling):
         return self.reports.get(timeout=10)
 
     def follow(self, digest: Digest, parent: str = "") -> None:
-        self.reporter.follow(digest, REGISTRY, parent)
+        self.reporter.track(digest, REGISTRY, parent)
 
     def wants(self, digest: Digest) -> RootQueryReply:
         return self.reporter.wants(RootQuery(digest, registry=REGISTRY))
@@ -192,7 +192,7 @@ def test_wants(bench: Bench) -> None:
     for each in (image, other):
         bench.begin(each)
     assert bench.wants(wanted).is_pulled
-    bench.roots.given_up(bench.roots.pull_of(wanted, REGISTRY))
+    bench.roots.record_give_up(bench.roots.pull_of(wanted, REGISTRY))
     assert not bench.wants(wanted).is_pulled
     assert bench.wants(other.layers[0].digest).is_pulled
     bench.store.put_blob(b"next layer")
@@ -385,7 +385,7 @@ def test_new_manifest(bench: Bench) -> None:
 def test_one_registry_cannot_take_all_places(bench: Bench) -> None:
     """While a tenant's registry keeps many downloads open, those from another registry are still reported."""
     for number in range(1000):
-        bench.reporter.follow(Digest.of(b"%d" % number), "tenant.test")
+        bench.reporter.track(Digest.of(b"%d" % number), "tenant.test")
     bench.follow(bench.file.digest)
     assert bench.file.digest in bench.reporter.downloads
     assert len(bench.reporter.downloads) < 300

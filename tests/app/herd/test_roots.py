@@ -73,7 +73,7 @@ def test_nothing_remains_after_a_pull(node: Pulling, end: str) -> None:
     elif end == "stalled":
         node.clock.now += 10
     else:
-        node.roots.given_up(pull)
+        node.roots.record_give_up(pull)
     node.pulls.update()
     assert not node.roots.owes("n1", besides=None)
     assert not node.roots.is_pulled(pull, FIRST)

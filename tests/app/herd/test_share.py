@@ -109,6 +109,6 @@ def test_end_of_a_wait(bench: Bench) -> None:
     share = bench.ask()
     assert list(bench.sharing.waiting) == [share]
     share.end_wait("cancelled")
-    share.cancelled()
+    share.cancel()
     assert (bench.sharing.waiting, [report.ended for report in bench.coordinator.reports]) == ({}, [True])
     assert bench.metrics.registry.get_sample_value("rykte_herd_wait_seconds_count", {"outcome": "cancelled"}) == 1

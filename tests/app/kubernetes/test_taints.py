@@ -44,9 +44,9 @@ def taints() -> StartupTaints:
 )
 def test_only_a_ready_mirror_counts(taints: StartupTaints, pod: dict[str, Any], due: list[bool]) -> None:
     """Before the timeout, the node's own mirror has to be ready, and must not be stopping."""
-    taints.node_changed(_node("ours"), _CREATED)
-    taints.pod_changed(_pod(), _CREATED)
-    taints.pod_changed(pod, _CREATED)
+    taints.update_node(_node("ours"), _CREATED)
+    taints.update_pod(_pod(), _CREATED)
+    taints.update_pod(pod, _CREATED)
     assert _due(taints, 1) == due
 
 
@@ -58,7 +58,7 @@ def test_only_a_ready_mirror_counts(taints: StartupTaints, pod: dict[str, Any], 
 def test_timeout(taints: StartupTaints, ready_at: float | None, seen_at: float, deadline: float) -> None:
     """The wait begins when the node is Ready. Neither a wrong clock nor an update of the node makes it longer."""
     for now in (seen_at, seen_at + 5):
-        taints.node_changed(_node("ours", ready_at=ready_at), _CREATED + now)
+        taints.update_node(_node("ours", ready_at=ready_at), _CREATED + now)
     assert (_due(taints, deadline - 1), _due(taints, deadline)) == ([], [False])
 
 
@@ -74,24 +74,24 @@ def test_timeout(taints: StartupTaints, ready_at: float | None, seen_at: float, 
 )
 def test_failed_pulls(taints: StartupTaints, counts: list[int], uid: str, message: str, is_due: bool) -> None:
     """The second failed pull of the mirror's own pod ends the wait, also if its error differs from the first."""
-    taints.node_changed(_node("ours"), _CREATED)
-    taints.pod_changed(_pod(ready="False"), _CREATED)
+    taints.update_node(_node("ours"), _CREATED)
+    taints.update_pod(_pod(ready="False"), _CREATED)
     for name, count in [*enumerate(counts)] * 2:  # a new list reports each Event again
         event = {"metadata": {"name": name}, "involvedObject": {"uid": uid}, "message": message, "count": count}
-        taints.event_changed(event, _CREATED)
+        taints.update_event(event, _CREATED)
     assert [reason for _, reason in taints.due(_CREATED + 1)] == ([RemovalReason.PULL_FAILED] if is_due else [])
 
 
 def test_new_node_with_an_old_name(taints: StartupTaints) -> None:
     """A node does not inherit the deadline of the one that it replaces."""
-    taints.node_changed(_node("ours"), _CREATED)
-    taints.node_changed(_node("ours", ready_at=50, uid="2"), _CREATED + 50)
+    taints.update_node(_node("ours"), _CREATED)
+    taints.update_node(_node("ours", ready_at=50, uid="2"), _CREATED + 50)
     assert _due(taints, 100) == []
 
 
 def test_attempts_go_on_until_the_taint_is_gone(taints: StartupTaints) -> None:
     """The patch checks each taint that it removes. Attempts are repeated with back-off, until the node changes."""
-    taints.node_changed(_node("other", "ours"), _CREATED)
+    taints.update_node(_node("other", "ours"), _CREATED)
     ((node, _),) = taints.due(_CREATED + 60)
     assert taints.attempt(node, _CREATED + 60) == [
         {"op": "test", "path": "/metadata/uid", "value": "1"},
@@ -101,5 +101,5 @@ def test_attempts_go_on_until_the_taint_is_gone(taints: StartupTaints) -> None:
     assert (_due(taints, 60), _due(taints, 61)) == ([], [False])
     taints.attempt(node, _CREATED + 61)
     assert (_due(taints, 62), _due(taints, 63)) == ([], [False])
-    taints.node_changed(_node("other"), _CREATED + 63)
+    taints.update_node(_node("other"), _CREATED + 63)
     assert _due(taints, 1000) == []

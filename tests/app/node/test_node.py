@@ -47,7 +47,7 @@ class Running:
             settings(),
             max_connections=16,
             admits=lambda _head, _environ: True,
-            refused=node.refused,
+            record_refusal=node.record_refusal,
         )
         self.registry.open()
 
@@ -231,7 +231,7 @@ def test_leaving_node(tmp_path: Path) -> None:
         first, second = nodes
         wait(lambda: second.ask("manifests/1.0", method="HEAD").status == 200)
         assert len(second.node.peers.idle) == 1
-        second.node.peers.health.failed(first.name)
+        second.node.peers.health.record_failure(first.name)
 
         first.node.leave()
 

@@ -179,12 +179,12 @@ def test_repeated_reports_change_nothing() -> None:
     bench.store.put_blob(image.manifest.content)
     bench.store.put_name(NAME, image.target)
     for _ in range(2):
-        bench.tracker.added(image.digest)
-        bench.tracker.tagged(NAME, Image(NAME, image.target, 0.0))
+        bench.tracker.on_added(image.digest)
+        bench.tracker.on_tagged(NAME, Image(NAME, image.target, 0.0))
     assert len(bench.told.keys) == 2
 
     bench.store.drop_blob(image.digest)
-    bench.tracker.removed(image.digest)
+    bench.tracker.on_removed(image.digest)
     assert bench.told.keys == set()
 
 

@@ -130,7 +130,7 @@ def test_closed_nodes(scene: Scene) -> None:
     assert ask(node, LAYER).status == 401
     assert node.admits({"HTTP_AUTHORIZATION": TOKEN, "QUERY_STRING": "", "PATH_INFO": "/v2/"})
     assert not node.admits({"QUERY_STRING": "", "PATH_INFO": "/v2/"})
-    node.refused("no_credential", "127.0.0.1")
+    node.record_refusal("no_credential", "127.0.0.1")
     assert metric(node, "access_refused_total", reason="no_credential") == 2
 
 

@@ -43,27 +43,27 @@ def test_an_unknown_peer_is_healthy(health: PeerHealth) -> None:
 
 def test_counts_transfers(health: PeerHealth) -> None:
     """Running transfers are counted for each peer."""
-    health.began("a")
-    health.began("a")
-    health.began("b")
-    health.ended("a")
+    health.begin_transfer("a")
+    health.begin_transfer("a")
+    health.begin_transfer("b")
+    health.end_transfer("a")
     assert (health.in_flight("a"), health.in_flight("b")) == (1, 1)
 
 
 def test_transfers_count_after_the_member_left(health: PeerHealth) -> None:
     """A transfer is counted until its end, even if the peer has left the cluster."""
-    health.began("a")
+    health.begin_transfer("a")
     health.forget("a")
     assert health.in_flight("a") == 1
-    health.ended("a")
+    health.end_transfer("a")
     assert health.in_flight("a") == 0
 
 
 def test_latency_is_a_moving_mean(health: PeerHealth) -> None:
     """The latency is a moving average, in which the newest value has a weight of 30 %."""
-    health.answered("a", 0.010)
+    health.record_response("a", 0.010)
     assert health.latency_s("a") == pytest.approx(0.010)
-    health.answered("a", 0.020)
+    health.record_response("a", 0.020)
     assert health.latency_s("a") == pytest.approx(0.013)
 
 
@@ -71,14 +71,14 @@ def test_back_off(health: PeerHealth, clock: FakeClock) -> None:
     """The back-off doubles up to a minute. Failures at the same time count as one, and only a body resets it."""
     rests = []
     for _ in range(7):
-        health.failed("a")
-        health.failed("a")
-        health.answered("a", 0.001)
+        health.record_failure("a")
+        health.record_failure("a")
+        health.record_response("a", 0.001)
         rests.append(rest_s(health, clock, "a"))
         clock.now += rests[-1]
     assert rests == [2, 4, 8, 16, 32, 60, 60]
-    health.delivered("a")
-    health.failed("a")
+    health.record_delivery("a")
+    health.record_failure("a")
     assert (rest_s(health, clock, "a"), health.state("b")) == (2, PeerState.HEALTHY)
 
 
@@ -88,11 +88,11 @@ def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
         assert health.state("a") is not PeerState.UNRESPONSIVE
         clock.now += 1
         for _ in range(3):
-            health.answered("a", 0.001)
-            health.failed("a", 1.0)
+            health.record_response("a", 0.001)
+            health.record_failure("a", 1.0)
     assert (health.state("a"), rest_s(health, clock, "a")) == (PeerState.UNRESPONSIVE, 60)
     clock.now += 121
-    health.failed("a", 1.0)
+    health.record_failure("a", 1.0)
     assert (health.state("a"), health.unresponsive_s("a")) == (PeerState.FAILING, 1)
 
 
@@ -100,20 +100,20 @@ def test_waits_add_up(health: PeerHealth, clock: FakeClock) -> None:
 def test_no_connection(health: PeerHealth, clock: FakeClock, is_delivering: bool) -> None:
     """A peer is silent if a later connection fails too, unless its bodies arrive. Any response ends that."""
     if is_delivering:
-        health.delivered("a")
+        health.record_delivery("a")
     for expected in PeerState.FAILING, PeerState.FAILING if is_delivering else PeerState.UNRESPONSIVE:
         asked_at, clock.now = clock.now, clock.now + 0.25
-        health.unanswered("a", asked_at, is_connected=False)
-        health.unanswered("a", asked_at, is_connected=False)
+        health.record_no_response("a", asked_at, is_connected=False)
+        health.record_no_response("a", asked_at, is_connected=False)
         assert health.state("a") is expected
     assert not health.responds(member("a"))
-    health.answered("a", None)
+    health.record_response("a", None)
     assert (health.state("a"), health.responds(member("a"))) == (PeerState.FAILING, True)
 
 
 def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
     """A peer that sent wrong bytes is excluded for this digest only, and for ten minutes."""
-    health.gave_wrong_bytes("a", DIGEST)
+    health.record_wrong_bytes("a", DIGEST)
     clock.now += 599
     assert (health.excluded(DIGEST), health.excluded(Digest.of(b"else"))) == (("a",), ())
     clock.now += 1
@@ -122,11 +122,11 @@ def test_wrong_bytes(health: PeerHealth, clock: FakeClock) -> None:
 
 def test_probation(health: PeerHealth, clock: FakeClock) -> None:
     """A peer that sent wrong bytes or an incomplete body is suspicious for ten minutes."""
-    health.gave_wrong_bytes("a", DIGEST)
-    health.broke_off("b")
-    health.failed("c")
+    health.record_wrong_bytes("a", DIGEST)
+    health.record_truncation("b")
+    health.record_failure("c")
     for name, suspect in (("a", True), ("b", True), ("c", False), ("d", False)):
-        health.answered(name, 0.001)
+        health.record_response(name, 0.001)
         assert health.on_probation(name) is suspect
     clock.now += 600
     assert not health.on_probation("a")
@@ -135,7 +135,7 @@ def test_probation(health: PeerHealth, clock: FakeClock) -> None:
 
 def test_forget(health: PeerHealth) -> None:
     """When a member leaves, everything about it is forgotten."""
-    health.failed("a")
+    health.record_failure("a")
     health.forget("a")
     assert health.state("a") is PeerState.HEALTHY
     health.forget("a")
@@ -143,11 +143,11 @@ def test_forget(health: PeerHealth) -> None:
 
 def test_limited_number_of_peers(health: PeerHealth) -> None:
     """The number of remembered peers is limited. The oldest are forgotten."""
-    health.failed("first")
-    health.gave_wrong_bytes("first", DIGEST)
+    health.record_failure("first")
+    health.record_wrong_bytes("first", DIGEST)
     for number in range(20_000):
-        health.failed(f"made-up-{number}")
-        health.gave_wrong_bytes(f"made-up-{number}", DIGEST)
+        health.record_failure(f"made-up-{number}")
+        health.record_wrong_bytes(f"made-up-{number}", DIGEST)
     assert health.state("first") is PeerState.HEALTHY
     assert "first" not in health.excluded(DIGEST)
     assert health.state("made-up-19999") is not PeerState.HEALTHY
@@ -156,7 +156,7 @@ def test_limited_number_of_peers(health: PeerHealth) -> None:
 def test_load(health: PeerHealth, clock: FakeClock) -> None:
     """The load that a peer reports is valid for five seconds."""
     assert health.load("a") == 0
-    health.reported_load("a", 7)
+    health.record_load("a", 7)
     assert (health.load("a"), health.load("b")) == (7, 0)
     clock.now += 5
     assert health.load("a") == 0
@@ -174,10 +174,10 @@ def first_of(health: PeerHealth, *names: str) -> set[str]:
 
 def test_rank_by_zone_transfers_load_and_latency(health: PeerHealth) -> None:
     """Peers are ordered by zone, then by transfers and load, then by latency. Suspicious ones come last."""
-    health.answered("slow", 0.050)
-    health.reported_load("loaded", 1)
-    health.began("busy")
-    health.failed("resting")
+    health.record_response("slow", 0.050)
+    health.record_load("loaded", 1)
+    health.begin_transfer("busy")
+    health.record_failure("resting")
     names = ("busy", "loaded", "slow", "healthy", "resting")
     members = [member("far", "there"), *map(member, names)]
     order = [each.name for each in health.rank(members, "here", Random(1))]
@@ -199,12 +199,12 @@ def test_equal_peers_are_shuffled(health: PeerHealth) -> None:
     """Equal peers have a random order, so that not all nodes ask the same one."""
     names = [f"n{number}" for number in range(5)]
     for number, name in enumerate(names):
-        health.answered(name, 0.0051 + number * 0.0001)
-        health.reported_load(name, 4 + number % 4)
+        health.record_response(name, 0.0051 + number * 0.0001)
+        health.record_load(name, 4 + number % 4)
     assert first_of(health, *names) == set(names)
 
 
 def test_a_new_member_has_the_latency_of_a_near_one(health: PeerHealth) -> None:
     """An unknown peer has a low assumed latency, so that it gets requests."""
-    health.answered("known", 0.010)
+    health.record_response("known", 0.010)
     assert first_of(health, "known", "new") == {"new"}

@@ -48,6 +48,6 @@ def test_thousands_of_nodes_send_messages(nodes: int, per_s: int) -> None:
     end = clock.now + 60
     while due[0] < end:
         clock.now = due[0]
-        heapq.heapreplace(due, clock.now + max(2.0, pauses.next_s(clock.now)))
+        heapq.heapreplace(due, clock.now + max(2.0, pauses.assign_pause_s(clock.now)))
         arrived[int(end - clock.now)] += 1
     assert sum(arrived[second] for second in range(40)) / 40 == pytest.approx(per_s, rel=0.1)

@@ -73,7 +73,7 @@ def serving(app: WsgiApp, *, last: bool = False, **timeouts: float) -> Iterator[
         app,
         settings=settings(),
         last=lambda: last,
-        refused=lambda _reason, _client: None,
+        record_refusal=lambda _reason, _client: None,
         **timeouts,
     )
     greenlet = gevent.spawn(connection.serve)

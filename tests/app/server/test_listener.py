@@ -20,7 +20,7 @@ from tests.http_client import Client
 def listening(
     app: WsgiApp,
     max_connections: int = 10,
-    refused: Callable[[str, str], None] = lambda _reason, _client: None,
+    record_refusal: Callable[[str, str], None] = lambda _reason, _client: None,
     *,
     one_request: bool = False,
 ) -> Iterator[Listener]:
@@ -30,7 +30,7 @@ def listening(
         settings(),
         max_connections=max_connections,
         admits=lambda head, _environ: b"Authorization: valid" in head,
-        refused=refused,
+        record_refusal=record_refusal,
         one_request=one_request,
     )
     listener.open()
@@ -306,7 +306,7 @@ def test_cut_can_be_called_twice() -> None:
 
 def test_clients_are_refused_until_the_port_is_open() -> None:
     """Clients are refused until `open` is called, although the port is already reserved."""
-    limits: dict[str, Any] = {"admits": lambda _head, _environ: True, "refused": lambda _reason, _client: None}
+    limits: dict[str, Any] = {"admits": lambda _head, _environ: True, "record_refusal": lambda _reason, _client: None}
     listener = Listener(("127.0.0.1", 0), hello, settings(), max_connections=1, **limits)
     with pytest.raises(ConnectionRefusedError):
         Client(listener.address)
@@ -325,5 +325,5 @@ def test_port_is_in_use() -> None:
             settings(),
             max_connections=1,
             admits=lambda _head, _environ: True,
-            refused=lambda _reason, _client: None,
+            record_refusal=lambda _reason, _client: None,
         )

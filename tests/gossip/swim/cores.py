@@ -127,11 +127,11 @@ class Core:
         return {row.name: row for row in reply.nodes}
 
     def _drain(self) -> list[Effect]:
-        effects = self.swim.effects()
+        effects = self.swim.take_effects()
         for to, message in sent(effects, Ping):
             if isinstance(message, Ping) and message.node not in self.silent:
                 self.swim.receive_datagram(codec.encode(Ack(message.seq_no)), to, self.now)
-        effects += self.swim.effects()
+        effects += self.swim.take_effects()
         self.effects += effects
         return effects
 
@@ -144,7 +144,7 @@ class EncryptedNode:
         self.theirs = theirs
         self.swim = Swim(QUIET, LocalNode(ME, *MY_ADDRESS), Random(1), Security(self.ring))
         self.swim.start(0.0)
-        self.swim.effects()
+        self.swim.take_effects()
         self.notices: list[Notice] = []
 
     def hear(self, *messages: Message) -> list[tuple[Address, Message]]:
@@ -152,7 +152,7 @@ class EncryptedNode:
         data = self.theirs.encrypt(codec.pack([codec.encode(message) for message in messages]))
         self.swim.receive_datagram(data, address_of("m1"), 0.0)
         answers = []
-        effects = self.swim.effects()
+        effects = self.swim.take_effects()
         self.notices += [effect for effect in effects if isinstance(effect, Notice)]
         for effect in effects:
             if isinstance(effect, SendDatagram):

@@ -81,7 +81,7 @@ def test_encrypted_packets_stay_within_the_budget_too() -> None:
             encryption().encrypt(codec.encode(alive(f"m{number}", 2, {"zone": "x" * 100}))), MY_ADDRESS, 0.0
         )
     swim.tick(0.25)
-    sizes = [len(effect.data) for effect in swim.effects() if isinstance(effect, SendDatagram)]
+    sizes = [len(effect.data) for effect in swim.take_effects() if isinstance(effect, SendDatagram)]
     assert len(sizes) == 3
     assert max(sizes) <= 1400
     assert min(sizes) > 1200

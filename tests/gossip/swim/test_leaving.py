@@ -12,7 +12,7 @@ MANY = tuple(f"m{number}" for number in range(1, 30))
 def leave(core: Core, timeout_s: float = 5.0) -> list[Effect]:
     """Start to leave. Return the effects."""
     core.swim.leave("token", timeout_s, core.now)
-    return core.swim.effects()
+    return core.swim.take_effects()
 
 
 def finished(effects: list[Effect]) -> list[int]:
@@ -55,11 +55,11 @@ def test_leave_during_a_join() -> None:
     """If a join ends while the node is leaving, the node still leaves, and starts no push/pull afterwards."""
     core = Core(QUIET, *MANY)
     core.swim.join(1, [("10.0.50.2", 7946)], core.now)
-    (call,) = opened(core.swim.effects())
+    (call,) = opened(core.swim.take_effects())
     effects = leave(core)
     core.swim.streams.opened(call.stream)
     core.swim.streams.received(call.stream, encode_stream(PushPull(True, ())), core.now)
-    effects += core.swim.effects() + core.after(1)
+    effects += core.swim.take_effects() + core.after(1)
     assert [message for message in told(effects) if isinstance(message, JoinIntent)] == []
     assert core.state(ME) is MemberState.LEFT
     assert opened(core.after(20_000)) == []

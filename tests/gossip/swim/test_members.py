@@ -71,7 +71,7 @@ def test_ring_has_each_member_once() -> None:
     table = table_of(*names)
 
     def probe_round() -> list[str]:
-        targets = [table.probe_target(lambda record: record.name != "m3") for _ in range(19)]
+        targets = [table.pick_probe_target(lambda record: record.name != "m3") for _ in range(19)]
         return [target.name for target in targets if target is not None]
 
     first, second = probe_round(), probe_round()
@@ -83,11 +83,11 @@ def test_ring_has_each_member_once() -> None:
 def test_forgetting_does_not_disturb_the_round(probed: int) -> None:
     """A forgotten member is no longer probed, but stays in the table. All others are still probed in this round."""
     table = table_of(*"abcd")
-    targets = [table.probe_target(lambda _: True) for _ in range(probed)]
+    targets = [table.pick_probe_target(lambda _: True) for _ in range(probed)]
     forgotten = table.ring[1]
     table.forget([forgotten])
     table.forget([forgotten])
-    targets += [table.probe_target(lambda _: True) for _ in range(4 - probed - (forgotten not in targets))]
+    targets += [table.pick_probe_target(lambda _: True) for _ in range(4 - probed - (forgotten not in targets))]
     assert {record.name for record in targets if record} | {forgotten.name} == set("abcd")
     assert table.get(forgotten.name) is forgotten
     table.delete(forgotten)
@@ -97,8 +97,8 @@ def test_forgetting_does_not_disturb_the_round(probed: int) -> None:
 
 def test_ring_without_a_target() -> None:
     """Without eligible members there is no target."""
-    assert table_of("a", "b").probe_target(lambda _: False) is None
-    assert table_of().probe_target(lambda _: True) is None
+    assert table_of("a", "b").pick_probe_target(lambda _: False) is None
+    assert table_of().pick_probe_target(lambda _: True) is None
 
 
 @given(st.integers(0, 12), st.integers(0, 5), st.integers(0, 12))

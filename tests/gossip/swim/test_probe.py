@@ -63,7 +63,7 @@ def test_indirect_probe() -> None:
     (stream,) = opened(effects)
     assert stream.to == address_of("m1")
     core.swim.streams.opened(stream.stream)
-    asked = written(core.swim.effects(), stream.stream)
+    asked = written(core.swim.take_effects(), stream.stream)
     assert isinstance(asked, Ping)
     assert asked.seq_no == ping.seq_no
 

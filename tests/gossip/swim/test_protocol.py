@@ -69,7 +69,7 @@ def test_invalid_message_in_a_datagram() -> None:
     parts = [codec.encode(alive("m2")), b"\x63junk", codec.encode(UserMessage(b"\x63")), codec.encode(Ping(7, ME))]
     packet = bytes((7, len(parts))) + b"".join(len(part).to_bytes(2, "big") for part in parts) + b"".join(parts)
     core.swim.receive_datagram(packet, SOMEBODY, core.now)
-    effects = core.swim.effects()
+    effects = core.swim.take_effects()
     assert core.state("m2") is MemberState.ALIVE
     assert Ack(7) in [message for _, message in sent(effects)]
     notices = [effect.event for effect in effects if isinstance(effect, Notice)]
@@ -134,7 +134,7 @@ def test_invalid_bytes_do_not_change_the_table(data: bytes) -> None:
     core.swim.receive_datagram(data, SOMEBODY, core.now)
     core.swim.streams.accepted(-7, SOMEBODY, core.now)
     core.swim.streams.received(-7, data, core.now)
-    core.swim.effects()
+    core.swim.take_effects()
     assert core.table() == before
 
 
@@ -175,7 +175,7 @@ def test_datagrams_without_the_right_key(data: bytes) -> None:
     """Plain datagrams and those with another key are logged and ignored."""
     swim = EncryptedNode(encryption()).swim
     swim.receive_datagram(data, address_of("m1"), 0.0)
-    (notice,) = swim.effects()
+    (notice,) = swim.take_effects()
     assert isinstance(notice, Notice)
     assert notice.event == "gossip of another cluster refused"
     assert [member.name for member in swim.members()] == [ME]
@@ -185,7 +185,7 @@ def test_encrypted_datagram_without_keys() -> None:
     """A node without keys ignores an encrypted datagram."""
     core = Core(QUIET)
     core.swim.receive_datagram(encryption().encrypt(codec.encode(Ping(7, ME))), address_of("m1"), core.now)
-    assert [type(effect) for effect in core.swim.effects()] == [Notice]
+    assert [type(effect) for effect in core.swim.take_effects()] == [Notice]
 
 
 def test_compressed_datagrams_are_rationed() -> None:
@@ -195,7 +195,7 @@ def test_compressed_datagrams_are_rationed() -> None:
 
     def answers(datagram: bytes) -> int:
         core.swim.receive_datagram(datagram, ("10.0.99.9", 7946), core.now)
-        return sum(isinstance(effect, SendDatagram) for effect in core.swim.effects())
+        return sum(isinstance(effect, SendDatagram) for effect in core.swim.take_effects())
 
     assert [answers(data), answers(data), answers(data)] == [1, 1, 0]
     assert core.swim.refused["malformed"] == 1

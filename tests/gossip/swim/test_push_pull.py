@@ -101,7 +101,7 @@ def test_incompatible_push_pull(bad: PushPull) -> None:
     before = core.table()
     core.swim.streams.accepted(-1, ("10.0.8.2", 40000), core.now)
     core.swim.streams.received(-1, encode_stream(bad), core.now)
-    assert isinstance(written(core.swim.effects(), -1), ErrorReply)
+    assert isinstance(written(core.swim.take_effects(), -1), ErrorReply)
     assert core.table() == before
     assert core.state("m8") is None
 
@@ -127,7 +127,7 @@ def test_reply_is_merged() -> None:
     """The reply is merged, unless it is incompatible."""
     core = Core(replace(QUIET, push_pull_interval_s=30.0), "m1")
     call = next_call(core)
-    request = written(core.swim.effects(), call.stream)
+    request = written(core.swim.take_effects(), call.stream)
     assert isinstance(request, PushPull)
     assert not request.join
     core.swim.streams.received(call.stream, encode_stream(PushPull(False, (entry("m5"),))), core.now)
@@ -143,7 +143,7 @@ def test_next_push_pull_after_news() -> None:
     core = Core(replace(QUIET, push_pull_interval_s=30.0, push_pull_after_join_s=2.0), "m1", "m2")
     call = next_call(core)
     core.swim.streams.received(call.stream, encode_stream(PushPull(False, (entry("m5"),))), core.now)
-    core.swim.effects()
+    core.swim.take_effects()
     calls = []
     heard_at = core.now
     while core.now < heard_at + 120:
@@ -188,7 +188,7 @@ def test_other_streams() -> None:
     for number, (message, answered) in enumerate(cases, 2):
         core.swim.streams.accepted(-number, ("10.0.1.2", 40000), core.now)
         core.swim.streams.received(-number, encode_stream(message), core.now)
-        assert (written(core.swim.effects(), -number) is not None) is answered
+        assert (written(core.swim.take_effects(), -number) is not None) is answered
 
 
 RECONNECTING = replace(QUIET, reconnect_s=(1.0, 5.0), reconnect_max_s=30.0)
@@ -216,13 +216,13 @@ def answer(core: Core, stream: int, *names: str) -> list[Effect]:
     """Answer a push/pull of the core with these members."""
     core.swim.streams.opened(stream)
     core.swim.streams.received(stream, encode_stream(PushPull(True, tuple(map(entry, names)))), core.now)
-    return core.swim.effects()
+    return core.swim.take_effects()
 
 
 def join(core: Core, *addresses: tuple[str, int]) -> list[Effect]:
     """Join at these addresses. Return the first effects."""
     core.swim.join(9, addresses, core.now)
-    return core.swim.effects()
+    return core.swim.take_effects()
 
 
 def test_join_succeeds_and_is_announced() -> None:
@@ -232,11 +232,11 @@ def test_join_succeeds_and_is_announced() -> None:
     effects = answer(core, one.stream, "m1", "m3")
     assert finished(effects) == []
     core.swim.streams.opened(two.stream)
-    asked = written(core.swim.effects(), two.stream)
+    asked = written(core.swim.take_effects(), two.stream)
     assert isinstance(asked, PushPull)
     assert asked.join
     core.swim.streams.closed(two.stream, "connection refused", core.now)
-    effects = core.swim.effects()
+    effects = core.swim.take_effects()
     assert (finished(effects), errors(effects)) == ([1], {"10.0.2.2": "connection refused"})
     assert core.state("m3") is MemberState.ALIVE
     effects = core.after(2)
@@ -285,7 +285,7 @@ def test_many_addresses() -> None:
     assert [call.to for call in calls] == addresses
     for call in calls:
         core.swim.streams.closed(call.stream, "connection refused", core.now)
-    effects = core.swim.effects()
+    effects = core.swim.take_effects()
     assert (finished(effects), len(errors(effects))) == ([0], 3)
 
 
@@ -367,4 +367,4 @@ def test_stock_agent_with_many_events() -> None:
         core.swim.tick(core.now)
         turns += 1
     assert 10 < turns < 100
-    assert isinstance(written(core.swim.effects(), -1), PushPull)
+    assert isinstance(written(core.swim.take_effects(), -1), PushPull)

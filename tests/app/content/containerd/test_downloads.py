@@ -17,7 +17,7 @@ def _begin(downloads: Downloads, directory: Path, ref: str | None) -> Path:
     directory.mkdir()
     if ref is not None:
         (directory / "ref").write_text(ref)
-    downloads.began(directory)
+    downloads.add(directory)
     return directory
 
 
@@ -34,7 +34,7 @@ def test_from_begin_to_end(tmp_path: Path, ref: str) -> None:
     assert not downloads.read()
     assert DIGEST in downloads
     assert downloads.is_pulled(DIGEST) is ref.startswith("layer-")
-    downloads.ended(directory)
+    downloads.remove(directory)
     assert DIGEST not in downloads
 
 
@@ -73,7 +73,7 @@ def test_other_downloads_are_ignored(tmp_path: Path) -> None:
     _begin(downloads, tmp_path / "a", f"k8s.iox/1/layer-{DIGEST}")
     _begin(downloads, tmp_path / "b", "k8s.io/1/tar-import")
     _begin(downloads, tmp_path / "c", f"k8s.io/1/layer-{DIGEST}0")
-    downloads.ended(_begin(downloads, tmp_path / "d", f"k8s.io/1/layer-{DIGEST}"))
+    downloads.remove(_begin(downloads, tmp_path / "d", f"k8s.io/1/layer-{DIGEST}"))
     assert not downloads.read()
     assert DIGEST not in downloads
 
@@ -85,9 +85,9 @@ def test_other_namespace(tmp_path: Path) -> None:
     own = _begin(downloads, tmp_path / "b", f"k8s.io/2/layer-{DIGEST}")
     downloads.read()
     assert not downloads.is_unshared(DIGEST)
-    downloads.ended(own)
+    downloads.remove(own)
     assert downloads.is_unshared(DIGEST)
-    downloads.ended(other)
+    downloads.remove(other)
     assert not downloads.is_unshared(DIGEST)
 
 
@@ -105,7 +105,7 @@ def test_forget(tmp_path: Path) -> None:
 def test_idle_downloads_make_way(tmp_path: Path) -> None:
     """A tenant's downloads without bytes hide neither a running download nor a new one."""
     downloads, digests = Downloads("k8s.io"), [Digest.of(b"%d" % number) for number in range(MAX_INGESTS + 10)]
-    downloads.began(_write(tmp_path, "a", f"k8s.io/1/layer-{DIGEST}", bytes(2 << 20)))
+    downloads.add(_write(tmp_path, "a", f"k8s.io/1/layer-{DIGEST}", bytes(2 << 20)))
     for digest in digests:
         _begin(downloads, tmp_path / digest.hex, f"k8s.io/2/layer-{digest}")
         downloads.read()
@@ -147,8 +147,8 @@ def test_download_of_an_earlier_containerd(tmp_path: Path, age_s: float, is_shar
     downloads.scan(tmp_path, now - 100)
     downloads.read()
     assert (downloads.find(DIGEST) is not None, downloads.is_unshared(DIGEST)) == (is_shared, not is_shared)
-    downloads.ended(path)
-    downloads.began(path)
+    downloads.remove(path)
+    downloads.add(path)
     downloads.read()
     assert downloads.find(DIGEST) is not None
 
