@@ -215,7 +215,7 @@ class SocketLoop:
     def _make_room(self, client: str) -> bool:
         """Return whether this host may have another stream. At the limit, close the oldest of the host with the most.
 
-        So a stranger's idle connections can't keep members from joining.
+        So a non-member's idle connections can't keep members from joining.
         """
         counts = Counter(each.client for each in self._streams.values() if each.client)
         if counts.total() < self._settings.stream_limit:

@@ -1,4 +1,4 @@
-"""Reads the key file (`--key-file`), and follows its changes while the node runs.
+"""Reads the key file (`--key-file`), and reloads it while the node runs.
 
 One key per line, in base64. Blank lines and `#` comments are ignored. The first key signs and encrypts, all are valid.
 The keys are never used directly. Each one gives an HTTP key and a gossip key, and neither of them reveals the other.
@@ -103,7 +103,7 @@ class KeyFile:
         self._task.stop()
 
     def reload(self) -> float:
-        """Read the file again, and use its keys if they have changed. Returns the seconds until the next look."""
+        """Read the file again, and use its keys if they have changed. Returns the seconds until the next read."""
         keys, problem = self._keys, ""
         try:
             keys = keys if self.path is None else _read(self.path)

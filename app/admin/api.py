@@ -1,4 +1,4 @@
-"""The operations of the JSON API: their paths, parameters and responses. It knows nothing about HTTP."""
+"""The operations of the JSON API: their paths, parameters and responses. `views.py` serves them over HTTP."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence

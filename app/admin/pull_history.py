@@ -2,8 +2,8 @@
 
 A *run* is the time from a mirror's start to its end. Each run writes a *pull history*. Every mirror sends the histories
 that it has, its own and those of ended runs, to three places: the running mirror of the history's node, and that node's
-two neighbours in a ring of all nodes. So a history is lost only if three mirrors end at the same moment. Histories are
-never merged, so no byte can count twice.
+two neighbours in a ring of all nodes. Once it has been sent, a history survives as long as one of these mirrors runs.
+Histories are never merged, so no byte can count twice.
 """
 
 from bisect import bisect

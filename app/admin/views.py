@@ -1,7 +1,7 @@
 """The WSGI app of the metrics port: metrics, health checks, the JSON API and the web UI. It serves no content.
 
 Every pod can usually reach this port. So the text of `/metrics` is cached for a second, and many requests cost little.
-The JSON API, which names images, and the web UI serve only clients on this machine.
+The JSON API, which names images, and the web UI refuse clients whose address or headers show another machine.
 """
 
 import time

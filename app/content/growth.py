@@ -14,7 +14,7 @@ from app.content.watch import open_inotify
 _FLAGS = inotify_simple.flags
 # ATTRIB: the last name of an open file was removed
 _MASK = _FLAGS.MODIFY | _FLAGS.CLOSE_WRITE | _FLAGS.ATTRIB | _FLAGS.MOVE_SELF | _FLAGS.DELETE_SELF
-#: Seconds between two looks at a file that the kernel refuses to watch.
+#: Seconds between two polls of a file that the kernel refuses to watch.
 _FILE_POLL_INTERVAL_S = 0.02
 _RENAME_TIMEOUT_S = 0.5  # containerd renames a complete file much sooner after closing it
 

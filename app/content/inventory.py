@@ -120,7 +120,7 @@ class Inventory:
     def media_type(self, digest: Digest) -> str | None:
         """Return a manifest's own type, or else that from the first image, a valid one if any.
 
-        Returns None if no image lists the blob, and "" if one does, but its claim about the type is unproven.
+        Returns None if no image lists the blob, and "" if one does, but its claim about the type is unchecked.
         """
         if not (trees := self._naming.get(digest)):
             return None

@@ -1,8 +1,10 @@
 """Gets content from the peers for a client on this node. ARCHITECTURE.md follows one layer through these files.
 
+`app/herd/__init__.py` explains roots, parents and coordinators, and `wait.py` explains empty responses.
+
 | File | What it does |
 | --- | --- |
-| `plan.py` | all decisions for one request: which peer to try next, and when to fall back to the registry (pure) |
+| `plan.py` | decides for one request which peer to try next, and when to fall back to the registry (pure) |
 | `rounds.py`, `wait.py` | the plan's two state machines: one tries the holders, one waits for a parent (pure) |
 | `steps.py` | the plan's events and actions (pure) |
 | `order.py` | which layers containerd should get first (pure) |

@@ -8,8 +8,6 @@
 
 If a spliced body is slow, the rest comes in *stripes* from several holders at once. This helps if the client can
 receive faster than one peer can send: with three idle holders at 200 Mbit/s, 96 MB took 2.4 s instead of 5.2 s.
-
-A *holder* has the whole content. A *parent* may still be downloading it, and its *children* copy its growing file.
 """
 
 import hashlib

@@ -1,10 +1,11 @@
-"""Does what the plan of a request says, from the request to the last byte. It decides nothing itself.
+"""Does what the plan of a request says, from the request to the last byte.
 
-A source counts as open only when the first bytes of its body have arrived. So a holder that never sends one leads to a
-404, and not to a broken download. If a source fails, the next one continues at the exact same byte.
+The plan chooses the sources. This module judges what they send: it refuses invalid responses, notices when a source is
+slow or dead, and records that in the peers' health and in the pull's record.
 
-A source is a *holder*, which has the whole content, or a *parent*, which may still be downloading it. The digest's
-*coordinator* assigns the parents. A *part* is a manifest, config or layer of a pull.
+A source counts as open only when the first bytes of its body have arrived. So a holder that sends none leads to another
+source or a 404, unless a long wait has made the mirror send the headers already. If a source fails, the next one
+continues at the exact same byte.
 """
 
 import time
@@ -153,7 +154,7 @@ class Fetch:
     def advance(self) -> bool:
         """Do the plan's actions until a body is open, and return True.
 
-        Return False if the client must get a response first: early headers, an empty response, or a 404.
+        Return False if the client must get a response first: the headers alone, an empty response, or a 404.
 
         Without a `span`, also return True as soon as the content is found.
         """

@@ -7,8 +7,6 @@ their download slots then wait until that time.
 So a layer that is requested much too early is *requeued*: it gets an empty response, and containerd moves it to the end
 of the queue. Every node does this, whatever its source is, so the nodes agree on the order without any message.
 containerd can also begin to unpack earlier, since it unpacks in the manifest's order.
-
-The *root* is the node that downloads the image from the registry, and its *children* copy the layers from it.
 """
 
 from collections.abc import Collection, Container, Sequence

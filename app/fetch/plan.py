@@ -1,4 +1,4 @@
-"""All decisions for one request: which peer sends the content, and when the registry does. Pure.
+"""Decides for one request which peer sends the content, and when the registry does. Pure.
 
 The plan passes each event to one of two state machines, and returns that machine's next action:
 
@@ -7,12 +7,9 @@ The plan passes each event to one of two state machines, and returns that machin
                   │    └──── no parent ─────────────┘   │
                   └──► Open ──► Copy ◄── Open ◄─────────┘      After `Slow` or `Failed`, the rounds go on.
 
-**A time limit only switches to another peer, as long as any peer delivers.** A request falls back to the registry in
-two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
+**A time limit only switches to another peer, as long as any peer delivers.** A running plan falls back to the registry
+in two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
 deadline: then `app/deadline` cancels the request, in any state.
-
-A *holder* has the whole content, and a *parent* may still be downloading it. An *empty response* ends without a byte of
-the body, so that containerd frees the download slot and asks again later.
 """
 
 from collections.abc import Collection
@@ -167,7 +164,7 @@ class Plan:
             return None
         if end is WaitEnd.REQUEUED:
             empty = self._context.track_empty()
-            if not self._has_only_headers:  # a response with an early head is counted already
+            if not self._has_only_headers:  # a response whose headers were sent ahead is counted already
                 empty.count += 1
             return steps.SendEmpty(wait.size)
         self.rounds.record_wait(is_in_line=end is WaitEnd.IN_LINE)

@@ -1,8 +1,8 @@
 """Remembers recent downloads, to find peers that send wrong bytes.
 
 This module does no I/O. The mirror does not verify most large bodies; containerd does. Once containerd has received a
-whole layer, it requests that layer again only if it has rejected the bytes. So if a layer is requested again and is
-not in this node's store, one of the peers that sent it may have sent wrong bytes.
+whole layer, it requests that layer again if it has rejected the bytes, or deleted them since. So if a layer is
+requested again and is not in this node's store, one of the peers that sent it may have sent wrong bytes.
 """
 
 from collections.abc import Callable, Collection

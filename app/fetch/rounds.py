@@ -8,8 +8,6 @@ holder is due, the round goes through these stages:
        ▲        ▲                     │
        │        └── the next round ───┘
        └── from any stage: a source fails, or the last holder drops out
-
-A *holder* has the whole content. A *parent* may still be downloading it, and is assigned by the digest's *coordinator*.
 """
 
 from collections import Counter

@@ -1,10 +1,4 @@
-"""The limits of a request that peers serve. Durations are in seconds.
-
-A *holder* has the whole content. A *parent* may still be downloading it, and is assigned by the digest's *coordinator*.
-The *root* downloads the image from the registry for all others. An *empty response* ends without a byte of the body, so
-that containerd frees the download slot and asks again later. A *stripe* is a range of a body that comes from several
-holders at once.
-"""
+"""The limits of a request that peers serve. Durations are in seconds."""
 
 from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_LONG_POLL_S, PROGRESS_TTL_S
 from app.peers.messages import MAX_PAUSE_S
@@ -14,7 +8,7 @@ _KIB, _MIB = 1024, 1024 * 1024
 
 # -- when another source is chosen --
 
-#: A holder is *slow* if its response to a probe or its first bytes take longer than this, or if it then sends less than
+#: A holder is *slow* if its response to a HEAD or its first bytes take longer than this, or if it then sends less than
 #: `MIN_PROGRESS_BYTES` in this time. A healthy one may need 0.1 s to check a layer, and 0.25 s to find no free upload
 #: slot. Only the time in which this node waits for the holder counts, since the client may be slow too.
 #: Case: `test_holders_freeze`.
@@ -117,7 +111,7 @@ MIN_LONG_POLL_S = 0.1
 #: Case: `test_the_same_image_in_two_repositories`. Case: `test_one_upload_slot`.
 MIN_REFUSAL_DELAY_S = 0.02
 
-# -- probes --
+# -- HEAD probes --
 
 #: Maximum number of running probes. 100 requests per second with three probes each need some dozen at a time. Above the
 #: limit, peers are not asked, and count as busy.

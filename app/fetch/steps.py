@@ -140,7 +140,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Searched:
-    """The peers that may have the content: the `holders`, likeliest first, and those whose probes have `failed`."""
+    """The peers that may have the content: the `holders`, likeliest first, and those whose HEAD probes `failed`."""
 
     holders: Sequence[Member] = ()
     failed: Sequence[tuple[Member, SourceFailure]] = ()
@@ -220,7 +220,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask the coordinator for a parent. It may hold the request open for `long_poll_s`.
+    """Ask the coordinator for a parent. It may keep the request open for `long_poll_s`.
 
     `avoid`: peers that must not become the parent. `failed`: those of them that this request has dropped for good.
     `holder`: a peer that has the whole content. A coordinator that knows a holder sends no node to the registry.

@@ -1,8 +1,5 @@
 """The wait for a parent: what a request asks its coordinator, and when it stops waiting. Pure.
 
-A *parent* is a node that sends content which it may still be downloading itself. The *coordinator* of the digest
-assigns the parents; see `app/herd`. The *root* downloads the image from the registry for all other nodes.
-
     ┌─► READY ── Ask ──► ADVISED ─┬─ Open ───► REFUSED ─┐
     │                             ├─ Pause ──► PAUSED ──┤
     │                             └─ ChangeRoot ────────┤
@@ -12,7 +9,7 @@ The wait lasts until a source begins to send a body, or a row of `_ENDS` applies
 
 A waiting request occupies one of containerd's download slots. Two means keep that from harming the pull:
 
-- An *early head* is the response's headers, sent before a source is found, so that containerd does not time out.
+- The response's headers are sent before a source is found, so that containerd does not time out.
 - An *empty response* ends without a byte of the body. containerd then frees the slot, and repeats the request later.
 """
 
@@ -61,7 +58,7 @@ class EndRule:
 class ParentWait:
     """One wait for a parent. It reads the `rounds`, but never changes them.
 
-    `has_only_headers` returns whether the client has received an early head, and no body has begun since.
+    `has_only_headers` returns whether the client has received the headers ahead, and no body has begun since.
     """
 
     request: ContentRequest
@@ -121,7 +118,7 @@ class ParentWait:
     def _pause(self, pause_ms: int, now: float) -> Pause:
         """Return the pause before the request asks its coordinator again.
 
-        A coordinator normally holds the request open (long polling). An overloaded one responds at once, and would be
+        A coordinator normally keeps the request open (long polling). An overloaded one responds at once, and would be
         flooded if nodes asked again at once. So the request waits here for the rest of the hold, or for `pause_ms` if
         the coordinator asks for more. Case: `test_between_two_requests`.
 
@@ -156,7 +153,7 @@ class ParentWait:
         wanted_poll_s = self.slot_until - context.now
         if context.may_need_slot and self.can_free_slot():
             wanted_poll_s = min(wanted_poll_s, context.now - self.began_at)
-        # While some peer is avoided, let the coordinator hold the request only for the back-off time. An avoided parent
+        # While some peer is avoided, let the coordinator keep the request only for the back-off time. An avoided parent
         # may be ready soon, and a full hold would delay each retry by seconds.
         # Case: `test_the_same_image_in_two_repositories`.
         max_poll_s = self._delay_s if avoid else MAX_LONG_POLL_S
@@ -166,7 +163,7 @@ class ParentWait:
     def can_free_slot(self, counted: int = 0) -> bool:
         """Return whether containerd will tolerate another empty response.
 
-        Pass `counted=1` after an early head: that response is in the count already.
+        Pass `counted=1` if the headers were sent ahead: that response is in the count already.
         """
         empty = self.context.track_empty()
         return empty.count - counted < empty.maximum

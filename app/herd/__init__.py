@@ -6,7 +6,7 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 
 **Shapes.** A large blob passes through a *chain*, in which each node has one child, and so gets the full speed of its
 link. A smaller one passes through a *tree*, which has fewer hops. A zone's *gate* is the one node that copies the blob
-from outside the zone, so that it crosses each border only once.
+from outside the zone, so that it usually crosses each border once.
 
 | File | What it does |
 | --- | --- |

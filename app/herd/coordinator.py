@@ -20,15 +20,14 @@ Each node is in one state for each digest, and only `_HerdTable.move` changes it
 
 A report can skip steps, since a node may find a source itself, and the coordinator may be new.
 
-Each image has only one root, because containerd 2.1 and later request layers in random order, and all pulls of a node
-share three download slots. If several nodes downloaded parts of an image, all their slots could wait for each other.
+The nodes try to agree on one root for each image, because containerd 2.1 and later request layers in random order, and
+all pulls of a node share three download slots. If several nodes downloaded parts of an image, all their slots could
+wait for each other.
 
 `_ParentSearch` chooses the parent, and `_HerdTable.judge` finds the nodes that delay others. The size of the tables is
-limited, whatever other nodes send. `__init__.py` has the other invariants.
+limited, whatever other nodes send. `__init__.py` has the roles, the shapes and the other invariants.
 
-A *herd* is the nodes that need or have one digest. An image's *root* downloads it from the registry for all of them. In
-a *chain*, each node has one child; in a *tree*, it has more. A zone's *gate* is the one node that brings the content
-into that zone. A node is *overdue* if it has waited too long for a parent; see `_HerdTable.is_overdue`.
+A node is *overdue* if it has waited too long for a parent; see `_HerdTable.is_overdue`.
 """
 
 from collections import OrderedDict, defaultdict

@@ -6,8 +6,6 @@
 | `Report` | the coordinator | `ReportReply` |
 | `ReplaceRoot` | the coordinator | `CurrentRoot` |
 | `RootQuery` | a root | `RootQueryReply` |
-
-An image's *root* is the node that downloads it from the registry for all others. `__init__.py` has the other roles.
 """
 
 from functools import lru_cache
@@ -65,7 +63,7 @@ class ParentRequest(_AboutDownload, frozen=True):
     - `root`: the node that downloads this image from the registry, as far as `node` knows.
     - `avoid`: peers that have failed, and must not become the parent. `dead`: those that `node` can't connect to.
     - `holder`: a peer that has the complete content of `total` bytes, but is busy, slow or in another zone.
-    - `hold_ms`: how long the coordinator may hold the request open while it has no parent.
+    - `hold_ms`: how long the coordinator may keep the long poll open while it has no parent.
     - `spare_ms`: how long the pull can afford to wait for a root whose mirror restarts; see `Pull.spare_s`.
     """
 

@@ -72,7 +72,7 @@ class GrowingSource:
 
 @dataclass(eq=False)
 class GrowingBody:
-    """A `Body` that follows a growing file. The file stays open, even when containerd completes and renames it."""
+    """A `Body` that tails a growing file. The file stays open, even when containerd completes and renames it."""
 
     _store: ContentStore
     _growth: GrowthWatcher

@@ -1,8 +1,4 @@
-"""Follows the downloads of this node's containerd, and reports them to their coordinators.
-
-An image's *root* is the node that downloads it from the registry for all others. In a *chain*, each node copies the
-growing file of the node before it, which is its *parent*.
-"""
+"""Tracks the downloads of this node's containerd, and reports them to their coordinators."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -70,7 +66,7 @@ class ReportedDownload:
 
 @dataclass(eq=False)
 class Reporter:
-    """Reports each followed download from a greenlet of its own. Use it from one hub only."""
+    """Reports each tracked download from a greenlet of its own. Use it from one hub only."""
 
     _store: ContentStore
     _pulls: Pulls
@@ -155,7 +151,7 @@ class Reporter:
         self._greenlets.kill()
 
     def _track_if_growing(self, ingest: Ingest) -> None:
-        """Follow a download if its file grows. containerd keeps the file of a cancelled download for some time."""
+        """Track a download if its file grows. containerd keeps the file of a cancelled download for some time."""
         with closing(self._growth.watch(ingest.path)) as file:
             file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)
         current = self._store.ingest(ingest.digest)

@@ -1,4 +1,4 @@
-"""Knows the *root* of each image that this node pulls: the node that downloads it from the registry for all others.
+"""Knows the root of each image that this node pulls.
 
 An index has a root of its own. Nodes of different platforms have the index in common, but none of them downloads the
 manifests and layers of the others.

@@ -1,7 +1,4 @@
-"""Runs this node's coordinator: keeps the long polls open, and asks roots whether they will download.
-
-An image's *root* is the node that downloads it from the registry for all others.
-"""
+"""Runs this node's coordinator: keeps the long polls open, and asks roots whether they will download."""
 
 from collections import deque
 from collections.abc import Callable
@@ -113,7 +110,7 @@ class CoordinatorServer:
         return int(1000 * self._pauses.assign_pause_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
-        """Hold the request until there is a decision, for `ask.hold_ms` at most."""
+        """Keep the long poll open until there is a decision, for `ask.hold_ms` at most."""
         may_wait = self._long_polls < settings.MAX_LONG_POLLS
         long_poll_s = min(settings.MAX_LONG_POLL_S, ask.hold_ms / 1000) if may_wait else 0.0
         deadline = self._clock() + long_poll_s

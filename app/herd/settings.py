@@ -1,8 +1,6 @@
 """All durations and limits of shared downloads. Durations are in seconds. Nodes with different values work together.
 
-An image's *root* downloads it from the registry for all other nodes. A *child* copies a blob from its *parent*. In a
-*chain*, each node has one child; a chain *forks* when a node gets a second. A *piece* is what containerd writes at
-once.
+A chain *forks* when a node gets a second child. A *piece* is what containerd writes at once.
 """
 
 from app.source import PIECE_BYTES
@@ -89,7 +87,7 @@ SPEED_INTERVAL_S = 1.0
 MAX_COORDINATORS = 32
 #: How often a node checks whether it can share downloads, and tells the others if that has changed.
 ANNOUNCE_INTERVAL_S = 5.0
-#: A coordinator that has no parent for a node holds its request for this long at most (long polling).
+#: A coordinator that has no parent for a node keeps its long poll open for this long at most.
 MAX_LONG_POLL_S = 2.0
 #: Maximum number of requests that a coordinator holds. It responds to further ones at once.
 MAX_LONG_POLLS = 512

@@ -1,7 +1,4 @@
-"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when.
-
-An image's *root* is the node that downloads it from the registry for all others.
-"""
+"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Follows the zone in the labels of the mirror's Node in Kubernetes.
+"""Watches the zone in the labels of the mirror's Node in Kubernetes.
 
 A cloud may set the zone's label after the mirror has started. Meanwhile, the node already serves content.
 """
@@ -70,7 +70,7 @@ class ZoneWatcher:
 
 
 def zone_watcher(config: Config, membership: Membership) -> ZoneWatcher:
-    """Return the follower for this mirror's node. Raises `KubernetesError` outside of a pod."""
+    """Return the watcher for this mirror's node. Raises `KubernetesError` outside of a pod."""
     api = KubernetesApi(server_of(os.environ))
     return ZoneWatcher(api, Resource("nodes", config.node_name), partial(add_tags, membership))
 

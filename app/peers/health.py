@@ -1,4 +1,5 @@
-"""The only table of how other nodes behave. `Peers` records how each request ends, and `app/fetch` each body.
+"""The table of how other nodes behave, by which requests choose their peers. `Peers` records how each request ends, and
+`app/fetch` each body.
 
 | `PeerState` | The peer | It is asked |
 | --- | --- | --- |
@@ -6,11 +7,12 @@
 | `FAILING` | has missed a time limit, broken off or sent an invalid response | last |
 | `UNRESPONSIVE` | can't be connected to, or has reached `UNRESPONSIVE_TIMEOUT_S` | only if the registry can't deliver |
 
-One back-off ends both bad states. It doubles with each failure, and only a body resets it. A response head does not,
-because it fits into one packet, and bodies may still not arrive. Failures of one peer never count against another.
+One back-off ends both bad states. It doubles with each failure, and a body or a long time without failures resets it. A
+response head does not, because it fits into one packet, and bodies may still not arrive. Failures of one peer never
+count against another.
 
-A peer *is delivering* while bytes of its bodies keep arriving. It is never unresponsive meanwhile: on a full link, TCP
-pauses some connections for seconds. Wrong bytes are a separate record, by digest.
+A peer *is delivering* while bytes of its bodies keep arriving. Timeouts do not make it unresponsive meanwhile: on a
+full link, TCP pauses some connections for seconds. Wrong bytes are a separate record, by digest.
 
 This module does no I/O, and its memory is bounded. Callers pass a monotonic clock.
 """
@@ -165,7 +167,7 @@ class PeerHealth:
     # -- requests --
 
     def record_response(self, name: str, latency_s: float | None) -> None:
-        """Record a response head with any status. `latency_s` is None if the peer may have held the request."""
+        """Record a response head with any status. `latency_s` is None if the request was a long poll."""
         record = self._record(name)
         if latency_s is not None:
             before = record.latency_s

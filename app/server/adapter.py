@@ -156,7 +156,7 @@ def _wait_for_older(worker: GeventWorker, master: Arbiter) -> None:
 
 
 def _is_sibling(pid: int) -> bool:
-    """Return whether this worker still exists. A stranger may get its pid afterwards, but not its process group."""
+    """Return whether this worker still exists. Another process may get its pid later, but not its process group."""
     try:
         return os.getpgid(pid) == os.getpgrp()
     except ProcessLookupError:

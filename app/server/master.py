@@ -1,7 +1,7 @@
 """The master process, and gunicorn's settings.
 
-There is one worker; docs/decisions/0003-one-worker.md says why. The master imports only gunicorn and the worker class,
-starts no thread and binds no port. Everything else is imported and started after the fork.
+There is one worker; docs/decisions/0003-one-worker.md says why. The master starts no thread and binds no port. The node
+is imported and started after the fork.
 """
 
 import gc

@@ -1,7 +1,8 @@
 """Functions for sockets that all senders need, and splice(2), which moves bytes between sockets inside the kernel.
 
 Two rules hold everywhere. The hub polls its sockets between two slices of a body; `FairScheduler` and `wait_writable`
-ensure that. And a connection that carried a body ends by FIN, never by RST.
+ensure that. And a connection that carried a body is closed by `end`, which avoids an RST unless the client keeps
+sending.
 """
 
 import _socket  # the interpreter's own module: `socket` is gevent's in this process

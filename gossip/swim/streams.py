@@ -126,7 +126,7 @@ class Streams(Component):
     def _make_room(self, stream: int, now: float) -> None:
         """Close streams of the host with the most bytes until all fit. Raises `WireError` if `stream` is one of them.
 
-        Only a complete message shows whether its sender has the key. So strangers must not be able to take all room.
+        Only a complete message shows whether its sender has the key. So senders without it must not take all room.
         """
         while sum(each.size for each in self._open.values()) > self._settings.stream_buffer_bytes:
             problem = f"incomplete messages take more than {self._settings.stream_buffer_bytes} bytes"

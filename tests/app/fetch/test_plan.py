@@ -111,7 +111,7 @@ class World:
         return self.rank
 
     def request(self, content: ContentRequest = LAYER, excluded: tuple[str, ...] = ()) -> Action | str:
-        """Return the last action, or the peer that sends the rest. `head_at` is when there was an early head."""
+        """Return the last action, or the peer that sends the rest. `head_at` is when the headers went ahead."""
         plan, self.head_at, self.has_head = Plan(content, self, self.health, Random(1), excluded), None, False
         while self.now < 1000:
             self.actions.append(action := plan.action)
@@ -386,7 +386,7 @@ def test_an_unneeded_slot() -> None:
 
 @pytest.mark.parametrize("needed_at", [20.0, 20.5, 21.0, 21.5])
 def test_headers_without_a_body_count_once(needed_at: float) -> None:
-    """A response with an early head frees the slot by ending. It counts as one empty response, so one more is left."""
+    """A response with only headers frees the slot by ending. It counts as one empty response, so one more is left."""
     world = World(is_slot_needed=lambda now: now > needed_at)
     assert world.request() == SendEmpty(SIZE)
     assert world.head_at is not None
