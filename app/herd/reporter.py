@@ -234,6 +234,7 @@ class Reporter:
         total = ingest.total or 0
         is_small = total <= SMALL_BYTES  # others copy small content only when it is complete, so its reports can wait
         pull = self._pulls.find(ingest.digest, download.registry)
+        timeout_s = _stall_timeout_s(ingest, pull)
         reported = 0
         reported_at = self._clock() if is_small else -inf
         size = -1
@@ -250,7 +251,7 @@ class Reporter:
                 size = offset
                 grew_at = self._grew_at = now
             download.record_size(offset)
-            if self._has_ended(pull, ingest.digest) or self._is_stuck(download, grew_at):
+            if self._has_ended(pull, ingest.digest) or self._is_stuck(download, grew_at, timeout_s):
                 return
             self._hand_over_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:
@@ -268,12 +269,12 @@ class Reporter:
         """
         return pull is not None and pull.state.is_over and not any(self._pulls.with_part(digest))
 
-    def _is_stuck(self, download: ReportedDownload, grew_at: float) -> bool:
-        """Return whether the node has received nothing for too long, or this download has begun and stalled."""
+    def _is_stuck(self, download: ReportedDownload, grew_at: float, timeout_s: float) -> bool:
+        """Return whether the node has received nothing for `timeout_s`, or this download has begun and stalled."""
         now = self._clock()
         # The node is silent only if none of its pulls receives bytes, including unreported downloads from peers. Those
         # can occupy all download slots, and this download would be given up although it only waits for its turn.
-        is_silent = now - max(self._grew_at, self._pulls.counter.received_at) > settings.NODE_STALL_TIMEOUT_S
+        is_silent = now - max(self._grew_at, self._pulls.counter.received_at) > timeout_s
         has_stalled = download.pending_at is None and now - grew_at > settings.DOWNLOAD_STALL_TIMEOUT_S
         return is_silent or has_stalled
 
@@ -327,3 +328,9 @@ class Reporter:
             file = self._growth.watch(ingest.path)
             self._growth.keep_private(ingest.path)
             self._greenlets.spawn(gevent.sleep, settings.PROGRESS_TTL_S).rawlink(lambda _greenlet: file.close())
+
+
+def _stall_timeout_s(ingest: Ingest, pull: Pull | None) -> float:
+    """Return how long a download may get no byte before it counts as stuck."""
+    is_layer = (ingest.total or 0) > SMALL_BYTES or (pull is not None and pull.parts[ingest.digest].is_layer)
+    return settings.NODE_STALL_TIMEOUT_S if is_layer else settings.METADATA_STALL_TIMEOUT_S

@@ -12,6 +12,9 @@ from app.source import PIECE_BYTES
 #: three large downloads show no growth for 13 s.
 #: Case: `test_the_root_loses_the_registry`. Case: `test_small_layers_on_a_thin_uplink`.
 NODE_STALL_TIMEOUT_S = 15.0
+#: Replaces `NODE_STALL_TIMEOUT_S` for a small manifest or config. It can be shorter, since containerd gets these before
+#: the layers fill the uplink. Case: `test_a_config_hangs`.
+METADATA_STALL_TIMEOUT_S = NODE_STALL_TIMEOUT_S / 3
 #: Others stop waiting for a download that has begun and then stands still for this long, even if its node gets bytes.
 #: They also stop waiting for a root whose pull stands still for this long.
 #: Case: `test_one_download_stalls`. Case: `test_an_occupied_root`.

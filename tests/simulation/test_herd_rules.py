@@ -219,6 +219,14 @@ def test_the_retry_of_a_failed_rollout(simulator: Simulator, release: str) -> No
     assert outcome.copies < 1.01
 
 
+def test_a_config_hangs(simulator: Simulator) -> None:
+    """Another host waits only some seconds for a root that gets no response for the config."""
+    hangs = RegistryFault(None, 0, 18, "/blobs/", every=1000)
+    outcome = simulator.run(replace(rollout([_FAST] * 2, [0.1]), registry_faults=[hangs]))
+    assert not outcome.errors
+    assert outcome.pulls[1].seconds < 8
+
+
 @pytest.mark.parametrize("seed", [3, 5])  # the seed decides which hosts are the coordinators
 def test_a_forgotten_root(run: Run, seed: int) -> None:
     """A host finds a running download, although the only mirror that knew the image's root has restarted."""

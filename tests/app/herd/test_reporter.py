@@ -14,6 +14,7 @@ from app.content.values import Ingest
 from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.reporter import Reporter
 from app.herd.settings import (
+    METADATA_STALL_TIMEOUT_S,
     NODE_STALL_TIMEOUT_S,
     PROGRESS_TTL_S,
     ROOT_REPORT_INTERVAL_S,
@@ -288,7 +289,7 @@ def test_copies_occupy_all_download_slots(bench: Bench, tmp_path: Path) -> None:
         assert waiting.digest in bench.reporter.downloads
         bench.file.grow(grown)
         bench.pulls.update()
-        bench.clock.now += 0.8 * NODE_STALL_TIMEOUT_S
+        bench.clock.now += 0.8 * METADATA_STALL_TIMEOUT_S
         waiting.path.touch()  # wakes the greenlet that follows the download
         let_reporter_run()
     while not bench.next_report().ended:
