@@ -54,7 +54,7 @@ class SecretState(Enum):
     #: (the default), only if containerd reaches it on loopback (no NodePort, proxy, or other node's mirror), and only
     #: if all hosts of the registry use TLS without an option such as `ca`. Otherwise the secret could be read.
     OFF_LIMITS = auto()
-    NOT_ASKED = auto()  # the mirror may ask, and has not done so yet
+    NOT_ASKED = auto()  # the mirror has not needed it yet
     ABSENT = auto()  # the pod has none, so checks use the credentials in containerd's configuration, as its pull did
     PRESENT = auto()
 
@@ -97,7 +97,7 @@ class TagAction(Enum):
     """What the mirror does next. After the first three, it consults the table again with the new facts."""
 
     CHECK = auto()  # check without a secret
-    ASK_FOR_SECRET = auto()  # get the pod's secret from containerd, and check with it
+    ASK_FOR_SECRET = auto()  # get the pod's secret from containerd unless it is `OFF_LIMITS`, and check with it
     REPEAT_CHECK = auto()  # every 2 s, until the failures end or prove an outage
 
     REDIRECT = auto()  # containerd asks the registry with the pod's secret, which the mirror does not see

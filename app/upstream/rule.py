@@ -156,21 +156,22 @@ class TagRule:
         begins_pull = query.begins_pull and can_redirect(name.registry)
         request = self._describe(name, begins_pull=begins_pull, has_holder=self._has_holder(name))
         facts = Facts()
-        state = SecretState.OFF_LIMITS
+        state = SecretState.NOT_ASKED
         secret = None
         while (action := decide(query.entry, request, facts)) in _CHECKS:
-            check = UNKNOWN
+            check: CheckReport | None = UNKNOWN
             with suppress(_OutOfTime), gevent.Timeout(max(0.0, arrived_at + MAX_WAIT_S - self.clock()), _OutOfTime):
                 if action is TagAction.CHECK:
                     check = registries.check_request(name, has_failed=has_failed(query.entry, request))
-                    state = SecretState.NOT_ASKED if self._may_ask(name, client) else SecretState.OFF_LIMITS
-                elif action is TagAction.ASK_FOR_SECRET:
-                    assert client is not None  # see `_may_ask`
+                elif action is TagAction.REPEAT_CHECK:
+                    check = registries.repeat_check(name, secret)
+                elif client and self._may_ask(name, client):
                     secret = client.ask_for_secret()
                     state = SecretState.ABSENT if secret.is_empty else SecretState.PRESENT
                     check = registries.check_once(name, secret)
                 else:
-                    check = registries.repeat_check(name, secret)
+                    state = SecretState.OFF_LIMITS
+                    check = facts.check
             now = self.clock()
             health = registries.health_of(name)
             age_s = arrived_at - health.first_failure_at(name, id_of(secret), now)
@@ -232,8 +233,8 @@ class TagRule:
         is_suspect = self.registries.health_of(name).is_suspect(name, self.clock())
         return TagRequest(self._setting(name), begins_pull, has_holder, is_suspect, self.registries.hangs(name))
 
-    def _may_ask(self, name: Key, client: SecretSource | None) -> bool:
-        address = client.mirror_address if client and self.checks_with_secret else ""
+    def _may_ask(self, name: Key, client: SecretSource) -> bool:
+        address = client.mirror_address if self.checks_with_secret else ""
         return bool(address) and self.registries.check.protects_secret(name, address)
 
     def _watch(self, query: Query) -> None:
