@@ -54,7 +54,7 @@ log = structlog.get_logger()
 class ContentHandler:
     """Responds to GET and HEAD below `/v2/`.
 
-    `attempts` records every query first. `doctor_filter` says whether its name may be served, and `tag_rule` who
+    `monitor` records every query first. `doctor_filter` says whether its name may be served, and `tag_rule` who
     resolves a tag. Then the `sources` are asked in their order: `LocalSource` (app/local/source.py), `GrowingSource`
     (app/herd/parent.py) and `PeerSource` (app/fetch/source.py). `uploads` limits what is sent to other mirrors.
     """

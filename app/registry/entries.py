@@ -13,6 +13,7 @@ from app.access.access import FORWARDED_BY, AccessLayer, variable
 from app.oci.entry import Entry
 from app.oci.key import is_check_registry
 from app.oci.media_types import OCI_MANIFEST
+from app.registry.containerd import major_version
 from app.registry.content import ContentHandler
 from app.registry.oci import OciResponse, redirect_or_404
 from app.registry.tickets import Tickets, split_token
@@ -45,7 +46,7 @@ class EntryLayer:
         entry, environ["PATH_INFO"] = Entry.of_path(environ["PATH_INFO"])
         environ[ENTRY] = entry
         if is_check_registry(environ.get("QUERY_STRING", "").removeprefix("ns=")):
-            target = self.check.redirect(environ, entry)
+            target = self.check.redirect(environ, entry, major_version(environ.get("HTTP_USER_AGENT", "")))
             response = _RESOLVED if target == RESOLVED else redirect_or_404(target)
             # containerd would leave the connection open, where it counts against the limit of its address.
             start_response(response.status, [*response.headers, ("Connection", "close")])

@@ -52,7 +52,6 @@ _HARMLESS = re.compile(r"HTTP_(HOST|USER_AGENT|ACCEPT|ACCEPT_ENCODING|CONNECTION
 #: the manifest, containerd requests the digest as a blob. If the mirror responded 404 to that request, containerd could
 #: report the mirror's 404 instead of the registry's error.
 _NOWHERE = "end:"
-_CONTAINERD_1 = re.compile(r"containerd/v?1\.")
 #: In place of a redirect's target: the mirror confirms the random digest, so that containerd takes its next steps.
 RESOLVED = "resolved:"
 #: The time limit of a *control* check, which only goes from containerd to the mirror. It usually takes 20 ms.
@@ -126,7 +125,7 @@ class RegistryCheck:
         """
         return environ["PATH_INFO"].rpartition("/")[2] in self._running
 
-    def redirect(self, environ: Mapping[str, Any], entry: Entry) -> str | None:
+    def redirect(self, environ: Mapping[str, Any], entry: Entry, containerd_major: int | None) -> str | None:
         """Return the URL to which this request must be redirected, `RESOLVED`, or None if it must get a 404.
 
         A node without a file for checks uses the entries of `_default`, as on Bottlerocket.
@@ -138,7 +137,7 @@ class RegistryCheck:
         if entry.is_after_registry:
             # The first entry has led to the registry already. containerd 1 asks for a blob only if all hosts respond
             # 404 for the manifest, so any other error would make each layer look missing.
-            needs_404 = check.targets["blobs"] != _NOWHERE and _CONTAINERD_1.match(environ.get("HTTP_USER_AGENT", ""))
+            needs_404 = check.targets["blobs"] != _NOWHERE and containerd_major == 1
             return None if needs_404 and entry is Entry.LAST else _NOWHERE
         check.routes = environ.get(variable(ROUTES_HEADER), "")
         is_plain = all(_HARMLESS.fullmatch(name) for name in environ if name.startswith("HTTP_"))

@@ -26,7 +26,7 @@ def apis(registry: str, certs: Path) -> list[str]:
 
     def pull(name: str, _timeout_s: float, _secret: object) -> str:
         environ = {"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}
-        urls.append(check.redirect(environ, Entry.PLAIN) or "")
+        urls.append(check.redirect(environ, Entry.PLAIN, 2) or "")
         return "status: 502 Bad Gateway"
 
     check = make_registry_check(pull, certs, TOKEN)

@@ -41,7 +41,7 @@ class Containerd:
 
     def request(self, method: str, kind: str, entry: Entry = Entry.PLAIN) -> str | None:
         environ = self.environ | {"REQUEST_METHOD": method}
-        return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)}, entry)
+        return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)}, entry, 2)
 
     def _pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
         self.secrets.append(secret)
