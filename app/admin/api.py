@@ -101,7 +101,7 @@ class Api:
         self._diagnoses = Collector(
             "doctor",
             DiagnosisInfo,
-            lambda *_: self.doctor(Parameters()),
+            lambda *_: self.diagnose(),
             *shared,
             fresh_s=2.0,
             timeout_s=_DIAGNOSIS_TIMEOUT_S,
@@ -118,7 +118,7 @@ class Api:
 
     def doctor(self, _: Parameters) -> DiagnosisInfo:
         """Diagnose this node now."""
-        return msgspec.convert(msgspec.to_builtins(self.diagnose()), DiagnosisInfo)
+        return self.diagnose()
 
     def doctors(self, asked: Scope) -> DiagnosisList:
         """Diagnose the nodes now."""
@@ -171,14 +171,15 @@ class Api:
         failures = overview.failures_of(reports, image, self.wall_clock() - FAILURE_TTL_S)
         return replace(told, summary=" ".join([*failures, told.summary]))
 
-    def diagnose(self, max_age_s: float = 0.0) -> dict[str, Any]:
-        """Return a `DiagnosisInfo` as JSON that is at most this old. The registry port serves it to `helm test`."""
+    def diagnose(self, max_age_s: float = 0.0) -> DiagnosisInfo:
+        """Return a diagnosis of this node; see `NodeDoctor.refresh`. The registry port serves it to `helm test`."""
         if not self.cluster.alive:  # the metrics port is open before the gossip has started
-            return self.node_doctor.diagnosis.to_json()
-        names = {"node": self.node.config.node_name, "member": self.cluster.local().name}
-        found = self.node_doctor.refresh(max_age_s).to_json()
-        registries_in = self.node.registries_in
-        return {**names, **found, "outages": registries_in("down"), "unreachable": registries_in("unreachable")}
+            return DiagnosisInfo.of(self.node_doctor.diagnosis)
+        member = self.cluster.local().name
+        found = DiagnosisInfo.of(self.node_doctor.refresh(max_age_s))
+        outages = self.node.registries_in("down")
+        unreachable = self.node.registries_in("unreachable")
+        return replace(found, node=self.node.config.node_name, member=member, outages=outages, unreachable=unreachable)
 
     def answer_peer(self, what: str, body: bytes, _sender: str) -> bytes:
         """Respond to another mirror that collects reports. Raises `BadMessage`."""

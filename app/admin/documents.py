@@ -14,6 +14,8 @@ from typing import Annotated, Literal, Self, TypeAlias
 
 import msgspec
 
+from app.doctor.diagnosis import Diagnosis, Finding
+
 #: The largest number that JavaScript holds exactly.
 MAX_NUMBER = 2**53 - 1
 #: The header of a response that was too large. It has the number of entries that were left out of its lists.
@@ -180,6 +182,11 @@ class FindingInfo(Document, frozen=True):
     fix: str
     about: list[str] = []
 
+    @classmethod
+    def of(cls, found: Finding) -> Self:
+        fault = found.fault
+        return cls(found.name, found.what, fault.topic, fault.severity, fault.meaning, fault.fix, list(found.about))
+
 
 class SkippedTopic(Document, frozen=True):
     """A topic that the doctor could not inspect."""
@@ -201,6 +208,11 @@ class DiagnosisInfo(Document, frozen=True):
     member: str | None = None
     outages: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
     unreachable: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
+
+    @classmethod
+    def of(cls, diagnosis: Diagnosis) -> Self:
+        skipped = [SkippedTopic(each.topic, each.reason) for each in diagnosis.skipped]
+        return cls([FindingInfo.of(each) for each in diagnosis.findings], skipped)
 
 
 class DiagnosisList(Document, frozen=True):

@@ -10,8 +10,8 @@ from typing import Literal, TypeAlias
 from gevent.pool import Pool
 from msgspec.structs import replace
 
-from app.admin.documents import MAX_NUMBER, ExplainedPart, Explanation, Holder, cut_digests
-from app.admin.status import NodeStatus, findings_of
+from app.admin.documents import MAX_NUMBER, ExplainedPart, Explanation, FindingInfo, Holder, cut_digests
+from app.admin.status import NodeStatus
 from app.content.values import Descriptor, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, manifests_for, to_manifest
 from app.doctor.regular import PullObstacles
@@ -96,7 +96,7 @@ class Explainer:
         if reason := self._store.inventory.over_budget().get(key):
             not_shared = f"This node has the image, but does not share it: {reason}."
             sentences = [not_shared, *sentences] if found else [not_shared]
-        if obstacles := findings_of(self.obstacles.of(key.registry)):
+        if obstacles := [FindingInfo.of(each) for each in self.obstacles.of(key.registry).findings]:
             where = f" on {told.node}" if self.is_for_new_node else ""
             sentences.append(f"But a fault{where} may keep containerd from the mirror.")
         return replace(told, summary=" ".join(sentences), obstacles=obstacles)

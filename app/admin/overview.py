@@ -31,10 +31,8 @@ from app.admin.new_nodes import early_nodes
 from app.admin.pull_history import Totals, counted_since
 from app.admin.reports import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, ImagesReport, StateReport
 from app.admin.rollouts import describe_rollout, rollout_of, start_of
-from app.admin.status import findings_of
 from app.background import in_turns
-from app.doctor import diagnosis
-from app.doctor.diagnosis import Diagnosis, Severity, Topic
+from app.doctor.diagnosis import Finding, Severity, Topic, join_names
 from app.oci.key import InvalidName, parse_typed_name
 from app.peers.tags import node_name, zone
 
@@ -87,7 +85,7 @@ def failures_of(collected: Sequence[NodeReport[StateReport]], image: str, since_
         if pull.state == "failed":
             nodes[_why_failed(pull)].append(node)
     for why, names in sorted(nodes.items())[:_MAX_PROBLEMS]:
-        yield f"The last pull on {diagnosis.join_names(names)} failed. {why}"
+        yield f"The last pull on {join_names(names)} failed. {why}"
 
 
 def _why_failed(pull: PullInfo) -> str:
@@ -202,7 +200,7 @@ def diagnoses_of(collected: Sequence[NodeReport[DiagnosisInfo]]) -> DiagnosisLis
         reason = entry.problem or "its response has not arrived yet: give a longer --timeout"
         found = entry.report or DiagnosisInfo([], [SkippedTopic(Topic.NODE, reason)])
         if entry.state in (NodeState.FAILED, NodeState.UNREACHABLE):
-            found = DiagnosisInfo(findings_of(Diagnosis((diagnosis.Finding("node-unreachable", reason),))), [])
+            found = DiagnosisInfo([FindingInfo.of(Finding("node-unreachable", reason))], [])
         return replace(found, node=node_name(entry.member), member=entry.member.name)
 
     return DiagnosisList(sorted(map(result, collected), key=lambda each: each.node or ""))

@@ -24,7 +24,7 @@ from app.admin.documents import MAX_NUMBER, Amount, Count, Document, FindingInfo
 from app.admin.new_nodes import NEW_NODE_TTL_S, Arrival, arrival_of
 from app.admin.progress import describe
 from app.admin.pull_history import HOUR_S, Details, Hour, PullHistories, Totals, counted_since
-from app.admin.status import NodeStatus, findings_of
+from app.admin.status import NodeStatus
 from app.background import BackgroundTask, in_turns
 from app.content.values import Descriptor, StoreError
 from app.content.walk import manifests_for
@@ -200,6 +200,7 @@ class Reports:
         pulls += self._finished_pulls(max_finished, for_peer)
         if for_peer:
             pulls = fit_pulls(pulls, min(_MAX_PULLS_BYTES, (max_finished + 1) * _MAX_BYTES_PER_PULL))
+        diagnosis = self.node.diagnosis()
         return StateReport(
             version=__version__,
             started_at=self._started_at,
@@ -208,7 +209,7 @@ class Reports:
             history=self._whole_history(),
             outages=self.node.registries_in("down"),
             unreachable=self.node.registries_in("unreachable"),
-            findings=findings_of(self.node.diagnosis()),
+            findings=[FindingInfo.of(each) for each in diagnosis.findings] if diagnosis else [],
             running=[pull for pull in pulls if not pull.is_over],
             finished=[pull for pull in pulls if pull.is_over],
             earlier=self.histories.earlier(),

@@ -6,12 +6,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import astuple, dataclass, field
 from typing import Protocol
 
-import msgspec
-
 from app import __version__
 from app.access.key_file import KeyFile
 from app.admin.documents import (
-    FindingInfo,
     Gossip,
     GossipMember,
     MemberList,
@@ -161,7 +158,3 @@ class NodeStatus:
             age_s=None if known is None else round(known.age_s, 1),
             misses=None if known is None else {miss.value: known.misses.get(miss, 0) for miss in MissCause},
         )
-
-
-def findings_of(diagnosis: Diagnosis | None) -> list[FindingInfo]:
-    return msgspec.convert(msgspec.to_builtins((diagnosis or Diagnosis()).to_json()["findings"]), list[FindingInfo])

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
-from app.admin.documents import DiagnosisInfo, DiagnosisList, NodeList, NodeState, Outage
+from app.admin.documents import DiagnosisInfo, DiagnosisList, FindingInfo, NodeList, NodeState, Outage
 from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
@@ -29,7 +29,6 @@ from app.commands.wording import (
     by_name,
     counted,
     early_pull_lines,
-    finding,
     headline,
     outage_lines,
     with_advice,
@@ -128,7 +127,7 @@ def doctor(
 def _with_pods(all_seen: Sequence[DiagnosisInfo], listed: NodeList) -> list[DiagnosisInfo]:
     """Return the results of the listed nodes. Where Kubernetes has decided a node's state, that takes their place."""
     by_pod = {
-        each.node: DiagnosisInfo([finding(_POD_FAULTS[each.state], each.problem or "")], [], each.node)
+        each.node: DiagnosisInfo([FindingInfo.of(Finding(_POD_FAULTS[each.state], each.problem or ""))], [], each.node)
         for each in listed.nodes
         if each.state in _POD_FAULTS
     }
@@ -214,7 +213,7 @@ def _diagnose(api: ApiClient, places: dict[str, Any]) -> tuple[DiagnosisInfo, bo
 def _unreachable(error: ApiError, found: Diagnosis) -> DiagnosisInfo:
     """Return the result for a node that does not respond, with what was found without it."""
     diagnosis = Diagnosis((Finding("node-unreachable", error.message), *found.findings), found.skipped)
-    return msgspec.convert(msgspec.to_builtins(diagnosis.to_json()), DiagnosisInfo)
+    return DiagnosisInfo.of(diagnosis)
 
 
 def _diagnose_all(

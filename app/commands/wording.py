@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from app.admin.documents import FindingInfo, NodeList, Outage
 from app.commands.terminal import Block, Paragraph
-from app.doctor.diagnosis import FAULTS, join_names
+from app.doctor.diagnosis import FAULTS, Finding, join_names
 
 PEERS = "bright_blue"  # the style of bytes from peers
 REGISTRY = "yellow"  # the style of bytes from a registry
@@ -38,12 +38,6 @@ def short_name(image: str) -> str:
 
 def short_digest(digest: str) -> str:
     return digest.rpartition(":")[2][:12]
-
-
-def finding(name: str, what: str) -> FindingInfo:
-    """Return a finding that the command has made itself."""
-    fault = FAULTS[name]
-    return FindingInfo(name, what, fault.topic, fault.severity, fault.meaning, fault.fix)
 
 
 def by_name(findings: Iterable[tuple[str, FindingInfo]]) -> list[list[tuple[str, FindingInfo]]]:
@@ -90,7 +84,7 @@ def outage_lines(outages: Sequence[Outage]) -> Iterator[Block]:
 def early_pull_lines(nodes: NodeList) -> Iterator[Block]:
     """Yield a notice if new nodes keep pulling before their mirror runs."""
     if nodes.early_nodes:
-        yield from with_advice([finding("pulls-before-mirror", join_names(nodes.early_nodes))])
+        yield from with_advice([FindingInfo.of(Finding("pulls-before-mirror", join_names(nodes.early_nodes)))])
 
 
 def missing_reports(count: int) -> Iterator[Block]:

@@ -5,10 +5,10 @@ The API of the node and `rykte doctor --json` give a diagnosis as JSON.
 
 import tomllib
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 _MAX_LISTED_NAMES = 5
 #: A finding is about this many nodes at most, so that reports stay small.
@@ -95,12 +95,6 @@ class Diagnosis:
         findings = [each for each in unique if isinstance(each, Finding)]
         findings.sort(key=lambda finding: finding.fault.severity is not Severity.ERROR)
         return cls(tuple(findings), tuple(each for each in unique if isinstance(each, Skipped)))
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "findings": [{**asdict(each), **asdict(each.fault)} for each in self.findings],
-            "skipped": [asdict(each) for each in self.skipped],
-        }
 
 
 def blamed(names: Sequence[str], peers: int) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import gevent
+import msgspec
 import structlog
 from flask import Flask, Response, request
 from prometheus_flask_exporter import PrometheusMetrics
@@ -94,9 +95,7 @@ class MessageLayer:
         return body
 
 
-def create_app(
-    content: ContentHandler, *, metrics: Metrics, node_name: str, diagnose: Callable[[], Mapping[str, Any]]
-) -> Flask:
+def create_app(content: ContentHandler, *, metrics: Metrics, node_name: str, diagnose: Callable[[], object]) -> Flask:
     """Create the Flask app. `diagnose` returns the doctor's report about this node."""
     app = Flask("rykte.registry", static_folder=None)
     app.url_map.strict_slashes = False
@@ -131,11 +130,11 @@ def _version(node_name: str) -> Response:
     return Response(body, headers=[API_VERSION, *node], content_type="application/json")
 
 
-def _diagnose(diagnose: Callable[[], Mapping[str, Any]]) -> Response:
+def _diagnose(diagnose: Callable[[], object]) -> Response:
     """Diagnose the node, including a test pull by its containerd. Raises `OciError` unless `rykte doctor` asks."""
     if FORWARDED_BY not in request.headers:
         raise OciError(OciFault.NO_ENDPOINT, "only `rykte doctor` may inspect this node")
-    return Response(json.dumps(diagnose()), content_type="application/json")
+    return Response(json.dumps(msgspec.to_builtins(diagnose())), content_type="application/json")
 
 
 def _http_error(error: HTTPException) -> Response:

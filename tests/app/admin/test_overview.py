@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import MAX_NUMBER, Sample, Traffic
-from app.admin.status import findings_of
-from app.doctor.diagnosis import Diagnosis, Finding
+from app.admin.documents import MAX_NUMBER, FindingInfo, Sample, Traffic
+from app.doctor.diagnosis import Finding
 from gossip.membership import Member, MemberState
 from lab.fakes.admin import FakeFleet, fake_pull, held_image
 
@@ -29,7 +28,7 @@ def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
     """Nodes are sorted by their state. A notice of the doctor is no fault."""
     fleet = fleet_of(8)
     for number, check in enumerate(("mirror-open", "versions-differ", "hosts-missing"), 1):
-        change(fleet, number, findings=findings_of(Diagnosis((Finding(check, "found"),))))
+        change(fleet, number, findings=[FindingInfo.of(Finding(check, "found"))])
     change(fleet, 4, not_ready="starting")
     fleet.mirrors[5].fault, fleet.mirrors[6].fault = "old", "refuses"
     fleet.mirrors[7].fail()
@@ -85,8 +84,10 @@ def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> N
     """The reporters stay healthy, also if the fault is outside the cluster. Their notices about others are dropped."""
     fleet = fleet_of(4)
     shut, failed = Finding("peer-registry-unreachable", "shut", ("node-2",)), Finding("peer-failed", "", ("node-3",))
-    change(fleet, 0, findings=findings_of(Diagnosis((shut, failed))))
-    change(fleet, 1, findings=findings_of(Diagnosis((shut, Finding("gossip-foreign", "packets", ("stranger",))))))
+    change(fleet, 0, findings=[FindingInfo.of(shut), FindingInfo.of(failed)])
+    change(
+        fleet, 1, findings=[FindingInfo.of(shut), FindingInfo.of(Finding("gossip-foreign", "packets", ("stranger",)))]
+    )
     nodes = get(fleet, "nodes", scope="cluster")["nodes"]
     assert [(each["node"], each["state"], [found["what"] for found in each["findings"]]) for each in nodes] == [
         ("node-2", "unhealthy", ["node-0 reports: shut"]),
@@ -99,7 +100,7 @@ def test_findings_count_for_the_node_that_they_are_about(fleet_of: FleetOf) -> N
 def test_a_node_that_blames_all_others(fleet_of: FleetOf) -> None:
     """The response does not repeat each finding for each node. It would be huge, and leave these nodes out."""
     fleet = fleet_of(30)
-    (found,) = findings_of(Diagnosis((Finding("clock-differs", "x" * 2000, tuple(f"node-{n}" for n in range(2, 30))),)))
+    found = FindingInfo.of(Finding("clock-differs", "x" * 2000, tuple(f"node-{n}" for n in range(2, 30))))
     change(fleet, 1, findings=[replace(found, name=str(number)) for number in range(300)])
     nodes = get(fleet, "nodes", scope="cluster")["nodes"]
     assert len(nodes) == 30
@@ -110,7 +111,7 @@ def test_a_name_that_is_not_utf_8(fleet_of: FleetOf) -> None:
     """The gossip allows any bytes in a name. Such a member breaks no response, and no report that names it."""
     fleet, name = fleet_of(3), b"odd\xff".decode(errors="surrogateescape")
     fleet.mirrors[2].member = Member(name, "10.9.9.9", 7946, MemberState.FAILED, {"http": "7950"})
-    change(fleet, 1, findings=findings_of(Diagnosis((Finding("peer-failed", name),))))
+    change(fleet, 1, findings=[FindingInfo.of(Finding("peer-failed", name))])
     nodes = {each["node"]: each for each in get(fleet, "nodes", scope="cluster")["nodes"]}
     assert (nodes["odd?"]["state"], nodes["node-1"]["findings"][0]["what"]) == ("failed", "odd?")
     assert fleet.app.test_client().get("/api/v1/members").json["members"][2]["name"] == "odd?"

@@ -2,6 +2,7 @@
 
 import json
 
+from app.admin.documents import DiagnosisInfo, to_json
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
 
 _VERSIONS = Finding("versions-differ", "n2 (0.0.9)")
@@ -16,6 +17,6 @@ def test_order_of_findings() -> None:
 
 def test_conversion_to_json() -> None:
     """The JSON of a diagnosis also has the fixes."""
-    document = json.loads(json.dumps(_DIAGNOSIS.to_json()))
+    document = json.loads(to_json(DiagnosisInfo.of(_DIAGNOSIS)))
     assert document["findings"][0]["fix"] == FAULTS["hosts-missing"].fix
     assert document["skipped"] == [{"topic": "test pull", "reason": "no CRI"}]
