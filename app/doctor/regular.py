@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from pathlib import Path
 from random import Random
 from typing import Protocol
 
@@ -190,28 +189,24 @@ def _is_urgent(finding: Finding) -> bool:
 
 @dataclass(frozen=True)
 class PullObstacles:
-    """Finds the `obstacles` of a running node, for `rykte explain`."""
+    """Finds what is in the way of a running node's pulls, for `rykte explain`."""
 
     config: Config
     doctor: NodeDoctor
     access: Access
 
     def of(self, registry: str) -> Diagnosis:
-        certs_dir = find_certs_dir(self.config) if self.config.store == "containerd" else None
-        return obstacles(self.doctor.diagnosis, certs_dir, self.access, registry)
+        """Return the faults that can keep containerd from the mirror when it pulls from this registry.
 
-
-def obstacles(last: Diagnosis, certs_dir: Path | None, access: Access, registry: str) -> Diagnosis:
-    """Return the faults that can keep containerd from the mirror when it pulls from this registry.
-
-    The hosts.toml files in `certs_dir` are read now, since the last diagnosis saw only the registries in use.
-    """
-    errors = (each for each in last.findings if each.fault.severity is Severity.ERROR)
-    found = [each for each in errors if each.fault.topic in _TOPICS_OF_PULLS and each.name not in _OF_REGISTRIES]
-    with suppress(OSError):
-        if certs_dir is not None and not found:
-            found += HostsInspection(certs_dir, None, Network(access), in_pod=False).judge_registries([registry])
-    return Diagnosis.of(found)
+        The hosts.toml files are read now, since the last diagnosis saw only the registries in use.
+        """
+        errors = (each for each in self.doctor.diagnosis.findings if each.fault.severity is Severity.ERROR)
+        found = [each for each in errors if each.fault.topic in _TOPICS_OF_PULLS and each.name not in _OF_REGISTRIES]
+        with suppress(OSError):
+            if self.config.store == "containerd" and not found:
+                files = HostsInspection(find_certs_dir(self.config), None, Network(self.access), in_pod=False)
+                found += files.judge_registries([registry])
+        return Diagnosis.of(found)
 
 
 def node_doctor(

@@ -10,8 +10,9 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.access.access import Access
+from app.config.config import Config
 from app.doctor.diagnosis import FAULTS, Diagnosis, Finding, Skipped, Topic
-from app.doctor.regular import NodeDoctor, obstacles
+from app.doctor.regular import NodeDoctor, PullObstacles
 from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 
@@ -214,8 +215,12 @@ def test_obstacles(tmp_path: Path) -> None:
     """A pull is hindered by a fault of containerd's settings, and by a hosts.toml of its own registry only."""
     (tmp_path / "a.test").mkdir()
     (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://127.0.0.1:9"]\n')
-    last, access = Diagnosis((_KEYS, Finding("registry-not-mirrored", "c.test"))), Access((), FakeClock())
-    assert obstacles(last, tmp_path, access, "a.test").findings == ()
-    (found,) = obstacles(last, tmp_path, access, "b.test").findings
+    config = Config.from_options({"advertise_addr": "10.0.0.1", "open": "true", "certs_dir": str(tmp_path)})
+    doctor = Bench().doctor
+    obstacles = PullObstacles(config, doctor, Access((), FakeClock()))
+    doctor.diagnosis = Diagnosis((_KEYS, Finding("registry-not-mirrored", "c.test")))
+    assert obstacles.of("a.test").findings == ()
+    (found,) = obstacles.of("b.test").findings
     assert (found.name, found.what.split()[0]) == ("registry-not-mirrored", "b.test")
-    assert obstacles(Diagnosis((_KEYS, _UNSET)), tmp_path, access, "a.test").findings == (_UNSET,)
+    doctor.diagnosis = Diagnosis((_KEYS, _UNSET))
+    assert obstacles.of("a.test").findings == (_UNSET,)
