@@ -93,22 +93,26 @@ class InspectedNode:
         if not status["ready"]:
             reason = str(status["reason"])
             yield Skipped(Topic.NODE, reason) if self.is_new else Finding("not-ready", reason)
-        if self.search_problem:
-            yield Finding("cluster-not-found", self.search_problem)
+        yield from self._judge_cluster()
         if status["open"]:
             yield Finding("mirror-open", f"{self.name} serves every client")
-        if self.foreign:
-            about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
-            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were just refused", about)
         if self.throttled_s >= _MIN_THROTTLED_S:
             yield Finding("cpu-throttled", f"the mirror was throttled for {self.throttled_s:.0f} s in the last hour")
         if damaged := status["store"]["damaged"]:
             yield Finding("blobs-damaged", f"{damaged} blobs are damaged")
+        yield from self._judge_registries()
+
+    def _judge_cluster(self) -> Iterator[Finding]:
+        """Yield the faults in how the node finds its peers, and in what it knows about them."""
+        if self.search_problem:
+            yield Finding("cluster-not-found", self.search_problem)
+        if self.foreign:
+            about: tuple[str, ...] = ("a machine outside the cluster",) if self.peers else ()
+            yield Finding("gossip-foreign", f"{self.foreign} packets and streams of others were just refused", about)
         if not (self.zone or self.is_new) and (zones := {each.zone for each in self.peers if each.zone}):
             yield Finding("zone-missing", f"{self.name} has no zone, but its peers are in {join_names(sorted(zones))}")
-        yield from self._judge_registries()
         stale = [each.node for each in self.peers if each.is_stale]
-        if stale and status["uptime_s"] >= _FILTER_TIMEOUT_S:
+        if stale and self.status["uptime_s"] >= _FILTER_TIMEOUT_S:
             about = blamed(stale, len(self.peers))
             yield Finding("filters-stale", f"the content of {join_names(stale)} is unknown", about)
 
