@@ -16,7 +16,6 @@ _READY_TIMEOUT_S = 30.0
 _FILTER_TIMEOUT_S = 120.0
 #: Less throttling than this in an hour is not reported, since no pull can have been much slower for it.
 _MIN_THROTTLED_S = 2.0
-_TAKES_PART = ("alive", "suspect")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +44,7 @@ def peer_mirrors(members: Mapping[str, Any], own_name: str, by_stream_only: Coll
             zone=row["zone"],
         )
         for row in members["members"]
-        if row["http"] and row["state"] in _TAKES_PART and row["name"] != own_name
+        if row["http"] and MemberState(row["state"]).takes_part and row["name"] != own_name
     )
 
 
@@ -73,11 +72,11 @@ class InspectedNode:
     mirrored: Collection[str]
     private: Collection[str]
     policy: Collection[str]  # the same as `private`, for `--policy-registry`
-    throttled_s: float = 0.0
-    failed: Sequence[str] = ()
-    needs_check: bool = True
-    zone: str = ""
-    search_problem: str = ""
+    throttled_s: float
+    failed: Sequence[str]
+    needs_check: bool
+    zone: str
+    search_problem: str
 
     @property
     def name(self) -> str:
@@ -118,8 +117,8 @@ class InspectedNode:
 
     def _judge_registries(self) -> Iterator[Finding]:
         """Name the registries that are down. Those that have never worked are left out, since any pod can name one."""
-        errors = self.status.get("registry_errors", {})
-        down = [name for name, state in self.status.get("registries", {}).items() if state == "down"]
+        errors = self.status["registry_errors"]
+        down = [name for name, state in self.status["registries"].items() if state == "down"]
         if down:
             described = [f"{name} ({errors[name]})" if name in errors else name for name in down]
             yield Finding("registry-down", join_names(described))
@@ -131,7 +130,7 @@ class InspectedNode:
             yield Finding("store-stopped", store["problem"])
         if store["files_problem"] is not None:
             yield Finding("content-unreadable", store["files_problem"])
-        if names := store.get("over_budget"):
+        if names := store["over_budget"]:
             yield Finding("images-over-budget", f"some images are not shared, such as {', '.join(names)}")
         if dropped := store["dropped_layers"]:
             yield Finding("layers-dropped", f"the mirror has dropped {dropped} of the layers of its latest images")

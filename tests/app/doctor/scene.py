@@ -149,8 +149,10 @@ class Scene:
                 "keeps_layers": True,
                 "dropped_layers": 0,
                 "incomplete_images": 0,
+                "over_budget": (),
             },
             "registries": {"docker.io": "up", "quay.io": "up"},
+            "registry_errors": {},
             "addresses": {"gossip": "0.0.0.0:7946"},
         }
         self.members: dict[str, Any] = {"members": [_member(number) for number in (1, 2, 3)]}
@@ -160,6 +162,10 @@ class Scene:
             "mirrored": (),
             "private": (),
             "policy": (),
+            "throttled_s": 0.0,
+            "needs_check": True,
+            "zone": "",
+            "search_problem": "",
         }
         self.by_stream_only: list[str] = []
         self.has_node = True
