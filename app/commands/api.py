@@ -28,6 +28,7 @@ from app.net.http_client import NoResponse, body_of, reason_of
 _MAX_DOCUMENT_BYTES = 32 * 1024 * 1024
 _WAIT_SHARE = 0.4  # the node waits for its peers for this part of `--timeout`
 _MAX_PEER_WAIT_S = 30  # the API allows no longer wait
+_CONNECT_TIMEOUT_S = 1.0  # to find out whether a program listens at an address
 #: Time for the remover of the start-up taint, before a node counts as blocked.
 _TAINT_CONFIRMATION_DELAY_S = 3.0
 
@@ -214,7 +215,7 @@ def finds_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callabl
         tunnel, is_wanted = Tunnel(timeout_s=timeout, **given), running.obj or any(given.values())
 
         def find_tunnel() -> Tunnel | None:
-            if not is_wanted and (_listens(_HERE) or not tunnel.has_context()):
+            if not is_wanted and (is_listening(_HERE) or not tunnel.has_context()):
                 return None
             running.call_on_close(tunnel.close)
             # Without this, SIGTERM would leave kubectl running.
@@ -235,7 +236,7 @@ def asks_node(command: Callable[..., None], timeout_s: float = 10.0) -> Callable
     return as_json(finds_node(command, timeout_s))
 
 
-def _listens(address: tuple[str, int]) -> bool:
-    with suppress(OSError), socket.create_connection(address, timeout=1):
+def is_listening(address: tuple[str, int]) -> bool:
+    with suppress(OSError), socket.create_connection(address, _CONNECT_TIMEOUT_S):
         return True
     return False

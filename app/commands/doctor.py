@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from app.access.access import FORWARDED_BY, Access
 from app.access.key_file import KeyFileError, read_http_keys
 from app.admin.documents import DiagnosisInfo, DiagnosisList, FindingInfo, NodeList, NodeState, Outage
-from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish
+from app.commands.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, is_listening
 from app.commands.serve import serve_option
 from app.commands.terminal import Block, Paragraph
 from app.commands.wording import (
@@ -48,7 +48,6 @@ _SHOWN = 5
 _FULL_BYTES = 65_000
 #: How often `--daemonset` looks for the nodes that are still missing.
 _RETRY_INTERVAL_S = 2.0
-_CONNECT_TIMEOUT_S = 1.0
 #: The finding for each state that follows from a Node or its pod.
 _POD_FAULTS = {
     NodeState.BLOCKED: "node-blocked",
@@ -256,11 +255,7 @@ def _diagnose_all(
 
 def _taken_port(host: str, port: int | None) -> Diagnosis:
     """Return a finding if a program listens on the gossip port of a node whose mirror does not respond."""
-    if port is None:
-        return Diagnosis()
-    try:
-        socket.create_connection((host, port), _CONNECT_TIMEOUT_S).close()
-    except OSError:
+    if port is None or not is_listening((host, port)):
         return Diagnosis()
     return Diagnosis((Finding("port-taken", f"a program listens on {host_port(host, port)}"),))
 
