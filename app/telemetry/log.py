@@ -81,11 +81,9 @@ class _LineHandler(logging.Handler):
         self._render = render
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Like the base class, but without its lock."""
-        passed = bool(self.filter(record))
-        if passed:
-            write_line(self._fd, self._render(event_of(record)))
-        return passed
+        """Write the record, without the lock and the filters of the base class."""
+        write_line(self._fd, self._render(event_of(record)))
+        return True
 
 
 def json_line(event: Mapping[str, Any]) -> str:
