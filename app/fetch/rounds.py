@@ -18,7 +18,7 @@ from random import Random
 
 from app.fetch import settings
 from app.fetch.steps import Candidate, ContentRequest, Copy, Failed, FetchContext, Open, Pause, Searched, SourceFailure
-from app.peers.health import PROOF_BYTES, PeerHealth, PeerState
+from app.peers.health import PROOF_BYTES, UNRESPONSIVE_TIMEOUT_S, PeerHealth, PeerState
 from app.peers.tags import zone
 from app.pulls.record import FallbackReason
 from app.source import SMALL_BYTES
@@ -138,7 +138,7 @@ class HolderRounds:
         # The only holder of a download gets twice the time at once, since it may just be short of CPU. The simulation
         # has no CPU limits, so see the case `holder-cpu-50m` of `bench.slowdown`.
         min_s = settings.HOLDER_TIMEOUT_S if self._request.is_lookup or others else 2 * settings.HOLDER_TIMEOUT_S
-        limit_s = max(min_s, min(waited_s, settings.LAST_HOLDER_TIMEOUT_S - waited_s))
+        limit_s = max(min_s, min(waited_s, UNRESPONSIVE_TIMEOUT_S - waited_s))
         # Allow the whole time limit for connecting too, if the holder is delivering other content or the registry has
         # failed. Otherwise the short connect timeout could cut off a holder that is alive, or the only source left.
         is_awaited = self._health.is_delivering(source.name) or self._context.registry_has_failed
@@ -250,7 +250,7 @@ class HolderRounds:
 
     @property
     def _has_timed_out(self) -> bool:
-        return self._context.now - self._stalled_since >= settings.LAST_HOLDER_TIMEOUT_S
+        return self._context.now - self._stalled_since >= UNRESPONSIVE_TIMEOUT_S
 
     def _drop(self, source: Candidate) -> None:
         if source.failure is SourceFailure.SLOW and self._has_timed_out:

@@ -27,18 +27,15 @@ PARENT_GAP_FACTOR = 3.0
 MAX_BREAKS = 2
 #: A body that ends early still counts as progress if it has delivered this much. containerd writes that much at once.
 MIN_USEFUL_BYTES = _MIB
-#: Maximum number of holders that a request uses. If all are slow, each has had its turn within `LAST_HOLDER_TIMEOUT_S`.
+#: Maximum number of holders that a request uses. If all are slow, each gets its turn within `UNRESPONSIVE_TIMEOUT_S`.
 MAX_HOLDERS = 16
 #: The longest random pause before a request tries its holders again. It is shorter than the time for which a busy
 #: holder lets a request wait for an upload slot. So the request spends most of its time waiting at the holder, and gets
 #: a slot that becomes free.
 MAX_ROUND_DELAY_S = 0.2
 
-# -- when no source is left --
+# -- when no source is left; see also `UNRESPONSIVE_TIMEOUT_S` in `app/peers/health.py` --
 
-#: A holder is dropped if it has sent nothing for this long. The pull's deadline usually ends the request much earlier.
-#: Case: `test_the_only_holder_stays_silent`.
-LAST_HOLDER_TIMEOUT_S = 20.0
 #: A holder that can't be connected to is retried for this long, unless a check shows earlier that the registry works.
 #: If it were dropped at once, a pull would fail during an outage of the registry that nobody has noticed yet.
 #: Case: `test_the_only_holder_fails_in_an_outage`.

@@ -39,7 +39,8 @@ _MIN_BACK_OFF_S = 2.0  # a peer that restarts is back within seconds
 #: The gossip soon removes a dead peer. Failures are forgotten if it has had none for this long after its back-off.
 _MAX_BACK_OFF_S = 60.0
 #: A peer is unresponsive after it was awaited for this long without a body. It gets the longest back-off at once, so
-#: that it does not delay each layer anew.
+#: that it does not delay each layer anew. A request drops even its last holder after this time, although the pull's
+#: deadline usually ends the request much earlier. Case: `test_the_only_holder_stays_silent`.
 UNRESPONSIVE_TIMEOUT_S = 20.0
 #: A body counts when this much of it has arrived: more than one packet.
 PROOF_BYTES = 16 * 1024

@@ -40,7 +40,7 @@ from app.fetch.steps import (
 )
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
 from app.herd.settings import MAX_LONG_POLL_S
-from app.peers.health import PeerHealth
+from app.peers.health import UNRESPONSIVE_TIMEOUT_S, PeerHealth
 from app.pulls.record import FallbackReason
 from gossip.membership import Member, MemberState
 
@@ -206,9 +206,9 @@ def test_the_next_holder_takes_over(first: Peer) -> None:
         (SourceFailure.CLOSED, FAILED, 0),
         (BREAKS, FAILED, 0),
         (SourceFailure.UNREACHABLE, FAILED, 0.6),
-        (SourceFailure.SLOW, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
-        (STALLS, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
-        (SourceFailure.BUSY, FAILED, settings.LAST_HOLDER_TIMEOUT_S),
+        (SourceFailure.SLOW, FAILED, UNRESPONSIVE_TIMEOUT_S),
+        (STALLS, FAILED, UNRESPONSIVE_TIMEOUT_S),
+        (SourceFailure.BUSY, FAILED, UNRESPONSIVE_TIMEOUT_S),
     ],
 )
 def test_the_only_holder(holder: Peer, end: Leave, after_s: float) -> None:
@@ -230,7 +230,7 @@ def test_the_only_holder_comes_back(holder: Peer, content: ContentRequest) -> No
 
 @pytest.mark.parametrize(
     ("works", "has_failed", "after_s"),
-    [(False, False, settings.LOST_HOLDER_TIMEOUT_S), (False, True, settings.LAST_HOLDER_TIMEOUT_S)],
+    [(False, False, settings.LOST_HOLDER_TIMEOUT_S), (False, True, UNRESPONSIVE_TIMEOUT_S)],
 )
 def test_unreachable_holder_without_a_registry(works: bool, has_failed: bool, after_s: float) -> None:
     """A holder that can't be connected to is awaited while the registry is checked, and longer if that has failed."""
