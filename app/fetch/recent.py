@@ -9,14 +9,13 @@ from collections.abc import Callable, Collection
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest
+from app.pulls.settings import FAILED_PULL_TTL_S
 
-#: Longer than the kubelet's longest pause between two attempts of a pull, which is 5 minutes.
-_DOWNLOAD_TTL_S = 600.0
 _MAX_DOWNLOADS = 4096
 
 
 class RecentDownloads:
-    """Remembers the downloads of the last ten minutes. Bounded; the clock is the caller's monotonic one."""
+    """Remembers each download for as long as a retry may follow. Bounded; the clock is the caller's monotonic one."""
 
     def __init__(self, clock: Callable[[], float], maximum: int = _MAX_DOWNLOADS) -> None:
         self._clock = clock
@@ -34,11 +33,11 @@ class RecentDownloads:
     def may_be_corrupt(self, digest: Digest) -> bool:
         """Return whether the last download used a peer whose bytes nobody has verified. They may have been wrong."""
         now = self._clock()
-        when, peers = self._sent.get(digest, (-_DOWNLOAD_TTL_S, frozenset()))
-        if now - when >= _DOWNLOAD_TTL_S:
+        when, peers = self._sent.get(digest, (-FAILED_PULL_TTL_S, frozenset()))
+        if now - when >= FAILED_PULL_TTL_S:
             return False
-        verified_at = (self._right.get((digest, peer), -_DOWNLOAD_TTL_S) for peer in peers)
-        return any(now - at >= _DOWNLOAD_TTL_S for at in verified_at)
+        verified_at = (self._right.get((digest, peer), -FAILED_PULL_TTL_S) for peer in peers)
+        return any(now - at >= FAILED_PULL_TTL_S for at in verified_at)
 
     def awaits(self, digest: Digest) -> bool:
         """Return whether a client received this content unverified, and it has not arrived in the store since."""
