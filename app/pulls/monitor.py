@@ -104,6 +104,8 @@ class PullMonitor:
                 # Count the time in which containerd has read nothing, but at most two intervals for each tick.
                 # Otherwise containerd would be blamed for time in which the mirror itself stood still.
                 pull.unread_s += min(passed_s, 2 * TICK_INTERVAL_S)
+            if pull.waiting_requests:
+                pull.silent_s += passed_s
             # If this periodic update runs late, the mirror had no CPU time or was frozen. Add the delay to each pull
             # that needs the mirror right now. Otherwise the diagnosis of a slow pull would blame the peers for that
             # delay. Skip a pull that only unpacks, or only downloads from the registry: the mirror does not delay it.
