@@ -553,7 +553,7 @@ class Fetch:
         if not is_normal:
             self._record_loss(node or source.name, offset, error.reason)
             self.services.metrics.relay_failovers.labels(error.reason).inc()
-            where = {"peer": error.peer, "digest": str(self.query.key.reference), "offset": offset}
+            where = {"peer": source.name, "digest": str(self.query.key.reference), "offset": offset}
             log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
 
     def _close_transfer(self) -> None:

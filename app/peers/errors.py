@@ -15,7 +15,6 @@ class PeerError(Exception):
     def __init__(self, reason: Reason, peer: str, detail: str) -> None:
         super().__init__(f"peer {peer}: {detail}")
         self.reason: Reason = reason
-        self.peer = peer
 
 
 class Declined(PeerError):
