@@ -68,6 +68,7 @@ class Uploads:
         slots = max(1, self.bytes_per_s // MIN_SHARE_BYTES_PER_S)
         self._free: Semaphore | DummySemaphore = Semaphore(slots) if self.bytes_per_s else DummySemaphore()
         self._paced: set[socket] = set()
+        self.metrics.uploads_running.set_function(lambda: self.running)
 
     def open(self, open_body: Callable[[], Body], size: int, *, peer: str | None, is_forced: bool = False) -> Body:
         """Return a body for content of `size` bytes. The body counts as running until it is closed.
@@ -85,7 +86,6 @@ class Uploads:
             self.metrics.uploads_refused.inc()
             raise NoSlot
         self.running += 1
-        self.metrics.uploads_running.inc()
         try:
             return _Upload(open_body(), self, has_slot)
         except BaseException:
@@ -94,7 +94,6 @@ class Uploads:
 
     def give_back(self, *, has_slot: bool) -> None:
         self.running -= 1
-        self.metrics.uploads_running.dec()
         if has_slot:
             self._free.release()
 
