@@ -99,7 +99,7 @@ class Roots:
 
     # -- a root that is too slow --
 
-    def must_hand_over(self, pull: Pull | None) -> bool:
+    def must_hand_over(self, pull: Pull) -> bool:
         """Return whether this node downloads so slowly that a child must replace it as the root.
 
         Otherwise all children would miss their deadlines, and each would download its own copy from the registry.
@@ -108,7 +108,7 @@ class Roots:
         Only an image's first root is replaced. If the registry itself is slow, each root would be replaced in turn, and
         all their downloads would share the uplink. Case: `test_each_root_would_be_slow`.
         """
-        return pull is not None and pull.is_slow and self._touch(pull).is_first
+        return pull.is_slow and self._touch(pull).is_first
 
     def hand_over(self, pull: Pull, successor: str) -> None:
         self.set_root(pull, successor)
