@@ -190,7 +190,7 @@ class Fetch:
                 root = Candidate(lost)
                 is_replaced = share.replace_root(lost) != lost
                 if is_replaced and self._is_news(root):
-                    self._record_loss(self._node_of(root) or lost, self.offset, "replaced")
+                    self.part.record_failover(LostPeer(self._node_of(root) or lost, self.now, "replaced"))
                 gevent.sleep(settings.MIN_REFUSAL_DELAY_S)
             case steps.Pause(seconds):
                 gevent.sleep(seconds)
@@ -535,9 +535,6 @@ class Fetch:
         """Return whether the source is a known node that the part's record does not list as lost."""
         return self._node_of(source) not in (None, *(each.node for each in self.part.losses))
 
-    def _record_loss(self, node: str, offset: int, reason: str) -> None:
-        self.part.record_failover(LostPeer(node, self.now, offset, reason))
-
     def _lose(self, source: Candidate, error: PeerError) -> None:
         """Close the open body, if any, and record the failover."""
         transfer = self._transfer
@@ -551,7 +548,7 @@ class Fetch:
         if self.restarts:
             self.offset = 0
         if not is_normal:
-            self._record_loss(node or source.name, offset, error.reason)
+            self.part.record_failover(LostPeer(node or source.name, self.now, error.reason))
             self.services.metrics.relay_failovers.labels(error.reason).inc()
             where = {"peer": source.name, "digest": str(self.query.key.reference), "offset": offset}
             log.warning("peer failed, trying the next", **where, reason=error.reason, error=str(error))
