@@ -1,4 +1,4 @@
-"""How a part tells the parts above it that something has happened. `Node._connect` lists who listens to what."""
+"""How a part tells the parts above it that something has happened. `Node._connect` has most of the listeners."""
 
 from collections.abc import Callable
 from typing import Generic, ParamSpec

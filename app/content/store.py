@@ -62,7 +62,7 @@ class ContentStore:
     """The images and blobs of this node.
 
     A digest is in `contents` only if the blob is present with the expected size, so that it can be served. Unless their
-    descriptions say otherwise, the methods use only memory and the file system, and do not call containerd.
+    descriptions say otherwise, the methods use only memory, the file system and `reader`, which may call containerd.
 
     Subclasses keep `inventory` up to date, and callers may query it. Subclasses may replace `reader` at any time.
     """
@@ -214,7 +214,7 @@ class ContentStore:
         raise NotFound(f"there is no lease {lease}")
 
     def sandboxes(self) -> Sequence[Sandbox]:
-        """Return the pods of the node. Raises `StoreError`."""
+        """Return the pods of the node. Calls containerd; raises `StoreError`."""
         return ()
 
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002 - only containerd can pull

@@ -91,7 +91,7 @@ class StoreUnavailable(StoreError):
 
 
 class Blob(Protocol):
-    """An open blob. It stays readable until `close`, even if it is deleted."""
+    """An open blob. If it has a file, it stays readable until `close`, even if it is deleted."""
 
     @property
     def size(self) -> int:

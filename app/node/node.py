@@ -1,7 +1,7 @@
 """Builds a node from its configuration: a list of its parts, in the five groups of ARCHITECTURE.md, the lowest first.
 
 Each part gets the objects that it calls, so you can follow a request by reading calls. It begins at `registry_app`.
-News travels the other way, by a `Signal`; `_connect` has all of them.
+News travels the other way, by a `Signal`; `_connect` has the listeners, except for those of `app/deadline`.
 
 This is the only module that knows all parts. There are no global objects, so a process can have several nodes.
 """
