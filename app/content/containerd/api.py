@@ -352,8 +352,6 @@ class ContainerdApi:
                 # containerd's own timeouts have this code too, but name the request. For ours, use Go's words.
                 is_ours = call.code().name == "DEADLINE_EXCEEDED" and "failed to resolve" not in call.details()
                 return "context deadline exceeded" if is_ours else call.details()
-            except grpc.FutureCancelledError as error:
-                raise StoreUnavailable(f"the connection to containerd at {self._socket_path} is closed") from error
             finally:
                 call.cancel()
         return ""
@@ -417,7 +415,7 @@ class ContainerdApi:
             raise kind(
                 f"containerd at {self._socket_path} refuses, namespace {self.namespace!r}: {code.name} {details}"
             ) from error
-        except ValueError as error:  # grpc raises it for a channel that was closed during the call
+        except (ValueError, grpc.FutureCancelledError) as error:  # the channel was closed during the call
             raise StoreUnavailable(f"the connection to containerd at {self._socket_path} is closed") from error
 
     def _check_socket(self) -> None:
