@@ -47,14 +47,12 @@ class SwimEngine:
         keyring: Callable[[], Keyring | None],
         bind: Address | None = None,
     ) -> None:
-        """`local` has this node's public address. `bind` is the address to listen on, if it differs; its host can be ""
-        for all interfaces.
+        """`local` has this node's public address. `bind` is the address to listen on, if it differs.
 
         `start` calls `keyring`. If that returns keys, all gossip is encrypted.
         `notify` gets the engine's log lines and must not switch greenlets.
         """
-        host, port = bind or (local.host, local.port)
-        self._bind = host or ("::" if ":" in local.host else "0.0.0.0"), port  # noqa: S104 (the caller asked for it)
+        self._bind = bind or (local.host, local.port)
         self._settings = settings
         self._make_swim: Callable[[], Swim] = lambda: Swim(settings, local, rng, Security(keyring()))
         self._notify = notify

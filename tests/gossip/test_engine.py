@@ -174,8 +174,9 @@ def test_bind_and_advertise_differ(family: str) -> None:
     """A node that listens on all addresses announces only `local.host`, and is reachable there."""
     host, other_host = (fresh_host(), fresh_host()) if family == "IPv4" else ("::1", "::1")
     port = 17000 + Random().randrange(1000)
+    bind = ("0.0.0.0" if family == "IPv4" else "::", port)
     wide = SwimEngine(
-        FAST, LocalNode("wide", host, port), rng=Random(1), notify=Notices(), bind=("", port), keyring=lambda: None
+        FAST, LocalNode("wide", host, port), rng=Random(1), notify=Notices(), bind=bind, keyring=lambda: None
     )
     other = SwimEngine(
         FAST, LocalNode("other", other_host, port + 1000), rng=Random(2), notify=Notices(), keyring=lambda: None
