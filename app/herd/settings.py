@@ -1,4 +1,4 @@
-"""All durations and limits of shared downloads. Durations are in seconds. Nodes with different values work together.
+"""The timing and the shapes of shared downloads. Durations are in seconds. Nodes with different values work together.
 
 A chain *forks* when a node gets a second child. A *piece* is what containerd writes at once.
 """
