@@ -185,7 +185,7 @@ class Collector(Generic[T]):
                 self._make_room(entry.memory_bytes)
         except PeerError as error:
             if isinstance(error, Declined) and error.status < 500:
-                _set_missing(entry, NodeState.OTHER_VERSION, "it is of an older version, which sends no reports")
+                _set_missing(entry, NodeState.OTHER_VERSION, "it refuses to send a report: is it of another version?")
             else:
                 _set_missing(entry, NodeState.UNREACHABLE, str(error).partition(": ")[2])
         except TooLarge:

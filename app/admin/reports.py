@@ -1,7 +1,7 @@
 """What a node reports about itself, to its own API and to the peer that collects the reports of the cluster.
 
-A report has no value that changes while nothing happens. So an idle node only has to respond that it is unchanged.
-Peers learn nothing about images that `--mirrored-registry` or `--registry-filter` keep out of the cluster.
+A report has no value that changes all the time, such as an age. So an idle node usually responds that it is unchanged.
+A report to a peer names no images that `--mirrored-registry` or `--registry-filter` keep out of the cluster.
 """
 
 import time
@@ -95,7 +95,7 @@ class ImagesReport(Document, frozen=True):
 
 @dataclass(eq=False)
 class Reports:
-    """Makes the reports of this node on demand. In the background, it only records the traffic and pull histories."""
+    """Makes this node's reports on demand. In the background, it records the traffic, pull histories and first pods."""
 
     node: NodeStatus
     pulls: Pulls

@@ -25,7 +25,7 @@ def end_of(pull: PullInfo) -> float:
 def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
     """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown.
 
-    A node that pulls the image again begins another rollout, unless its pull has failed. The web UI has the same rules.
+    A node that pulls the image again begins another rollout, unless its pull has failed. The web UI has this rule too.
     """
     images = {each.image for each in pulls if each.id == pull_id}
     # A mirror that started during a pull has missed the tag, and names the pull only by its repository.

@@ -57,7 +57,7 @@ class Network:
             return Identity()  # this is another program
 
     def download(self, address: Address) -> None:
-        """Return when a response of many packets has arrived. A mirror of an older version sends a small one."""
+        """Return when a response of many packets has arrived."""
         with self._response(address, f"/v2/?{LARGE}") as response:
             while response.read(_CHUNK_BYTES):
                 pass

@@ -223,7 +223,7 @@ def node_doctor(
     containerd = config.containerd_socket, config.containerd_namespace, config.containerd_config
     places = NodePaths(*containerd, config.certs_dir, config.docker_socket)
     throttling = Throttling()
-    has_no_fallback = config.stale_tags.pattern == NO_PATTERN and config.immutable_tags.pattern != "."
+    needs_outage = config.stale_tags.pattern == NO_PATTERN and config.immutable_tags.pattern != "."
 
     def diagnose_this_node(foreign: int, may_try: bool, seed: int) -> Diagnosis:
         prepare_grpc()
@@ -238,7 +238,7 @@ def node_doctor(
             config.policy_registries,
             throttling.record_reading(time.monotonic(), read_throttled_s()),
             failed_nodes(membership.members(), membership.local()),
-            needs_check=config.resolve_tags and has_no_fallback,
+            needs_check=config.resolve_tags and needs_outage,
             zone=zone(membership.local()),
             search_problem=bootstrap.problem(),
         )

@@ -1,8 +1,8 @@
 """The log: structlog's events and `logging` records, in one format, on one descriptor.
 
-Each event is written as a whole line by a single call, so that lines of several threads and processes never mix. There
-is no lock, because gevent's locks can't be shared by threads that each have a hub. A slow reader makes the writer wait,
-as with any log on stderr. If the reader is gone, the log is silent.
+Each event is written by a single call, so that lines of several threads and processes don't mix (in a pipe, up to
+4 KiB). There is no lock, because gevent's locks can't be shared by threads that each have a hub. A slow reader makes
+the writer wait, as with any log on stderr. If the reader is gone, the log is silent.
 
 Only `configure` imports structlog: the server's master process logs, too, and loads nothing that it does not need.
 """

@@ -160,7 +160,7 @@ class Metrics:
         )
         self.probes = counter("probes", "HEAD requests for content to peers.", result=("hit", "miss", "full", "error"))
         self.tag_conflicts = counter("tag_conflicts", "Tags for which peers returned different digests.")
-        self.outage_tags = counter("outage_tags", "Tags that the cluster resolved in an outage, or as a fallback.")
+        self.outage_tags = counter("outage_tags", "Tags that the cluster resolved in an outage, or as stale tags.")
         self.relay_failovers = counter("relay_failovers", "Incomplete bodies from peers.", reason=_REASONS)
         self.relay_striped = counter("relay_striped", "Downloads that continued from several holders at once.")
         self.relay_interrupted = counter("relay_interrupted", "Bodies that ended early because no holder was left.")

@@ -122,7 +122,7 @@ def test_slow_head_without_patches() -> None:
 
 
 def test_a_large_response_arrives() -> None:
-    """A download of any size succeeds. Mirrors of older versions send a small response."""
+    """A download of any size succeeds."""
     for size in (2, 65_536, 1_000_000):
         with answering(b"HTTP/1.1 200 OK\r\n\r\n" + b" " * size) as address:
             Network(_UNSIGNED).download(address)
