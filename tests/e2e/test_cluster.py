@@ -376,6 +376,26 @@ def test_an_outage_behind_a_login(cluster: Cluster, mirrors: Release) -> None:
         cluster.run("kubectl", "delete", "pod", "after", "--wait=false")
 
 
+def test_the_runbook_starts_pods_without_the_registry(cluster: Cluster, mirrors: Release) -> None:
+    """The runbook's switch starts a pod that the registry refuses, and its rollback makes the registry decide again."""
+    mirrors.install_plain()
+    image = cluster.push(pause_image(b"runbook"), "test/runbook")
+    pull(cluster.nodes["n1"], image)
+    (switch,) = shell_blocks("docs/how-to/runbooks.md", "Start pods without the registry")
+    with cluster.upstream.login_needed():
+        cluster.paste(switch)
+        eventually(partial(mirrors.knows, "n2", image), 30, "n2 knows who has the image")
+        cluster.run_pod("switched", "n2", image)
+        eventually(partial(cluster.pod_runs, "switched"), 60, "the pod runs")
+
+        cluster.helm("rollback", "rykte", f"--namespace={NAMESPACE}")
+        mirrors.kubectl("rollout", "status", "daemonset/rykte")
+        eventually(partial(mirrors.knows, "n3", image), 30, "n3 knows who has the image")
+        cluster.run_pod("rolled-back", "n3", image)
+        wait_for_pull_error(cluster, "rolled-back", "no basic auth credentials")
+        cluster.run("kubectl", "delete", "pods", "switched", "rolled-back", "--wait=false")
+
+
 def test_the_commands_work_with_only_a_kubeconfig(cluster: Cluster, mirrors: Release) -> None:
     """From outside the cluster, the commands find a mirror and show all nodes, or name the missing permission."""
     mirrors.present()
