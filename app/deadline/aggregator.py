@@ -103,7 +103,7 @@ class RateReport(PeerMessage, frozen=True):
     - `is_downloading`: the sample is still running.
     - `known`: what the node has learned from an earlier aggregator, or as one. So the rates survive a change of the
       aggregator.
-    - `follows_at`: the node is late, and wants to follow canaries that get at least this speed. 0 if it is not late.
+    - `wanted_speed`: the node is late, and wants to fall back if canaries get this speed. 0 if it is not late.
     """
 
     node: Name
@@ -115,7 +115,7 @@ class RateReport(PeerMessage, frozen=True):
     is_over: bool = False
     known: RegistryRate | None = None
     unseen: Count = 0
-    follows_at: Count = 0
+    wanted_speed: Count = 0
 
     @property
     def speed(self) -> float:
@@ -195,12 +195,12 @@ class _Registry:
     def admit(self, report: RateReport, until: float) -> bool:
         """Return whether the node is a canary. A late node becomes one if a place is free.
 
-        There is one place, and `_FOLLOWERS` more for each canary that is as fast as this node's `follows_at`. So the
+        There is one place, and `_FOLLOWERS` more for each canary that is as fast as this node's `wanted_speed`. So the
         number of places depends on the node that asks. A canary may gain nothing over its own peers, and still be much
         faster than a node with worse peers. That node must not be held back.
         """
-        fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.follows_at)
-        if report.follows_at and len(self.canaries) <= _FOLLOWERS * fast_canaries:
+        fast_canaries = len(self.canary_speeds) - bisect_left(self.canary_speeds, report.wanted_speed)
+        if report.wanted_speed and len(self.canaries) <= _FOLLOWERS * fast_canaries:
             self.canaries.setdefault(report.node, _Canary(until + _CANARY_TTL_S))
         if (canary := self.canaries.get(report.node)) is not None and report.sample:
             canary.speed = 1000 * (report.received - report.unseen) / (report.sample_ms or inf)

@@ -236,9 +236,9 @@ class Deadlines:
         # late; otherwise nodes would keep following when the uplink is full already. The expected rate can't serve as
         # that measure, since it may be too high for any canary to reach. `late_above` falls while the pull waits, so in
         # the end even a slow registry is good enough.
-        follows_at = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
+        wanted_speed = max(self.max_slowdown * attempt.lag.speed, MIN_CANARY_SHARE * late_above)
         can_deliver = self.delivery.check_delivery(pull.key, pull.registry_resolved_at)
-        return can_deliver and self.exchange.ask_to_leave(pull.registry, follows_at)
+        return can_deliver and self.exchange.ask_to_leave(pull.registry, wanted_speed)
 
     def _expected_rate(self, pull: Pull) -> float:
         return self.exchange.expected_rate(pull.registry)

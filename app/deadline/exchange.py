@@ -56,8 +56,8 @@ class _Learned:
     counted_until: float = 0.0
     #: The number of the latest sample whose end was reported.
     told: int = -1
-    #: `RateReport.follows_at` for the next report.
-    follows_at: int = 0
+    #: `RateReport.wanted_speed` for the next report.
+    wanted_speed: int = 0
     #: Whether no aggregator has replied to the last report. A late pull then falls back without being made a canary.
     is_alone: bool = False
 
@@ -83,14 +83,14 @@ class RateExchange:
         """Return this node's own expected rate."""
         return min(self.rate(registry).expected_rate, self._peak_rate.limit(registry, self._clock()))
 
-    def ask_to_leave(self, registry: str, follows_at: float) -> bool:
+    def ask_to_leave(self, registry: str, wanted_speed: float) -> bool:
         """Ask in the next report to become a canary. Return whether a late pull may fall back to the registry now.
 
-        `follows_at` is the speed that canaries must reach there, so that following them is worth another copy of the
+        `wanted_speed` is the speed that canaries must reach there, so that following them is worth another copy of the
         image.
         """
         learned = self._learned.setdefault(registry, _Learned(RegistryRate()))
-        learned.follows_at = max(1, int(min(follows_at, learned.follows_at or inf)))
+        learned.wanted_speed = max(1, int(min(wanted_speed, learned.wanted_speed or inf)))
         return self.rate(registry).is_canary or learned.is_alone
 
     def send_report(self, registry: str, sample: RateSample | None, received: int, *, is_pulling: bool) -> None:
@@ -120,8 +120,8 @@ class RateExchange:
                 is_downloading=not sample.is_over,
                 unseen=sample.unseen,
             )
-        report = replace(report, follows_at=learned.follows_at)
-        learned.follows_at = 0
+        report = replace(report, wanted_speed=learned.wanted_speed)
+        learned.wanted_speed = 0
         learned.due_at = inf
         self._greenlets.spawn(self._report, report, learned)
 

@@ -10,7 +10,12 @@ from msgspec.structs import replace
 from app.herd.members import SharingMembers
 from app.herd.messages import Advice, CurrentRoot, ParentRequest, ReplaceRoot, Report, ReportReply, ToCoordinator
 from app.herd.server import CoordinatorServer, post
-from app.herd.settings import COORDINATOR_TIMEOUT_S, ISOLATION_TTL_S, MAX_COORDINATORS_TRIED, MAX_IDLE_BEFORE_HOLD_S
+from app.herd.settings import (
+    COORDINATOR_TIMEOUT_S,
+    ISOLATION_TTL_S,
+    MAX_COORDINATORS_TRIED,
+    MAX_IDLE_BEFORE_LONG_POLL_S,
+)
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from app.peers.health import PeerState
@@ -32,7 +37,7 @@ class CoordinatorClient:
 
     def ask(self, request: ParentRequest) -> Advice | None:
         dead = tuple(name for name in request.avoid if self._peers.health.state(name) is PeerState.UNRESPONSIVE)
-        reply: Advice | None = self._send(replace(request, dead=dead), Advice, request.hold_ms / 1000)
+        reply: Advice | None = self._send(replace(request, dead=dead), Advice, request.long_poll_ms / 1000)
         return reply
 
     def report(self, report: Report) -> ReportReply | None:
@@ -53,7 +58,7 @@ class CoordinatorClient:
             if member.name == sharers.own:
                 return self._own.handle(message)
             if long_poll_s:
-                self._peers.forget(member, MAX_IDLE_BEFORE_HOLD_S)
+                self._peers.forget(member, MAX_IDLE_BEFORE_LONG_POLL_S)
             try:
                 return post(self._peers, member, message, expected, long_poll_s + COORDINATOR_TIMEOUT_S)
             except Declined as error:

@@ -63,7 +63,7 @@ class ParentRequest(_AboutDownload, frozen=True):
     - `root`: the node that downloads this image from the registry, as far as `node` knows.
     - `avoid`: peers that have failed, and must not become the parent. `dead`: those that `node` can't connect to.
     - `holder`: a peer that has the complete content of `total` bytes, but is busy, slow or in another zone.
-    - `hold_ms`: how long the coordinator may keep the long poll open while it has no parent.
+    - `long_poll_ms`: how long the coordinator may keep the long poll open while it has no parent.
     - `spare_ms`: how long the pull can afford to wait for a root whose mirror restarts; see `Pull.spare_s`.
     """
 
@@ -73,7 +73,7 @@ class ParentRequest(_AboutDownload, frozen=True):
     avoid: Names
     holder: Name
     total: Count
-    hold_ms: Count
+    long_poll_ms: Count
     spare_ms: Count = 0
     dead: Names = ()
 

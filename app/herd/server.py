@@ -110,9 +110,9 @@ class CoordinatorServer:
         return int(1000 * self._pauses.assign_pause_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
-        """Keep the long poll open until there is a decision, for `ask.hold_ms` at most."""
+        """Keep the long poll open until there is a decision, for `ask.long_poll_ms` at most."""
         may_wait = self._long_polls < settings.MAX_LONG_POLLS
-        long_poll_s = min(settings.MAX_LONG_POLL_S, ask.hold_ms / 1000) if may_wait else 0.0
+        long_poll_s = min(settings.MAX_LONG_POLL_S, ask.long_poll_ms / 1000) if may_wait else 0.0
         deadline = self._clock() + long_poll_s
         self._long_polls += 1
         try:

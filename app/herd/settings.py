@@ -100,9 +100,9 @@ COORDINATOR_TIMEOUT_S = 1.0
 #: waits for a frozen root would look dead to the asking node.
 ROOT_QUERY_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
 #: A long poll does not reuse a connection that was idle for longer than this. If the coordinator's machine has crashed,
-#: a new connection fails quickly, but a request on an old one fails only after the whole hold.
+#: a new connection fails quickly, but a request on an old one fails only after the whole wait.
 #: Case: `test_dead_coordinators`.
-MAX_IDLE_BEFORE_HOLD_S = 1.0
+MAX_IDLE_BEFORE_LONG_POLL_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
 #: A node that has reached no coordinator asks none for this long. Otherwise each blob of a pull would wait for the same

@@ -107,7 +107,7 @@ class Share:
             avoid=avoid,
             holder=holder,
             total=total,
-            hold_ms=int(long_poll_s * 1000),
+            long_poll_ms=int(long_poll_s * 1000),
             spare_ms=int(spare_s * 1000),
             registry=self._registry,
         )

@@ -45,7 +45,7 @@ class Board:
             self.clock.now += RATE_INTERVAL_S + 0.001
             sample_s = {node: each + RATE_INTERVAL_S for node, each in sample_s.items()}
             for node in range(nodes):
-                report = RateReport(f"late{node}", "r", follows_at=5 * MB)
+                report = RateReport(f"late{node}", "r", wanted_speed=5 * MB)
                 if node in sample_s:
                     figures = 1, int(speed(len(sample_s)) * sample_s[node]), int(1000 * sample_s[node])
                     report = RateReport(report.node, "r", *figures, is_downloading=True)
@@ -114,12 +114,12 @@ def test_canaries(board: Board, link: int, uplink: int, canaries: int) -> None:
     assert board.late(100, lambda canaries: min(link, uplink / canaries) * MB, seconds=4) == canaries
 
 
-@pytest.mark.parametrize(("follows_at", "follows"), [(5 * MB, True), (7 * MB, False)])
-def test_each_node_has_its_own_reason_to_follow(board: Board, follows_at: int, follows: bool) -> None:
+@pytest.mark.parametrize(("wanted_speed", "follows"), [(5 * MB, True), (7 * MB, False)])
+def test_each_node_has_its_own_reason_to_follow(board: Board, wanted_speed: int, follows: bool) -> None:
     """A canary has surely got 6 MB/s, and perhaps 9. Only a node for which 6 is enough follows it."""
-    board.speeds.report(RateReport("canary", "r", 1, 9 * MB, 1000, unseen=3 * MB, follows_at=20 * MB))
+    board.speeds.report(RateReport("canary", "r", 1, 9 * MB, 1000, unseen=3 * MB, wanted_speed=20 * MB))
     board.clock.now += 1
-    assert board.speeds.report(RateReport("late", "r", follows_at=follows_at)).is_canary is follows
+    assert board.speeds.report(RateReport("late", "r", wanted_speed=wanted_speed)).is_canary is follows
 
 
 def test_canaries_without_a_way_to_the_registry(board: Board) -> None:

@@ -48,7 +48,7 @@ class Scene(RelayBench):
     def expected_rate(self, _registry: str) -> float:
         return EXPECTED_RATE
 
-    def ask_to_leave(self, _registry: str, _follows_at: float) -> bool:
+    def ask_to_leave(self, _registry: str, _wanted_speed: float) -> bool:
         return True
 
     def send_report(self, registry: str, _run: object, _received: int, *, is_pulling: bool) -> None:

@@ -87,7 +87,7 @@ class Client:
 
 
 def ask(node: str, **changes: object) -> ParentRequest:
-    fields: dict[str, object] = {"offset": 0, "root": "", "avoid": (), "holder": "", "total": 0, "hold_ms": 0}
+    fields: dict[str, object] = {"offset": 0, "root": "", "avoid": (), "holder": "", "total": 0, "long_poll_ms": 0}
     return ParentRequest(DIGEST, node, **(fields | changes))  # type: ignore[arg-type]
 
 

@@ -49,7 +49,7 @@ def test_waiting_request_ends_with_the_first_bytes() -> None:
     """A waiting request gets its response as soon as the downloading node has the first bytes."""
     network = Network(*NAMES, clock=(clock := FakeClock()))
     network.nodes["a"].send(ask("a"))
-    waiting = [gevent.spawn(network.nodes[name].send, ask(name, hold_ms=2000)) for name in "bc"]
+    waiting = [gevent.spawn(network.nodes[name].send, ask(name, long_poll_ms=2000)) for name in "bc"]
     gevent.sleep(0)
     assert not any(greenlet.ready() for greenlet in waiting)
     network.nodes["a"].send(report("a", MIB))
@@ -67,18 +67,18 @@ def test_waiting_request_ends_with_the_first_bytes() -> None:
 def test_root_has_to_confirm(network: Network, wanted: RootQueryReply, expected: type) -> None:
     """Before other nodes wait for the root, the coordinator asks it whether it will download the content."""
     network.nodes["a"].wanted = wanted
-    assert type(network.nodes["b"].send(ask("b", root="a", hold_ms=10))) is expected
+    assert type(network.nodes["b"].send(ask("b", root="a", long_poll_ms=10))) is expected
 
 
-@pytest.mark.parametrize("hold_ms", [0, 20])
-def test_root_is_frozen(hold_ms: int) -> None:
+@pytest.mark.parametrize("long_poll_ms", [0, 20])
+def test_root_is_frozen(long_poll_ms: int) -> None:
     """Even if the coordinator asks a frozen root at the last moment, it responds before the asking node gives up."""
     network = Network("a", "b", "c")
     coordinator, root, node = (member.name for member in network.nodes["a"].sharers.coordinators(DIGEST))
     network.down = {root}
-    assert type(network.nodes[node].send(ask(node, root=root, hold_ms=hold_ms))) is AskAgain
+    assert type(network.nodes[node].send(ask(node, root=root, long_poll_ms=long_poll_ms))) is AskAgain
     assert network.sent == [(coordinator, "ParentRequest"), (root, "RootQuery")]
-    assert hold_ms / 1000 + network.timeout_s[1] + 0.1 < network.timeout_s[0]
+    assert long_poll_ms / 1000 + network.timeout_s[1] + 0.1 < network.timeout_s[0]
 
 
 def test_held_requests_are_limited() -> None:
@@ -86,7 +86,7 @@ def test_held_requests_are_limited() -> None:
     network = Network("a", "b", clock=FakeClock())
     it = network.nodes["a"].server
     it.answer("ParentRequest", ask("a").to_json(), network.members["a"].local().host)
-    request = ("ParentRequest", ask("b", hold_ms=2000).to_json(), network.members["b"].local().host)
+    request = ("ParentRequest", ask("b", long_poll_ms=2000).to_json(), network.members["b"].local().host)
     waiting = [gevent.spawn(it.answer, *request) for _ in range(MAX_LONG_POLLS + 10)]
     assert gevent.joinall(waiting, timeout=20, count=10) == waiting[MAX_LONG_POLLS:]
     assert {type(parse_message(each.get(), Advice)) for each in waiting[MAX_LONG_POLLS:]} == {AskAgain}
@@ -169,6 +169,6 @@ def test_node_has_just_joined(network: Network) -> None:
 def test_nodes_that_wait_for_different_roots(network: Network) -> None:
     """Each root is asked a few times at most. The long polls don't wake each other in a loop."""
     network.nodes["a"].wanted = network.nodes["b"].wanted = RootQueryReply(True)
-    asks = ask("c", root="a", hold_ms=100), ask("d", root="b", hold_ms=100)
+    asks = ask("c", root="a", long_poll_ms=100), ask("d", root="b", long_poll_ms=100)
     gevent.joinall([gevent.spawn(network.nodes[each.node].send, each) for each in asks], raise_error=True)
     assert sum(what == "RootQuery" for _, what in network.sent) < 10
