@@ -1,6 +1,7 @@
 """Work that a node repeats in the background, such as looking for peers or reading a file again."""
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 from typing import TypeVar
 
 import gevent
@@ -24,8 +25,8 @@ def in_turns(items: Iterable[T], size: int = 100) -> Iterator[T]:
 class BackgroundTask:
     """Calls a function again and again, in a greenlet of its own.
 
-    The function returns the seconds until its next call, or None when there is nothing left to do. If it raises an
-    exception, that is logged, and the function is called again after `retry_s`.
+    The function returns the seconds until its next call, infinity to wait for `wake`, or None when there is nothing
+    left to do. If it raises an exception, that is logged, and the function is called again after `retry_s`.
     """
 
     def __init__(self, name: str, run: Callable[[], float | None], *, retry_s: float) -> None:
@@ -52,7 +53,7 @@ class BackgroundTask:
     def _repeat(self, pause_s: float | None) -> None:
         while pause_s is not None:
             if pause_s > 0:
-                self._awake.wait(pause_s)
+                self._awake.wait(pause_s if pause_s < inf else None)
             else:
                 gevent.sleep(0)  # let other greenlets run
             self._awake.clear()

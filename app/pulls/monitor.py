@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from math import inf
 
 from app.background import BackgroundTask
 from app.content.values import StoreError
@@ -12,9 +13,6 @@ from app.pulls.settings import LEASE_INTERVAL_S, MAX_LEASE_POLL_SHARE, TICK_INTE
 from app.pulls.table import Pulls
 from app.signals import Signal
 from app.source import Query
-
-#: Time between two ticks while no pull is running. The first request of a pull wakes the task early.
-_IDLE_INTERVAL_S = 3600.0
 
 
 @dataclass(eq=False, slots=True)
@@ -44,8 +42,8 @@ class PullMonitor:
         self._lease_task = BackgroundTask("watching leases", self._poll_leases, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
-        self._task.start(_IDLE_INTERVAL_S)
-        self._lease_task.start(_IDLE_INTERVAL_S)
+        self._task.start(inf)
+        self._lease_task.start(inf)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -114,7 +112,7 @@ class PullMonitor:
                 pull.starved_s += max(0.0, min(passed_s - TICK_INTERVAL_S, now - pull.began_at))
         self.pulls.update()
         self.ticked.send(now, passed_s)
-        return TICK_INTERVAL_S if self.pulls.running else _IDLE_INTERVAL_S
+        return TICK_INTERVAL_S if self.pulls.running else inf
 
     def _poll_leases(self) -> float:
         began_at = self._clock()
@@ -123,5 +121,5 @@ class PullMonitor:
                 self.pulls.poll_leases()
         self._is_polling = self.pulls.needs_poll
         if not self._is_polling:
-            return _IDLE_INTERVAL_S
+            return inf
         return max(LEASE_INTERVAL_S, (self._clock() - began_at) / MAX_LEASE_POLL_SHARE)

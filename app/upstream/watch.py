@@ -7,6 +7,7 @@ hosts.toml files have no entry behind the registry.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
 import structlog
 from gevent.pool import Group
@@ -27,8 +28,6 @@ CHECK_DELAY_S = 5.0
 _MAX_WATCHED = 512
 #: Maximum number of checks that watched pulls cause at the same time. Further ones wait.
 _MAX_CHECKS = 16
-#: Time between two updates while nothing is watched. A new pull wakes the task.
-_IDLE_INTERVAL_S = 3600.0
 _HANGS = CheckReport(CheckResult.SILENT, f"a pull has waited more than {CHECK_TIMEOUT_S:.0f} s for its digest")
 
 
@@ -51,7 +50,7 @@ class PullWatcher:
         self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_INTERVAL_S)
 
     def start(self) -> None:
-        self._task.start(_IDLE_INTERVAL_S)
+        self._task.start(inf)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -80,7 +79,7 @@ class PullWatcher:
         for request, watched in list(self._watched.items()):
             if self._advance(request, watched):
                 del self._watched[request]
-        return LEASE_INTERVAL_S if self._watched else _IDLE_INTERVAL_S
+        return LEASE_INTERVAL_S if self._watched else inf
 
     def _add(self, request: ResolveRequest, watched: _Watched) -> None:
         if not self._watched:
