@@ -68,17 +68,13 @@ class CoordinatorServer:
         #: Roots whose mirror does not respond, and until when nodes wait for it to come back.
         self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
 
-    def answer(self, _what: str, body: bytes, address: str) -> bytes:
-        """Respond to a message from this IP address.
-
-        Raises `BadMessage`, also if the message names a node that has a different address.
-        """
+    def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
+        """Respond to a message. Raises `BadMessage`, also if the node that it names is not a live member."""
         message: ToCoordinator | RootQuery = parse_message(body, ToCoordinator | RootQuery)
         if isinstance(message, RootQuery):
             return self._wants(message).to_json()
-        member = self._meet(message.node)
-        if member is None or member.host != address:
-            raise BadMessage(f"{address} is not the address of a live member {message.node!r:.100}")
+        if self._meet(message.node) is None:
+            raise BadMessage(f"{message.node!r:.100} is not a live member")
         if isinstance(message, ParentRequest) and message.holder and self._sharers.member(message.holder) is None:
             message = replace(message, holder="")  # the coordinator must remember only live members
         return self.handle(message).to_json()

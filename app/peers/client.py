@@ -57,9 +57,6 @@ class Peers:
     doubts_members: bool
     #: Gets the outcome of each request.
     health: PeerHealth = field(default_factory=lambda: PeerHealth(time.monotonic))
-    #: The address from which connections start. A coordinator accepts a node's messages only from its gossip address,
-    #: and a machine with several addresses may prefer another one. Empty: the kernel chooses.
-    source: str = field(default="", init=False)
     #: Maximum time to open a connection. A dead node delays a request by this time. A longer timeout would not help,
     #: since the kernel repeats a lost packet only after 1 s. A shorter one would exclude nodes on other continents.
     connect_timeout_s: float = 0.3
@@ -123,7 +120,7 @@ class Peers:
         self._drop(self.idle[:])
 
     def _connect_only(self, member: Member, timeout_s: float) -> None:
-        PeerConnection(member.name, *address_of(member), timeout_s, self.source).close()
+        PeerConnection(member.name, *address_of(member), timeout_s).close()
 
     def _request(
         self,
@@ -226,7 +223,7 @@ class Peers:
                 if error.reason != "closed":
                     raise
         connect_s = min(connect_s, max(0.001, deadline - time.monotonic()))
-        connection = PeerConnection(peer, *address, connect_s, self.source)
+        connection = PeerConnection(peer, *address, connect_s)
         return connection, *connection.request(message, deadline)
 
     def _pooled(self, peer: str) -> PeerConnection | None:

@@ -23,8 +23,6 @@ _RECEIVE_BYTES = 16 * 1024
 _BATCH_BYTES = 1024 * 1024
 #: This is long, because a parent often pauses between two writes, and each useless wake-up costs CPU time.
 _BATCH_TIMEOUT_S = 0.25
-#: Lets connections to different peers use the same local port (ip(7)). Python 3.11 has no name for this option.
-_IP_BIND_ADDRESS_NO_PORT = 24
 #: Errors that mean that the peer's port can't be reached. Others mean that the peer has closed the connection.
 _REFUSALS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN})
 
@@ -32,18 +30,14 @@ _REFUSALS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH
 class PeerConnection:
     """Carries one request at a time."""
 
-    def __init__(self, peer: str, host: str, port: int, timeout_s: float, source: str) -> None:
-        """Connect, if possible from `source`. Both are IP addresses, so no name is looked up. Raises `NoConnection`."""
+    def __init__(self, peer: str, host: str, port: int, timeout_s: float) -> None:
+        """Connect to `host`. It is an IP address, so no name is looked up. Raises `NoConnection`."""
         self.peer = peer
         self.idle_since = 0.0  # monotonic
         self._wakes_at = 1
         with _mapped(peer, NoConnection):
             self.socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
             try:
-                if source and _scope(source) == _scope(host):
-                    with suppress(OSError):  # the machine has lost this address
-                        self.socket.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
-                        self.socket.bind((source, 0))
                 self.socket.settimeout(timeout_s)
                 self.socket.connect((host, port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -174,11 +168,6 @@ class PeerStream:
         if not self._closed:
             self._closed = True
             self.settle(self.connection, self.left == 0 and self.head.keeps_alive)
-
-
-def _scope(address: str) -> tuple[bool, bool]:
-    """Return whether this address is IPv6, and whether it is loopback. Both ends of a connection must match."""
-    return ":" in address, address == "::1" or address.startswith("127.")
 
 
 def _left_until(deadline: float) -> float:

@@ -17,6 +17,7 @@ MAX_PAUSE_S = 10.0  # senders are told to pause for this long at most
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 #: Returns the response to a message. Gets the message's name, its body and the sender's address.
+#: That address is only for limits and the log. It does not identify a member, since some networks masquerade it.
 MessageHandler: TypeAlias = Callable[[str, bytes, str], bytes]
 
 

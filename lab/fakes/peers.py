@@ -53,8 +53,6 @@ class FakePeer:
         self.behave = behave
         self.requests: list[Request] = []
         self.connections = 0
-        #: The address of the latest client.
-        self.client = ""
         self.stopping = Event()
         #: Set when a request has arrived.
         self.asked = Event()
@@ -88,9 +86,8 @@ class FakePeer:
         """Return the requests with this method."""
         return [request for request in self.requests if request.method == method]
 
-    def _handle(self, connection: socket.socket, address: tuple[str, int]) -> None:
+    def _handle(self, connection: socket.socket, _address: tuple[str, int]) -> None:
         self.connections += 1
-        self.client = address[0]
         self._open.add(connection)
         try:
             for request in _requests(connection):

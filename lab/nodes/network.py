@@ -73,15 +73,17 @@ class Namespace:
         run("ip", "netns", "delete", self.name)
 
     @contextmanager
-    def other_source_address(self) -> Iterator[None]:
-        """Give this host a second address, which the kernel prefers for new connections."""
-        subnet = self.address.rpartition(".")[0]
-        route = f"{subnet}.0/25 dev eth0 src {subnet}.200"
-        _ip(self.name, f"address add {subnet}.200/24 dev eth0", f"route add {route}")
+    def masqueraded(self) -> Iterator[None]:
+        """Give this host's new connections another source address and port, as some pod networks do."""
+        subnet, _, number = self.address.rpartition(".")
+        other = f"{subnet}.{128 + int(number)}"
+        _ip(self.name, f"address add {other}/24 dev eth0")
+        self._iptables("-t", "nat", "-A", "POSTROUTING", "-o", "eth0", "-j", "SNAT", "--to", other, "--random-fully")
         try:
             yield
         finally:
-            _ip(self.name, f"route delete {route}", f"address delete {subnet}.200/24 dev eth0")
+            self._iptables("-t", "nat", "-F", "POSTROUTING")
+            _ip(self.name, f"address delete {other}/24 dev eth0")
 
     def slow_down(self, megabit_per_s: int, *, both_ways: bool = False, queue_ms: int = 100) -> None:
         """Limit the rate at which this host sends. It can still receive at full speed, unless `both_ways` is set.

@@ -4,6 +4,7 @@ The simulation and `make bench NAME=herd` show how many bytes that saves. On a b
 """
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -59,14 +60,21 @@ def test_the_downloading_node_skips_a_layer(herd: Lab) -> None:
     assert [pull.outcome().message for pull in pulls] == ["", ""]
 
 
-def test_a_node_with_two_addresses(herd: Lab) -> None:
-    """Coordinators accept the messages of a node whose kernel prefers another address than the gossip's."""
-    name, node = f"herd/{herd.release.label}-addresses", herd.nodes["n1"]
-    herd.upstream.push(Image.of(name, *[MEBIBYTE + 1] * 8), name, "v1")
-    with node.namespace.other_source_address():
-        node.pull(f"{name}:v1")
-    assert node.rykte.sample("rykte_herd_wait_seconds_count", outcome="no_coordinator") == 0
-    assert node.rykte.sample("rykte_herd_wait_seconds_count", outcome="upstream") > 0
+def test_masqueraded_traffic(herd: Lab) -> None:
+    """If all traffic between the nodes gets another source address, they share downloads and refuse no message."""
+    image, nodes = Image.of(f"herd/{herd.release.label}-masqueraded", *_LAYERS), herd.nodes.values()
+    with ExitStack() as stack:
+        for node in nodes:
+            node.rykte.stop()  # a connection that is open already would keep its address
+            stack.enter_context(node.namespace.masqueraded())
+        logged = {node: node.rykte.process.log.stat().st_size for node in nodes}
+        herd.start_mirrors()
+        for node, (pull,) in pull_everywhere(herd, image).items():
+            assert pull.outcome().message == ""
+            assert node.has_whole(image)
+        assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") for node in nodes)
+        for node, offset in logged.items():
+            assert b"message refused" not in node.rykte.process.log.read_bytes()[offset:]
 
 
 def test_a_pull_into_another_namespace(herd: Lab) -> None:

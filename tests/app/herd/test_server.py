@@ -11,6 +11,7 @@ from app.herd.messages import (
     AskAgain,
     CurrentRoot,
     ReplaceRoot,
+    ReportReply,
     RootLost,
     RootQueryReply,
     UseParent,
@@ -136,11 +137,19 @@ def test_restarted_root_does_not_wait_for_itself() -> None:
     assert type(network.nodes["b-2"].send(ask("b-2", root="b-1"))) is RootLost
 
 
+def test_masqueraded_messages(network: Network) -> None:
+    """A coordinator responds to each kind of message of a member, also if it comes from another address."""
+    messages = ask("b"), report("b", 1), ReplaceRoot(DIGEST, "b", "")
+    replies = [network.nodes["a"].server.answer(type(it).__name__, it.to_json(), "192.0.2.1") for it in messages]
+    kinds = [type(parse_message(each, Advice | ReportReply | CurrentRoot)) for each in replies]
+    assert kinds == [UseRegistry, ReportReply, CurrentRoot]
+
+
 @pytest.mark.parametrize(
-    "message", [ask("b"), ask("nobody"), report("b", 1), ReplaceRoot(DIGEST, "b", ""), CurrentRoot("c")]
+    "message", [ask("nobody"), report("nobody", 1), ReplaceRoot(DIGEST, "nobody", ""), CurrentRoot("c")]
 )
-def test_a_node_speaks_for_itself(message: PeerMessage) -> None:
-    """A message in the name of another or an unknown node is refused, and so is one that is no request."""
+def test_only_members_are_answered(message: PeerMessage) -> None:
+    """A message in the name of an unknown node is refused, and so is one that is no request."""
     network = Network(*NAMES, clock=count(step=SETTLE_TIMEOUT_S).__next__)
     with pytest.raises(BadMessage):
         network.nodes["a"].server.answer(type(message).__name__, message.to_json(), network.members["c"].local().host)

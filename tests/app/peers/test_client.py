@@ -414,15 +414,3 @@ def test_a_peer_over_ipv6(peers: Peers) -> None:
         assert asking.get().status == 404
         connection.close()
     assert f"\r\nHost: [::1]:{port}\r\n".encode() in request
-
-
-@pytest.mark.parametrize(
-    ("source", "seen"),
-    [("127.0.0.7", "127.0.0.7"), ("", "127.0.0.1"), ("192.0.2.1", "127.0.0.1"), ("::1", "127.0.0.1")],
-)
-def test_source_address(peers: Peers, source: str, seen: str) -> None:
-    """Connections start from the node's gossip address, or from any address if that is not possible."""
-    peers.source = source
-    with FakePeer(fake_peers.status(404)) as peer:
-        peers.head(peer.member, "/v2/", {}, LONG)
-    assert peer.client == seen
