@@ -95,6 +95,7 @@ class Store(Document, frozen=True):
     """The node's content. `keys` counts its blobs. `problem` says why the list of them may be out of date.
 
     `over_budget` names the first images that are not shared because they are too large, or too many.
+    `watch_problem` says why containerd's running downloads are not seen.
     """
 
     kind: str
@@ -109,6 +110,7 @@ class Store(Document, frozen=True):
     incomplete_images: int
     verified: Verified
     over_budget: tuple[str, ...] = ()
+    watch_problem: str | None = None
 
 
 class Gossip(Document, frozen=True):

@@ -85,6 +85,7 @@ class NodeStatus:
                 keys=len(self.store.contents),
                 problem=self.store.problem and cut_digests(self.store.problem),  # the doctor passes it on to peers
                 files_problem=self.store.files_problem,
+                watch_problem=self.store.watch_problem,
                 damaged=self.store.quarantined(),
                 keeps_layers=config.keep_layers,
                 kept_bytes=int(total(self.metrics.kept_bytes)),

@@ -76,6 +76,8 @@ class ContentStore:
         self.problem: str | None = "the store is not started"
         #: Why blobs are read through containerd, which is slow. None if their files are read.
         self.files_problem: str | None = None
+        #: Why the store does not see containerd's running downloads, although it reads containerd's files.
+        self.watch_problem: str | None = None
         #: The name of a snapshotter that may get layers from the registry itself, without containerd's requests.
         self.remote_snapshotter: str | None = None
         #: All blobs that can be served. Read-only for callers.

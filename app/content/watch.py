@@ -28,6 +28,10 @@ _GONE = _FLAGS.DELETE | _FLAGS.MOVED_FROM
 _SELF = _FLAGS.DELETE_SELF | _FLAGS.MOVE_SELF
 
 
+class NoInotify(StoreUnavailable):
+    """The kernel refuses an inotify instance, so no directory can be watched."""
+
+
 class DirectoryWatch:
     """Watches some directories with one inotify descriptor. Only one greenlet may use it.
 
@@ -41,9 +45,7 @@ class DirectoryWatch:
         try:
             self._inotify = open_inotify()
         except OSError as error:
-            raise StoreUnavailable(
-                f"can't watch files: {error.strerror} (raise fs.inotify.max_user_instances)"
-            ) from error
+            raise NoInotify(f"can't watch files: {error.strerror} (raise fs.inotify.max_user_instances)") from error
         try:
             self._arm()
         except StoreUnavailable:

@@ -358,6 +358,20 @@ def test_fault_at_the_start(lab: Lab):
         assert "rykte mirror add" in node.rykte.process.tail(400)
 
 
+def test_no_inotify_instance_is_left(node: Node):
+    """If the kernel refuses the mirror an inotify instance, the doctor names the sysctl."""
+    # The limit is that of a new user namespace, so the machine's own stays as it is.
+    script = 'echo 0 >/proc/sys/user/max_inotify_instances; exec "$@"'
+    node.rykte.stop()
+    try:
+        node.rykte.process.start("unshare", "--map-root-user", "sh", "-ec", script, "sh")
+        eventually(node.rykte.alive_members, 20, "the mirror responds")
+        (finding,) = wait_for_faults(node.rykte.diagnose, "content-unwatched")["findings"]
+        assert "fs.inotify.max_user_instances" in finding["what"]
+    finally:
+        node.rykte.stop()
+
+
 def test_a_clock_that_is_too_far_behind(lab: Lab):
     """If a node's clock is far behind, other mirrors refuse it. The doctor names the clock as the cause."""
     node = lab.nodes["n1"]

@@ -42,7 +42,7 @@ from app.content.values import (
     StoreUnavailable,
     StoreWatcher,
 )
-from app.content.watch import DirectoryWatch
+from app.content.watch import DirectoryWatch, NoInotify
 from app.oci.key import ALGORITHMS, Digest, Key
 from app.telemetry.metrics import Metrics
 
@@ -294,6 +294,7 @@ class ContainerdStore(ContentStore):
             )
         self._files = files
         self.files_problem = problem
+        self.watch_problem = None
         self.reader = files or RemoteContents(self._api)
         if self._files_loop is not None:
             self._files_loop.kill()
@@ -401,11 +402,14 @@ class ContainerdStore(ContentStore):
         try:
             watch = DirectoryWatch([*above, files.root, ingests, blobs, *map(files.directory, ALGORITHMS)])
         except StoreUnavailable as error:
-            if files.root.is_dir():  # otherwise it may be readable later, although its parent is not
-                log.warning("can't watch the content root, listing it regularly instead", reason=str(error))
+            # A root that does not exist yet may be readable later, although its parent is not.
+            if files.root.is_dir() or isinstance(error, NoInotify):
+                self.watch_problem = str(error)
+                log.warning("can't watch the content root, so running downloads are not shared", reason=str(error))
                 gevent.sleep(_WATCH_RETRY_INTERVAL_S)
             return
         self._is_watched = True
+        self.watch_problem = None
         try:
             self._look_again(files)  # find the changes from before the watch began
             while True:

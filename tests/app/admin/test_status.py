@@ -41,6 +41,7 @@ def test_status() -> None:
             "keys": len(image.blobs),
             "problem": "containerd is not there",
             "files_problem": None,
+            "watch_problem": None,
             "damaged": 0,
             "keeps_layers": True,
             "kept_bytes": 0,

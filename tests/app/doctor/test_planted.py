@@ -409,6 +409,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "another's socket": (_socket_of_another_group, "socket-refused", "mode 0660, this process is user", ()),
     "containerd hangs": (_silent_containerd, "containerd-silent", "nobody listens", ()),
     "another content": (_store(files_problem="no file below /old"), "content-unreadable", "no file below /old", ()),
+    "no inotify": (_store(watch_problem="can't watch files"), "content-unwatched", "can't watch files", ()),
     "unset, 1.x": (_status_of_1x(), "config-path-unset", "running config", (_SYMPTOM,)),
     "default of 2.2": (_config("version = 3\n"), "config-path-list", "the default", (_SYMPTOM,)),
     "list": (_config(_LIST), "config-path-list", "/etc/docker/certs.d", (_SYMPTOM,)),
