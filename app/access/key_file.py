@@ -74,7 +74,8 @@ class KeyFile:
 
     def __post_init__(self) -> None:
         self._keys: tuple[ClusterKey, ...] = ()
-        self._problem = ""
+        #: Why the last read has failed, or "". The text shows no key.
+        self.problem = ""
         self._task = BackgroundTask("key file", self.reload, retry_s=KEY_FILE_INTERVAL_S)
 
     def load(self) -> None:
@@ -109,9 +110,9 @@ class KeyFile:
             keys = keys if self.path is None else _read(self.path)
         except KeyFileError as error:
             problem = str(error)
-            if problem != self._problem:
+            if problem != self.problem:
                 log.error("can't use the key file, the keys read before stay in use", error=problem)
-        self._problem = problem
+        self.problem = problem
         if keys != self._keys:
             self._keys = keys
             self.access.use(_http_keys(keys))

@@ -15,7 +15,7 @@ from app.content.containerd.api import NotServed
 from app.content.values import NotFound, StoreError
 from app.doctor import peers
 from app.doctor.containerd import Containerd, ContainerdSettings, Unreadable, overriding_drop_in, parse_version
-from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic
+from app.doctor.diagnosis import Diagnosis, Finding, Result, Skipped, Topic, join_names
 from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE, DockerApi
 from app.doctor.hosts import HostsInspection
 from app.doctor.network import Network, attempt
@@ -98,6 +98,8 @@ class NodeInspection:
                 yield from self.node.judge_store()
         is_docker = self.places.containerd_namespace == DOCKER_NAMESPACE
         yield from self._inspect_docker() if is_docker else self._inspect_cri()
+        if self.node is not None and self._version > (0, 0):
+            yield from self._inspect_namespace()  # after the test pull, which creates the namespace on a new node
 
     def _inspect_docker(self) -> Iterator[Result]:
         """Inspect Docker's way to the mirror. containerd's own settings for pulls don't apply to it."""
@@ -147,6 +149,12 @@ class NodeInspection:
             f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end; or the"
             f" mirror may not read all of {certs_dir}, and has not received its hosts from `rykte mirror add`"
         )
+
+    def _inspect_namespace(self) -> Iterator[Finding]:
+        wanted = self.places.containerd_namespace
+        with suppress(StoreError):
+            if (found := self.containerd.namespaces()) and wanted not in found:
+                yield Finding("namespace-missing", f"containerd has no namespace {wanted}, only {join_names(found)}")
 
     def _inspect_snapshotter(self) -> Iterator[Finding]:
         with suppress(StoreError):

@@ -39,6 +39,8 @@ class ContainerdClient:
     def __init__(self) -> None:
         #: None until a download has begun. Only its first request shows the setting: it has the range `bytes=0-`.
         self._uses_chunks: bool | None = None
+        #: Names a containerd that uses chunks, and can't continue them at another host. Otherwise "".
+        self.problem = ""
 
     def adapt(self, query: Query, user_agent: str, *, has_ns: bool) -> Query:
         """Return the query for a client's GET request. Queries of other clients stay as they are.
@@ -54,6 +56,7 @@ class ContainerdClient:
             return query
         if query.start == 0:
             if query.has_range and not self._uses_chunks and version < _ACCEPTS_WHOLE:
+                self.problem = f"containerd {'.'.join(map(str, version))} downloads in chunks"
                 log.warning(
                     "this containerd downloads in chunks, so a pull fails if its peers fail: update containerd to"
                     " 2.1.5 or later, or remove concurrent_layer_fetch_buffer from its configuration",

@@ -98,7 +98,8 @@ class LayerRetention:
         self._linked: WeakSet[Pull] = WeakSet()
         self._dropping = BoundedSemaphore()  # or two pulls would both make room for the same shortage
         self._has_unlinked = False  # whether links were removed since the last garbage collection
-        self._problem = ""
+        self._error = ""  # the latest error of containerd, until `catch_up` runs without one
+        self._errors = 0
         self._task = BackgroundTask("keeping layers", self.catch_up, retry_s=_MAX_LINK_INTERVAL_S)
         self._jobs = Group()
         self.metrics.dropped_layers.set_function(lambda: self.summary()["dropped_layers"])
@@ -156,8 +157,14 @@ class LayerRetention:
             "incomplete_images": sum(any(layer not in contents for layer in each.layers) for each in pulled),
         }
 
+    @property
+    def problem(self) -> str:
+        """A text for the doctor while containerd fails, or "". It lacks the error, which may name a private layer."""
+        return "the calls that change which layers containerd keeps fail" if self._error else ""
+
     def catch_up(self) -> float:
         """Look at the blobs that have arrived, and at the disk. Return the seconds until the next call."""
+        errors = self._errors
         contents = self.store.contents
         for digest in [digest for digest in self._discarded if digest not in contents]:
             del self._discarded[digest]
@@ -174,6 +181,8 @@ class LayerRetention:
                 del self._arrived[digest]
         safe_s = self._make_room()
         self._adopt()
+        if self._errors == errors:  # all that had failed was tried again
+            self._error = ""
         age_s = self.clock() - max(self._arrived.values(), default=-_MAX_LINK_INTERVAL_S)
         return min(max(min(age_s, safe_s), _MIN_LINK_INTERVAL_S), _MAX_LINK_INTERVAL_S)
 
@@ -237,7 +246,6 @@ class LayerRetention:
             self._has_unlinked = self._has_unlinked or bool(links.by_mirror - wanted)
             holds = self.store.reader.holds
             self._found.update({layer: sizes[layer] for layer in wanted - labelled if holds(layer, sizes[layer])})
-            self._problem = ""
             self._task.wake()
             log.debug("links to layers changed", manifest=str(digest), layers=len(wanted))
         dropped = wanted & links.dropped
@@ -380,6 +388,7 @@ class LayerRetention:
             log.info("deleted layers that are no longer kept")
 
     def _report(self, error: StoreError) -> None:
-        if str(error) != self._problem:
+        self._errors += 1
+        if str(error) != self._error:
             log.warning("can't change which layers containerd keeps, trying again", problem=str(error))
-        self._problem = str(error)
+        self._error = str(error)

@@ -358,6 +358,18 @@ def test_fault_at_the_start(lab: Lab):
         assert "rykte mirror add" in node.rykte.process.tail(400)
 
 
+def test_a_wrong_namespace(node: Node):
+    """If the mirror reads a namespace that containerd does not have, the doctor says so."""
+    node.rykte.stop()
+    try:
+        node.rykte.process.command += ["--containerd-namespace", "k8s-io"]
+        node.rykte.process.start()
+        eventually(node.rykte.alive_members, 20, "the mirror responds")
+        wait_for_faults(node.rykte.diagnose, "namespace-missing")
+    finally:
+        node.rykte.stop()
+
+
 def test_no_inotify_instance_is_left(node: Node):
     """If the kernel refuses the mirror an inotify instance, the doctor names the sysctl."""
     # The limit is that of a new user namespace, so the machine's own stays as it is.

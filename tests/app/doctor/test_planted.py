@@ -200,6 +200,18 @@ def _store(**values: Any) -> Plant:
     return lambda scene: scene.status["store"].update(values)
 
 
+def _reported(fault: str) -> tuple[Plant, str, str, tuple[str, ...]]:
+    return lambda scene: scene.more.update(problems={fault: "its own text"}), fault, "its own text", ()
+
+
+def _other_namespace(scene: Scene) -> None:
+    scene.containerd.said_namespaces = ("moby",)
+
+
+def _no_namespace_yet(scene: Scene) -> None:
+    scene.containerd.said_namespaces = ()
+
+
 def _member(**values: Any) -> Plant:
     return lambda scene: scene.members["members"][1].update(values)
 
@@ -395,6 +407,10 @@ _TOKEN = 'header = {Authorization = "Bearer a"}\n'
 PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "alone": (_status(ready=False, reason="looking for members"), "not-ready", "looking for members", ()),
     "lost": (lambda scene: scene.more.update(search_problem="no DNS"), "cluster-not-found", "no DNS", ()),
+    "bad key file": _reported("key-file-unusable"),
+    "no links": _reported("layers-not-kept"),
+    "chunks": _reported("chunks-unsafe"),
+    "another namespace": (_other_namespace, "namespace-missing", "no namespace k8s.io, only moby", ()),
     "no agent": (_status(addresses={"agent": "[::1]:7373"}), "agent-silent", "[::1]:7373: timed out", ()),
     "other keys": (_foreign, "gossip-foreign", "12 packets", ()),
     "CPU limit": (_throttled, "cpu-throttled", "for 7 s", ()),
@@ -694,6 +710,7 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _failed_and_restarted,
         _in_a_pod,
         _local_pulls,
+        _no_namespace_yet,
     ],
 )
 def test_no_false_alarm(scene: Scene, change: Plant) -> None:

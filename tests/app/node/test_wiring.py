@@ -169,6 +169,21 @@ def test_doctor_at_the_registry_port(scene: Scene) -> None:
     assert json.loads(ask(scene.start({}), DOCTOR_PATH, f"{FORWARDED_BY}: doctor").body)["node"] == "node"
 
 
+def test_doctor_knows_the_key_file(scene: Scene) -> None:
+    """The doctor reports a key file that has become invalid."""
+    node = scene.start({"open": None, "key_file": "{folder}/key"})
+    (scene.folder / "key").write_text("")
+    wait(lambda: "key-file-unusable" in str(api(node, "doctor")))
+
+
+@pytest.mark.parametrize(("version", "chunks"), [("2.1.4", True), ("2.1.4", False), ("2.1.5", True)])
+def test_doctor_knows_about_chunks(scene: Scene, version: str, chunks: bool) -> None:
+    """The doctor reports a containerd that uses chunks, unless it can continue them at another host."""
+    scenario = Scenario([Host(version, chunks)], [Image("app", [5 * MB])], [Pull(0, "app")], looks_s=[5])
+    found = str(scene.simulate(scenario).inspected[5, "n0"]["doctor"])
+    assert ("chunks-unsafe" in found) is (chunks and version == "2.1.4")
+
+
 def test_pull_of_an_immutable_tag(scene: Scene) -> None:
     """The record of a pull says that the cluster has resolved its tag, and when the peer last pulled that tag."""
     pulls = [Pull(0, "app", by_tag=True), Pull(0, "app", 10, by_tag=True), Pull(1, "app", 15, by_tag=True)]

@@ -307,9 +307,10 @@ def test_containerd_refuses(scene: Scene) -> None:
     assert scene.api.calls == ["links"]
     scene.clock.now += 1000
     scene.retention.catch_up()
+    assert scene.retention.problem
     scene.api.before_call = lambda: None
     scene.retention.catch_up()
-    assert scene.kept() == LAYERS
+    assert (scene.kept(), scene.retention.problem) == (LAYERS, "")
 
 
 def test_containerd_hangs(scene: Scene) -> None:
