@@ -136,6 +136,21 @@ groups:
           description: >-
             More than a fifth of the requests to peers failed, although the gossip reaches them. Check that no
             firewall or NetworkPolicy blocks the registry port between the nodes.
+      - alert: RykteDownloadsNotShared
+        # A restart or a lost node ends only a few waits in this way. The first line ignores these in a quiet cluster,
+        # and the second line in a busy one. If coordinators refuse all other nodes, half of the waits or more end so.
+        expr: |
+          sum by (job) (increase(rykte_herd_wait_seconds_count{outcome=~"no_coordinator|given_up"}[1h])) > 10
+          and sum by (job) (increase(rykte_herd_wait_seconds_count{outcome=~"no_coordinator|given_up"}[1h]))
+          > 0.3 * sum by (job) (increase(rykte_herd_wait_seconds_count[1h]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: nodes don't share their downloads"
+          description: >-
+            Within the last hour, more than ten waits for a shared download, and more than 30 % of all, ended without a
+            coordinator or were given up. Pulls still work, but each node may download its own copy from the registry.
+            The log line `stopped waiting for a shared download` names the reason.
       - alert: RykteDamagedContent
         expr: rykte_damaged_blobs > 0
         for: 5m

@@ -278,6 +278,24 @@ tests:
         eval_time: 50m
         exp_samples:
           - {labels: '{instance="n1"}', value: 1}
+  - name: waits for shared downloads that fail; test_monitoring.py also uses the metrics of simulated mirrors
+    interval: 1m
+    input_series:
+      - series: rykte_herd_wait_seconds_count{job="broken", instance="n1", outcome="given_up"}
+        values: 0x5 20x60
+      - series: rykte_herd_wait_seconds_count{job="broken", instance="n2", outcome="parent"}
+        values: 0x5 30x60
+      - series: rykte_herd_wait_seconds_count{job="busy", instance="n1", outcome="given_up"}
+        values: 0x5 20x60
+      - series: rykte_herd_wait_seconds_count{job="busy", instance="n2", outcome="parent"}
+        values: 0x5 100x60
+      - series: rykte_herd_wait_seconds_count{job="quiet", instance="n1", outcome="no_coordinator"}
+        values: 0x5 6x60
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="RykteDownloadsNotShared", alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{job="broken"}', value: 1}
   - name: damaged content, and gossip of another cluster
     interval: 1m
     input_series:

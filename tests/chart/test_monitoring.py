@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,8 @@ import yaml
 
 from app.doctor.diagnosis import FAULTS, Severity
 from app.telemetry.metrics import Metrics
+from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
 from tests.chart.conftest import CHART, Render, only
 from tests.chart.dashboard import DASHBOARD, expressions, panels
 
@@ -96,6 +99,56 @@ def test_alerts_fire(tmp_path):
     shutil.copy(Path(__file__).with_name("alerts_test.yaml"), tmp_path)
     promtool("check", "rules", "alerts.yaml", cwd=tmp_path)
     promtool("test", "rules", "alerts_test.yaml", cwd=tmp_path)
+
+
+_NODES = range(4)
+#: An image is rolled out every 30 s. Prometheus scrapes before the first rollout, and after each.
+_ROLLOUTS_S = 5, 35, 65, 95
+_SCRAPES_S = 1, 30, 60, 90, 120
+
+
+def _waits(outcome: Outcome) -> list[dict[str, str]]:
+    """Return the counts of each mirror's waits as promtool's series. The last value stays for an hour."""
+    series: dict[str, list[str]] = {}
+    for (at_s, node), documents in outcome.inspected.items():
+        for name, value in re.findall(
+            r"^(rykte_herd_wait_seconds_count{.*)} (\S+)", documents["metrics"], re.MULTILINE
+        ):
+            values = series.setdefault(f'{name},job="rykte",instance="{node}"}}', ["_"] * len(_SCRAPES_S))
+            values[_SCRAPES_S.index(at_s)] = value
+    return [{"series": name, "values": " ".join(values) + "x60"} for name, values in series.items()]
+
+
+@pytest.mark.helm
+@pytest.mark.parametrize(
+    ("trouble", "fires"),
+    [
+        ({"damages_herd_messages": True}, True),
+        ({"faults": [Fault(Mishap.RESTART, _ROLLOUTS_S[node] + 0.3, 3, node) for node in _NODES]}, False),
+        ({"faults": [Fault(Mishap.CUT, _ROLLOUTS_S[0] + 0.3, 120)]}, False),
+    ],
+    ids=["coordinators refuse", "rolling restart", "lost node"],
+)
+def test_alert_for_shared_downloads(tmp_path: Path, trouble: dict[str, Any], fires: bool) -> None:
+    """With the metrics of simulated mirrors, the alert fires if coordinators refuse them, but not for usual faults."""
+    images = [Image(f"app{at_s}", [3 * MB, 2 * MB, 1000]) for at_s in _ROLLOUTS_S]
+    pulls = [Pull(node, f"app{at_s}", at_s) for at_s in _ROLLOUTS_S for node in _NODES]
+    with closing(Simulator()) as simulator:
+        scenario = Scenario([Host()] * len(_NODES), images, pulls, uplink=5 * MB, looks_s=_SCRAPES_S, **trouble)
+        outcome = simulator.run(scenario)
+    assert not outcome.errors
+    print(*(series := _waits(outcome)), sep="\n")  # pytest shows it if the test fails
+    expected = {
+        "sum(increase(rykte_herd_wait_seconds_count[1h])) > bool 30": 1,
+        'count(ALERTS{alertname="RykteDownloadsNotShared", alertstate="firing"}) or vector(0)': fires,
+    }
+    checks = [
+        {"expr": query, "eval_time": "40m", "exp_samples": [{"labels": "{}", "value": int(value)}]}
+        for query, value in expected.items()
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [test]}))
+    promtool("test", "rules", "test.yaml", cwd=tmp_path)
 
 
 def test_alerts_are_tested_and_documented():

@@ -227,6 +227,8 @@ class Scenario:
     is_watched: bool = False
     #: The hosts pull many images at once from a slow registry.
     has_busy_hosts: bool = False
+    #: The network damages all messages to coordinators, which therefore refuse them.
+    damages_herd_messages: bool = False
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)

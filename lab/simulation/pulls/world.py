@@ -4,6 +4,7 @@ Import this only after `kernel.install` and `network.install`.
 """
 
 import base64
+import io
 import json
 import logging
 import re
@@ -30,6 +31,7 @@ from werkzeug.test import Client
 from app.access.access import containerd_token, http_key
 from app.commands.pulls import pulls as pulls_command
 from app.config.config import Config
+from app.herd.messages import PREFIX as HERD_PREFIX
 from app.node.engines import ENGINES, local_node
 from app.node.node import Node
 from app.server.connection import PARSING
@@ -467,7 +469,13 @@ class World(logging.Handler):
 
     def served(self, application: Any) -> Any:
         """Return the WSGI application for a mirror's registry port."""
-        return application
+
+        def damaged(environ: dict[str, Any], start_response: Any) -> Any:
+            if environ["PATH_INFO"].startswith(HERD_PREFIX):
+                environ["wsgi.input"] = io.BytesIO(environ["wsgi.input"].read()[::-1])
+            return application(environ, start_response)
+
+        return damaged if self.scenario.damages_herd_messages else application
 
     def _cause(self, fault: Fault) -> None:
         gevent.sleep(fault.at_s)
