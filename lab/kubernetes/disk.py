@@ -100,7 +100,7 @@ def install(root: Path, name: str, settings: Settings, dns: str, authority: Path
         (root / folder).mkdir(parents=True)
     for folder in ("bin", "sbin", "lib", "lib64"):
         (root / folder).symlink_to(f"usr/{folder}")
-    (root / "var/run").symlink_to("/run")
+    (root / "var/run").symlink_to("../run")  # seen from outside, an absolute link would lead to the machine's /run
     if settings.disk_mebibytes:
         run("mount", "-t", "tmpfs", "-o", f"size={settings.disk_mebibytes}m", "disk", str(root / "var/lib"))
     for file in ("passwd", "group", "os-release"):

@@ -34,6 +34,11 @@ class Node:
         self.root = root
         self.namespace = namespace
         self._process = Process([], namespace, root / "etc/hosts", root / "var/log/machine.log")
+        # Commands and the socket are reached through the node's first process. While the node boots, that process still
+        # has the machine's files, and after its end, another process may get its PID. A command would then run on the
+        # machine as root, or reach Docker's containerd. So these paths go through a link that only this node has.
+        self._own_root = f"/{namespace.name}"
+        (root / namespace.name).symlink_to(".")
 
     @property
     def certs(self) -> Path:
@@ -53,7 +58,7 @@ class Node:
     @property
     def socket(self) -> Path:
         """containerd's socket as seen from the machine. Raises `CommandFailed` if the node does not run."""
-        return Path(f"/proc/{self._first_pid()}/root{SOCKET}")
+        return Path(f"/proc/{self._first_pid()}/root{self._own_root}{SOCKET}")
 
     def start(self) -> None:
         """Boot the node, and wait until its containerd runs. Its disk is kept, but its firewall rules are deleted."""
@@ -82,9 +87,9 @@ class Node:
         return run(*self.login(), *words, timeout_s=timeout_s)
 
     def login(self) -> list[str]:
-        """Return a command prefix that runs a program on the node."""
+        """Return a command prefix that runs a program on the node, or fails if the node does not run."""
         entered = ["nsenter", "--all", "--target", str(self._first_pid()), "--"]
-        return [*entered, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin"]
+        return [*entered, f"{self._own_root}/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin"]
 
     def crash_containerd(self) -> None:
         """Kill containerd. systemd restarts it after a moment."""

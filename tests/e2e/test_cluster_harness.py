@@ -1,13 +1,19 @@
-"""The test cluster leaves nothing on the machine, even if its process is killed."""
+"""The test cluster does not touch the machine's containerd, and leaves nothing on the machine."""
 
+import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM
 from lab.nodes import leftovers
+from lab.nodes.command import CommandFailed, run
 from lab.nodes.runname import RunName
 
 # A process with a cluster. It prints the cluster's name when a node runs a container, and then waits. A control plane
@@ -30,6 +36,17 @@ with Cluster([]) as cluster:
     node.run("ctr", "--namespace=k8s.io", "tasks", "pause", "one")  # a frozen container is the hardest to remove
     print(cluster.name, flush=True)
     time.sleep(300)
+"""
+
+# Lets the machine look as if it ran Docker, for one command: it has containerd's socket, and a `ctr` that succeeds.
+_BESIDE_DOCKER = """
+mount -t tmpfs none /run && mkdir /run/containerd /run/bin && touch /run/containerd/containerd.sock &&
+ln -s /bin/echo /run/bin/ctr && mount -t overlay -o lowerdir=/run/bin:/usr/local/bin none /usr/local/bin && exec "$@"
+"""
+_FIRST_COMMAND = """
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.disk import KUBEADM
+print(Cluster([]).add("n1", KUBEADM).run("cat", "/etc/hostname"), end="")
 """
 
 
@@ -56,3 +73,21 @@ def test_nothing_is_left(owner: subprocess.Popen[str], number: signal.Signals) -
     if number is signal.SIGKILL:
         leftovers.sweep()
     assert leftovers.remains(name) == {}
+
+
+def test_a_node_boots_beside_docker() -> None:
+    """A booting node does not take the machine's containerd for its own, so its first command runs on the node."""
+    alone = "unshare", "--mount", "--propagation", "private", "sh", "-c", _BESIDE_DOCKER, "sh"
+    assert run(*alone, sys.executable, "-c", _FIRST_COMMAND, timeout_s=240) == "n1\n"
+
+
+def test_nothing_leads_out_of_a_node(tmp_path: Path) -> None:
+    """If a process of the machine has got the PID of a node, the node's commands and paths lead nowhere."""
+    with Cluster([]) as cluster:
+        node = cluster.add("n1", KUBEADM)
+        login = [str(os.getpid()) if word.isdigit() else word for word in node.login()]
+        with pytest.raises(CommandFailed, match="No such file"):
+            run(*login, "touch", str(tmp_path / "escaped"))
+        run_directory = re.sub(r"^/proc/\d+", "/proc/self", str(node.socket.parents[1]))
+        assert not Path(run_directory).exists()
+        assert (node.root / "var/run").resolve().is_relative_to(node.root.resolve())
