@@ -25,7 +25,7 @@ from lab.kubernetes.node import Node
 from lab.kubernetes.registry import SANDBOX_IMAGE, SYSTEM, VENDOR, SystemRegistry
 from lab.nodes import leftovers
 from lab.nodes.command import CommandFailed, run
-from lab.nodes.network import Switch
+from lab.nodes.network import CUBIC, Switch
 from lab.nodes.process import Process, inside
 from lab.nodes.runname import RunName
 from lab.nodes.upstream import NAME as REGISTRY
@@ -100,8 +100,9 @@ class Cluster:
         node = self.nodes[name] = Node(name, f"zone-{'ab'[number % 2]}", root, namespace)
         node.configure_kubelet("node", settings.kubelet)
         # The network plugin does not masquerade, so the other hosts need a route to the pods.
+        route = f"route add {kubeadm.PODS}.{number}.0/24 via {namespace.address} {CUBIC}"
         for host in (self.operator, self.upstream.namespace, self.system.namespace):
-            run("ip", "-n", host.name, "route", "add", f"{kubeadm.PODS}.{number}.0/24", "via", namespace.address)
+            run("ip", "-n", host.name, *route.split())
         node.start()
         return node
 

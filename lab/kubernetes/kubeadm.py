@@ -13,6 +13,7 @@ from lab.kubernetes.images import network_image, pause_image, program_image
 from lab.kubernetes.node import Node
 from lab.kubernetes.registry import SYSTEM
 from lab.nodes.command import run
+from lab.nodes.network import CUBIC
 from lab.programs import program
 
 #: The last byte of a node's address is the third byte of its pods' addresses.
@@ -79,7 +80,7 @@ COREDNS_PATCH = {
 _NETWORK_SCRIPT = """\
 own=${{HOST_IP##*.}}
 for number in {numbers}; do
-  [ $number = $own ] || echo route replace {pods}.$number.0/24 via ${{HOST_IP%.*}}.$number
+  [ $number = $own ] || echo route replace {pods}.$number.0/24 via ${{HOST_IP%.*}}.$number {cubic}
 done | ip -batch -
 echo '{config}' >/etc/cni/net.d/10-test.conflist
 exec sleep infinity
@@ -140,7 +141,7 @@ def network_plugin() -> dict[str, Any]:
     addresses = {"type": "host-local", "subnet": f"{PODS}.'$own'.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
     plugins = [{"type": "ptp", "ipam": addresses}, {"type": "portmap", "capabilities": {"portMappings": True}}]
     config = json.dumps({"cniVersion": "1.0.0", "name": "test", "plugins": plugins})
-    script = _NETWORK_SCRIPT.format(numbers=" ".join(map(str, NODE_NUMBERS)), pods=PODS, config=config)
+    script = _NETWORK_SCRIPT.format(numbers=" ".join(map(str, NODE_NUMBERS)), pods=PODS, cubic=CUBIC, config=config)
     container = {
         "name": "network",
         "image": _NETWORK_IMAGE,

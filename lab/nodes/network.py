@@ -16,9 +16,13 @@ from lab.nodes.interceptor import MIRROR_HOST
 from lab.nodes.runname import RunName
 
 _CLONE_NEWNET = 0x40000000
-_LINK_UP = ("link set eth0 up", "route replace default dev eth0")
+#: Each route names Linux's default congestion control, so that results don't depend on the machine's choice. A sysctl
+#: can't do that: in a namespace, it accepts only what the machine allows. Pods and IPv6 keep the machine's choice.
+CUBIC = "congctl cubic"
+_LINK_UP = ("link set eth0 up", *(f"route replace {to} dev eth0 {CUBIC}" for to in ("10.77.0.0/24", "default")))
+_LOOPBACK_UP = ("link set lo up", *(f"route replace local {to} dev lo {CUBIC}" for to in ("127.0.0.0/8", "127.0.0.1")))
 # An interceptor connects to the mirror with another host's address. These rules lead the mirror's responses back to it.
-_STAY_HERE = (f"rule add from {MIRROR_HOST} lookup 100", "route add local default dev lo table 100")
+_STAY_HERE = (f"rule add from {MIRROR_HOST} lookup 100", f"route add local default dev lo table 100 {CUBIC}")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -46,7 +50,7 @@ class Switch:
         link = f"link add {port} type veth peer name eth0 netns {namespace.name}"
         _ip(self._namespace, link, f"link set {port} master bridge up")
         # `_LINK_UP` adds a default route. Without `--advertise-addr`, Rykte uses this host's address on that route.
-        _ip(namespace.name, f"address add {address}/24 dev eth0", "link set lo up", *_LINK_UP, *_STAY_HERE)
+        _ip(namespace.name, f"address add {address}/24 dev eth0", *_LOOPBACK_UP, *_LINK_UP, *_STAY_HERE)
         return namespace
 
     def delete(self) -> None:

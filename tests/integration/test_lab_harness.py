@@ -1,6 +1,7 @@
 """The lab itself works without Rykte, and leaves nothing on the machine."""
 
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -71,6 +72,20 @@ def test_pull_by_cri(lab: Lab):
     requests = lab.upstream.requests()[before:]
     assert {request.client for request in requests} == {node.namespace.address}
     assert sum(request.sent_bytes for request in requests if request.method == "GET") > 2 * MEBIBYTE
+
+
+@pytest.mark.parametrize("server", ["n1", "n2"], ids=["loopback", "link"])
+def test_hosts_use_cubic(lab: Lab, server: str):
+    """Both ends of a connection use CUBIC, whatever the machine uses, also after a link was down."""
+    client, host = lab.nodes["n1"].namespace, lab.nodes[server].namespace
+    client.unplug()
+    client.mend()
+    with host.entered():
+        listener = socket.create_server(("", 0))
+    address = "127.0.0.1" if host is client else host.address
+    with listener, client.connect(listener.getsockname()[1], address) as near, listener.accept()[0] as far:
+        for end in (near, far):
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"cubic"
 
 
 def test_pull_by_ctr(lab: Lab):
