@@ -24,6 +24,24 @@ helm.sh/chart: {{ $root.Chart.Name }}-{{ $root.Chart.Version }}
 {{- end }}
 {{- end }}
 
+{{/*
+The annotations with which each pod refuses what webhooks inject.
+
+A mesh's sidecar connects from inside the pod, and so would open a mirror's JSON API to all pods. It also waits for its control
+plane, which may itself wait for the start-up taint.
+
+The operators of OpenTelemetry and CloudWatch add an init container for each language, whose image a new node would have to pull
+before its mirror starts. CloudWatch's chooses these four languages by itself, but keeps a value that is already there. Don't add its
+`auto-annotate-*` annotations: it would then take ours for its own, and delete them.
+*/}}
+{{- define "rykte.noInjection" -}}
+sidecar.istio.io/inject: "false"
+linkerd.io/inject: disabled
+{{- range list "dotnet" "java" "nodejs" "python" }}
+instrumentation.opentelemetry.io/inject-{{ . }}: "false"
+{{- end }}
+{{- end }}
+
 {{/* usage: include "rykte.metadata" (list . "component" "name suffix") */}}
 {{- define "rykte.metadata" -}}
 {{- $root := index . 0 -}}

@@ -27,9 +27,8 @@ spec:
       labels:
         {{- include "rykte.labels" (list . "mirror") | nindent 8 }}
       annotations:
-        {{- /* A mesh's sidecar connects from inside the pod, and so would open the JSON API to all pods. */}}
-        {{- $noMesh := dict "sidecar.istio.io/inject" "false" "linkerd.io/inject" "disabled" }}
-        {{- merge (dict) $v.podAnnotations $noMesh (dict "kubectl.kubernetes.io/default-container" "mirror") | toYaml | nindent 8 }}
+        {{- $noInjection := include "rykte.noInjection" . | fromYaml }}
+        {{- merge (dict) $v.podAnnotations $noInjection (dict "kubectl.kubernetes.io/default-container" "mirror") | toYaml | nindent 8 }}
     spec:
       serviceAccountName: {{ include "rykte.serviceAccount" . }}
       automountServiceAccountToken: {{ include "rykte.asksAPI" . | eq "yes" }}

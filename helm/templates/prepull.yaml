@@ -52,6 +52,7 @@ spec:
         {{- include "rykte.labels" (list $ "pre-pull") | nindent 8 }}
         rykte/pre-pull: {{ $entry.name | quote }}
       annotations:
+        {{- include "rykte.noInjection" $ | nindent 8 }}
         cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
     spec:
       automountServiceAccountToken: false

@@ -53,6 +53,8 @@ spec:
     metadata:
       labels:
         {{- include "rykte.labels" (list . "key") | nindent 8 }}
+      annotations:
+        {{- include "rykte.noInjection" . | nindent 8 }}
     spec:
       restartPolicy: OnFailure
       serviceAccountName: {{ include "rykte.name" . }}-key

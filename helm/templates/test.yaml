@@ -33,6 +33,7 @@ metadata:
     helm.sh/hook: test
     # Helm before 4.1 would delete the pod before `--logs` reads it. So it stays until the next test or the uninstall.
     helm.sh/hook-delete-policy: before-hook-creation
+    {{- include "rykte.noInjection" . | nindent 4 }}
 {{ include "rykte.testPod" . }}
 
 {{- define "rykte.testPod" -}}
@@ -49,10 +50,10 @@ spec:
     - name: test
       image: {{ include "rykte.image" . | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
-      # Runs each argument as a command, until one fails. The image has no shell.
+      # Runs each argument as a command, until one fails. The image has no shell. With -I, Python ignores an injected agent.
       command:
         - python3.11
-        - -c
+        - -Ic
         - |
           import subprocess, sys
           for command in sys.argv[1:]:

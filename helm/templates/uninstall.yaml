@@ -58,6 +58,8 @@ spec:
     metadata:
       labels:
         {{- include "rykte.labels" (list . "uninstall") | nindent 8 }}
+      annotations:
+        {{- include "rykte.noInjection" . | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true
@@ -132,6 +134,8 @@ spec:
     metadata:
       labels:
         {{- include "rykte.labels" (list . "uninstall-wait") | nindent 8 }}
+      annotations:
+        {{- include "rykte.noInjection" . | nindent 8 }}
     spec:
       restartPolicy: Never
       serviceAccountName: {{ $name }}

@@ -65,9 +65,7 @@ spec:
       labels:
         {{- include "rykte.labels" (list . "untaint") | nindent 8 }}
       annotations:
-        # A mesh's sidecar waits for its control plane, which may itself wait for the taint.
-        sidecar.istio.io/inject: "false"
-        linkerd.io/inject: disabled
+        {{- include "rykte.noInjection" . | nindent 8 }}
         cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
     spec:
       serviceAccountName: {{ $name }}

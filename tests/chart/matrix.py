@@ -6,6 +6,12 @@ from typing import Any
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "GrafanaDashboard"}
 #: How the kinds without a namespace begin.
 CLUSTER_WIDE = ("Cluster", "ValidatingAdmission")
+#: The annotations that keep the webhooks of Istio, Linkerd, OpenTelemetry and CloudWatch away from a pod.
+NO_INJECTION = {
+    "sidecar.istio.io/inject": "false",
+    "linkerd.io/inject": "disabled",
+    **{f"instrumentation.opentelemetry.io/inject-{each}": "false" for each in ("dotnet", "java", "nodejs", "python")},
+}
 
 NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
 AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}

@@ -6,7 +6,7 @@ import pytest
 
 from app.server.worker import DRAIN_TIMEOUT_S
 from tests.chart.conftest import Render, only
-from tests.chart.matrix import NODE_PORT, SERF
+from tests.chart.matrix import NO_INJECTION, NODE_PORT, SERF
 
 KEYS = "--key-file=/etc/rykte/cluster-key/keys"
 KEY_MOUNT = {"name": "cluster-key", "mountPath": "/etc/rykte/cluster-key", "readOnly": True}
@@ -280,12 +280,11 @@ def test_the_agent_gets_only_the_gossip_key(render):
 
 
 def test_default_container(render):
-    """`kubectl exec` chooses the mirror, and no mesh adds a sidecar. `podAnnotations` can add and change these."""
+    """`kubectl exec` chooses the mirror, and no webhook injects anything. `podAnnotations` can add and change these."""
     default = "kubectl.kubernetes.io/default-container"
 
     def annotations(given: dict[str, str]) -> dict[str, str]:
         return only(render({"podAnnotations": given}), "DaemonSet")["spec"]["template"]["metadata"]["annotations"]
 
-    no_mesh = {"sidecar.istio.io/inject": "false", "linkerd.io/inject": "disabled"}
-    assert annotations({"a": "b"}) == {"a": "b", default: pod(render)[2]["name"], **no_mesh}
-    assert annotations({default: "other"}) == {default: "other", **no_mesh}
+    assert annotations({"a": "b"}) == {"a": "b", default: pod(render)[2]["name"], **NO_INJECTION}
+    assert annotations({default: "other"}) == {default: "other", **NO_INJECTION}

@@ -136,10 +136,14 @@ def test_test_pod(render):
 
 
 @pytest.mark.parametrize(("commands", "status", "said"), [(["true", "echo b"], 0, "b"), (["false", "echo b"], 1, "")])
-def test_the_test_stops_at_a_failure(render, commands, status, said):
-    """The pod of `helm test` runs its commands in order, and fails with the first one that fails."""
+def test_the_test_stops_at_a_failure(render, tmp_path, commands, status, said):
+    """The pod of `helm test` ignores an injected agent, and runs its commands in order until one fails."""
+    (tmp_path / "sitecustomize.py").write_text("print('the agent was loaded')")
+    injected = {"PYTHONPATH": str(tmp_path)}
     _python, *script = only(render({}), "Pod", "-test")["spec"]["containers"][0]["command"]
-    done = subprocess.run([sys.executable, *script, *commands], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, *script, *commands], env=injected, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stdout.strip()) == (status, said)
 
 

@@ -8,7 +8,7 @@ import pytest
 from app import __version__
 from lab.kubernetes.helm import refusal
 from tests.chart.conftest import Render, only
-from tests.chart.matrix import PRE_PULL
+from tests.chart.matrix import NO_INJECTION, PRE_PULL
 
 GOOD = {"images": ["redis:8"]}
 
@@ -61,7 +61,10 @@ def test_the_pods_only_sleep(render):
             assert {"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}} in each["env"]
         assert [each["image"] for each in pod["initContainers"]] == [f"registry.example/rykte:{__version__}"]
         assert pod["automountServiceAccountToken"] is False
-        assert spec["template"]["metadata"]["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
+        assert spec["template"]["metadata"]["annotations"] == {
+            "cluster-autoscaler.kubernetes.io/safe-to-evict": "true",
+            **NO_INJECTION,
+        }
 
 
 def test_the_pods_can_reach_their_mirror(render):

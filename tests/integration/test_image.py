@@ -3,6 +3,7 @@
 import re
 import subprocess
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from uuid import uuid4
 
@@ -106,6 +107,14 @@ def _mount(source: Path, target: str, options: str) -> tuple[str, str]:
     return "--mount", f"type=bind,src={source},dst={target},options=rbind:{options}"
 
 
+def _with_agent(directory: Path) -> tuple[str, ...]:
+    """Return the options with which a webhook injects a monitoring agent. This one ends each Python that loads it."""
+    agent = directory / "agent"
+    agent.mkdir()
+    (agent / "sitecustomize.py").write_text("import os; os.write(2, b'the agent was loaded'); os._exit(1)")
+    return *_mount(agent, "/agent", "ro"), "--env", "PYTHONPATH=/agent"
+
+
 def _status(node: Node, port: int, path: str) -> int:
     try:
         return ask(node.namespace, port, "GET", path).status
@@ -113,8 +122,8 @@ def _status(node: Node, port: int, path: str) -> int:
         return 0
 
 
-def test_serves(node: Node, container: _Container) -> None:
-    """`rykte serve` runs on a read-only root file system, serves content, and ends with exit code 0."""
+def test_serves(node: Node, container: _Container, tmp_path: Path) -> None:
+    """`rykte serve` ignores an injected agent, serves content from a read-only container, and ends with exit code 0."""
     containerd = node.containerd
     variables = {
         "RYKTE_NODE_NAME": "n1",
@@ -126,7 +135,7 @@ def test_serves(node: Node, container: _Container) -> None:
     }
     environment = [word for each in variables.items() for word in ("--env", "=".join(each))]
     mounts = (*_mount(containerd.socket.parent, "/run/containerd", "ro"), *_mount(containerd.content, "/content", "ro"))
-    container.start("rykte", "serve", options=(*environment, *mounts))
+    container.start("rykte", "serve", options=(*environment, *mounts, *_with_agent(tmp_path)))
     eventually(lambda: _status(node, METRICS_PORT, "/readyz") == 200, 30, f"it is ready; its log: {container.log()}")
     assert _status(node, METRICS_PORT, "/livez") == 200
     assert _status(node, REGISTRY_PORT, "/v2/") == 200
@@ -146,6 +155,20 @@ def test_writes_hosts_toml(node: Node, tmp_path: Path) -> None:
         command_line = ("rykte", "mirror", command, "--certs-dir=/certs", *words)
         _Container(node, "0:0", tmp_path).run(*command_line, options=_mount(certs, "/certs", "rw"))
         assert (certs / "docker.io/hosts.toml").exists() is left
+
+
+def test_the_watcher_ignores_an_agent(node: Node, tmp_path: Path) -> None:
+    """The processes that `mirror add --watch` starts ignore an injected agent too."""
+    certs = tmp_path / "certs.d"
+    certs.mkdir()
+    words = "--certs-dir=/certs", "--registry=docker.io", "--mirror=http://127.0.0.1:5000", "--watch"
+    options = *_mount(certs, "/certs", "rw"), *_with_agent(tmp_path)
+    with closing(_Container(node, "0:0", tmp_path)) as container:
+        container.start("rykte", "mirror", "add", *words, options=options)
+        eventually(lambda: "/certs/docker.io" in container.log() or "agent" in container.log(), 30, "it has run")
+        container.terminate()
+        assert container.exit_code() == 0, container.log()
+    assert (certs / "docker.io/hosts.toml").exists()
 
 
 def test_every_library_is_there(node: Node, tmp_path: Path) -> None:
