@@ -312,9 +312,10 @@ class Fetch:
             self._share.record_parent(source.parent, self.offset)
             return
         self._share.end_wait(None)
-        # If the holder is sending to other nodes too, report this download, so that this node can become their parent.
-        # Otherwise the coordinator would not know of the download, and all nodes would queue at the holder.
-        # Case: `test_children_of_a_holder`.
+        # If the holder is sending other bodies too, report this download, so that this node can become a parent.
+        # Otherwise the coordinator would not know of the download, and all nodes would queue at the holder. Bodies to
+        # this node count too, although nobody may need the reports: the first receiver alone makes a holder busy, which
+        # then refuses all others. Case: `test_children_of_a_holder`.
         if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
             self._share.report_copy(source.name)
 

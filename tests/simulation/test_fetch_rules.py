@@ -144,7 +144,7 @@ def test_hosts_wait_in_line(run: Run) -> None:
 
 
 def test_children_of_a_holder(run: Run) -> None:
-    """Hosts that have found a holder without a coordinator become parents too, if others use that holder."""
+    """Hosts that have found a holder without a coordinator become parents too, if that holder sends several bodies."""
     fleet = Fleet(16, [16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
     assert run(fleet.scenario()).seconds[-1] < 14.3
 

@@ -202,7 +202,7 @@ def test_no_free_slot() -> None:
 
 
 def test_load_header() -> None:
-    """Only other mirrors get the header with the load."""
+    """Only other mirrors get the header with the load, which includes the bodies that the asker receives."""
     registry = Registry()
     registry.uploads = make_uploads(registry.metrics)
     registry.store.put_blob(LARGE)
