@@ -112,11 +112,11 @@ class Stage:
             case _ if not node.rykte.process.is_running():
                 pass
             case "cpu":
-                _limit_cpu(f"{self._lab.name}-{node.name}", _processes(node), millicores=event.value)
+                _limit_cpu(f"{self._lab.name}-{node.name}", node.rykte.process.pids(), millicores=event.value)
             case "freeze" | "thaw":
                 os.killpg(node.rykte.process.pid, signal.SIGSTOP if event.action == "freeze" else signal.SIGCONT)
             case "freeze_worker":
-                for pid in _processes(node) - {node.rykte.process.pid}:
+                for pid in node.rykte.process.pids() - {node.rykte.process.pid}:
                     os.kill(pid, signal.SIGSTOP)
             case "kill":
                 node.rykte.kill()
@@ -156,20 +156,10 @@ class Stage:
         return node.rykte.holders(self._image.layers[-1].digest) >= {holder.name for holder in holders}
 
 
-def _processes(node: Node) -> set[int]:
-    """Return the processes of the node's mirror."""
-    found = set()
-    for entry in Path("/proc").glob("[0-9]*") if node.rykte.process.is_running() else ():
-        with suppress(ProcessLookupError):
-            if os.getsid(int(entry.name)) == node.rykte.process.pid:
-                found.add(int(entry.name))
-    return found
-
-
 def _peak_mb(node: Node) -> float:
     """Return the sum of the highest resident memory of the mirror's processes."""
     kibibytes = 0
-    for pid in _processes(node):
+    for pid in node.rykte.process.pids():
         with suppress(OSError, IndexError):  # the process has ended
             kibibytes += int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
     return kibibytes * 1024 / _MB
@@ -177,7 +167,7 @@ def _peak_mb(node: Node) -> float:
 
 def _reset_peak_mb(node: Node) -> float:
     """Let `_peak_mb` start again from the current memory, and return that."""
-    for pid in _processes(node):
+    for pid in node.rykte.process.pids():
         with suppress(FileNotFoundError, ProcessLookupError):
             Path(f"/proc/{pid}/clear_refs").write_text("5")
     return _peak_mb(node)

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from lab.nodes.network import Namespace
@@ -39,6 +40,15 @@ class Process:
 
     def is_running(self) -> bool:
         return self._running is not None and self._running.poll() is None
+
+    def pids(self) -> set[int]:
+        """Return the ids of the program and of all that it has started, or none if it does not run."""
+        found = set()
+        for entry in Path("/proc").glob("[0-9]*") if self.is_running() else ():
+            with suppress(ProcessLookupError):
+                if os.getsid(int(entry.name)) == self.pid:
+                    found.add(int(entry.name))
+        return found
 
     def start(self, *before: str) -> None:
         """Start the program. Does nothing if it runs. It is killed when the process that started it ends.

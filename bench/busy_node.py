@@ -1,0 +1,215 @@
+"""Measures pulls on a node whose pods use all its CPU time. There, the mirror's CPU request acts as a limit.
+
+Method: real containerds run in network namespaces. The busy node has one core, and two other nodes and the registry
+share the remaining ones. It has the cgroups that the kubelet would create with cgroup v1: containerd has the same
+weight as all pods together, and each pod has the weight of its request. One pod requests all that the mirror leaves,
+and never sleeps. Each pull has a new image of 12 layers, and no link has a limit. The pulls without a mirror and those
+with each request take turns. Seconds are those of the slowest node: the median of the rounds, and their range.
+
+  receiver   the busy node pulls an image that an idle node has
+  holder     an idle node pulls an image that only the busy node has
+  root       all three nodes pull a new image, and the busy one begins half a second earlier
+
+Usage: python -m bench.busy_node [CASE...] [--megabytes 60] [--millicores 125 250]; needs root, two cores
+and `make setup`.
+"""
+
+import argparse
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+from statistics import median
+
+import yaml
+
+from bench.table import ROOT
+from lab.kubernetes.cgroups import delegate
+from lab.nodes.containerd import DEFAULT_RELEASE
+from lab.nodes.herd import sent_bytes
+from lab.nodes.image import Image
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node, PullFailed
+from lab.nodes.process import Process
+from lab.nodes.upstream import NAME
+from lab.nodes.waiting import eventually
+
+#: A pull should take at most this many times as long as without a mirror.
+_TARGET = 1.5
+#: The sizes of the layers, relative to each other.
+_LAYERS = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
+#: What the pods of a node with one core may request together, in millicores.
+_ALLOCATABLE = 940
+#: The first node of a case begins its pull this much earlier than the others.
+_LEAD_S = 0.5
+#: The mirrors get this long to finish their work on an earlier pull.
+_SETTLE_S = 1.0
+_PULL_TIMEOUT_S = 600.0
+_CGROUPS = Path("/sys/fs/cgroup")
+_numbers = count()
+
+
+@dataclass(frozen=True)
+class Case:
+    """The nodes that have the image, and those that pull it."""
+
+    holders: tuple[str, ...]
+    pullers: tuple[str, ...]
+
+
+CASES = {
+    "receiver": Case(holders=("n2",), pullers=("busy",)),
+    "holder": Case(holders=("busy",), pullers=("n2",)),
+    "root": Case(holders=(), pullers=("busy", "n2", "n3")),
+}
+
+
+class BusyNode:
+    """Confines the running programs of a node to one core, and divides that core by cgroups of version 1 or 2."""
+
+    def __init__(self, lab: Lab, node: Node, core: int) -> None:
+        self._core = core
+        is_version_1 = (_CGROUPS / "cpu").is_dir()
+        self._weight_file = "cpu.shares" if is_version_1 else "cpu.weight"
+        # The lab removes the groups whose names begin with its own.
+        self._top = (_CGROUPS / "cpu" if is_version_1 else _CGROUPS) / f"{lab.name}-{node.name}"
+        for group in (self._top, *(self._top / each for each in ("system", "pods", "pods/mirror", "pods/work"))):
+            if not is_version_1:
+                delegate(group.parent)
+            group.mkdir()
+        self._confine(node.containerd.process, "system")
+        self._confine(node.rykte.process, "pods/mirror")
+        loop = ["sh", "-c", "while :; do :; done"]
+        self._work = Process(loop, node.namespace, Path("/etc/hosts"), lab.directory / "work.log")
+
+    @contextmanager
+    def working(self, millicores: int) -> Iterator[None]:
+        """Keep the core full, while the mirror's pod has this request."""
+        # Only the ratio of the weights counts, so millicores serve in both versions.
+        (self._top / "pods/mirror" / self._weight_file).write_text(str(millicores))
+        (self._top / "pods/work" / self._weight_file).write_text(str(_ALLOCATABLE - millicores))
+        self._work.start()
+        try:
+            self._confine(self._work, "pods/work")
+            yield
+        finally:
+            self._work.kill()
+
+    def _confine(self, process: Process, group: str) -> None:
+        for pid in process.pids():
+            with suppress(ProcessLookupError):
+                (self._top / group / "cgroup.procs").write_text(str(pid))
+            for thread in Path("/proc").glob(f"{pid}/task/*"):
+                with suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), {self._core})
+
+
+def main() -> None:
+    """Run the benchmark and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help="default: all")
+    parser.add_argument("--megabytes", type=int, default=60, help="the size of the image")
+    parser.add_argument(
+        "--millicores", type=int, nargs="+", default=[_chart_request()], help="the pod's requests; default: the chart's"
+    )
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    if unknown := [name for name in options.cases if name not in CASES]:
+        parser.error(f"there is no case {unknown[0]!r}; choose from {', '.join(CASES)}")
+    if not all(2 <= each <= _ALLOCATABLE - 2 for each in options.millicores):
+        parser.error(f"--millicores {options.millicores}: choose requests from 2 to {_ALLOCATABLE - 2}")
+    core, *other_cores = os.sched_getaffinity(0)
+    if not other_cores:
+        parser.error("this process may use only one core; run it on a machine with two or more")
+    os.sched_setaffinity(0, other_cores)  # the lab's programs inherit this
+    with Lab(DEFAULT_RELEASE, ("busy", "n2", "n3"), immutable_tags="^$") as lab:
+        lab.heal()
+        for node in lab.nodes.values():
+            node.rykte.options = ("--log-level", "info")
+        lab.start_mirrors()
+        busy = BusyNode(lab, lab.nodes["busy"], core)
+        print(f"{'case':10}{'request':>10}{'seconds':>9}{'range':>16}{'copies':>8}{'ratio':>7}")
+        for name in options.cases or CASES:
+            pull = partial(_measure, lab, busy, CASES[name], options.megabytes)
+            requests = [None, *options.millicores]
+            rounds = [[pull(request) for request in requests] for _ in range(options.rounds)]
+            _print_rows(name, dict(zip(requests, zip(*rounds, strict=True), strict=True)))
+
+
+def _chart_request() -> int:
+    """Return the millicores that the chart's pod requests."""
+    values = yaml.safe_load((ROOT / "helm/values.yaml").read_text())
+    return sum(int(values[each]["requests"]["cpu"].removesuffix("m")) for each in ("resources", "helperResources"))
+
+
+def _measure(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millicores: int | None) -> tuple[float, float]:
+    """Return the seconds of the slowest pull, and the copies from the registry. Without a request, use no mirror."""
+    name = f"app{next(_numbers)}"
+    reference = f"{name}:v1"
+    image = Image.of(name, *(int(megabytes * 1e6 * size / sum(_LAYERS)) for size in _LAYERS))
+    lab.upstream.push(image, name, "v1")
+    holders = [lab.nodes[each] for each in case.holders if millicores]
+    pullers = [lab.nodes[each] for each in case.pullers]
+    for holder in holders:
+        holder.pull(reference, _PULL_TIMEOUT_S)
+        for node in pullers:
+            eventually(partial(_knows, node, holder, image), 15, f"{node.name} knows the holder")
+    time.sleep(_SETTLE_S)
+    sent = sent_bytes(lab, image)
+    with _mirrors(lab, are_used=millicores is not None), busy.working(millicores or _chart_request()):
+        seconds = _pull(pullers, reference)
+    time.sleep(0.2)  # the registry logs a request when it has ended
+    copies = (sent_bytes(lab, image) - sent) / sum(layer.size for layer in image.layers)
+    for node in (*holders, *pullers):
+        node.remove(reference)
+        node.collect_garbage()
+    lab.upstream.delete(image)
+    return seconds, copies
+
+
+def _knows(node: Node, holder: Node, image: Image) -> bool:
+    return holder.name in node.rykte.holders(image.layers[-1].digest)
+
+
+@contextmanager
+def _mirrors(lab: Lab, *, are_used: bool) -> Iterator[None]:
+    """Let all containerds bypass their mirrors for a while, unless `are_used`."""
+    files = [node.containerd.certs / NAME / "hosts.toml" for node in lab.nodes.values()]
+    texts = {file: file.read_text() for file in files}
+    if not are_used:
+        lab.without_mirrors()
+    yield
+    for file, text in texts.items():
+        file.write_text(text)
+
+
+def _pull(nodes: Sequence[Node], reference: str) -> float:
+    """Return the seconds of the slowest pull. Raises `PullFailed`."""
+    calls = [nodes[0].start_pull(reference, _PULL_TIMEOUT_S)]
+    time.sleep(_LEAD_S)
+    calls += [node.start_pull(reference, _PULL_TIMEOUT_S) for node in nodes[1:]]
+    outcomes = [call.outcome() for call in calls]
+    for node, outcome in zip(nodes, outcomes, strict=True):
+        if not outcome.ok:
+            raise PullFailed(f"{node.name}: {reference}: {outcome.status}: {outcome.message}")
+    return max(outcome.seconds for outcome in outcomes)
+
+
+def _print_rows(case: str, runs: dict[int | None, Sequence[tuple[float, float]]]) -> None:
+    without_s = median(seconds for seconds, _ in runs[None])
+    for millicores, figures in runs.items():
+        seconds, copies = zip(*figures, strict=True)
+        request = f"{millicores}m" if millicores else "no mirror"
+        spread = f"{min(seconds):.2f} to {max(seconds):.2f}"
+        ratio = median(seconds) / without_s
+        remark = f"  above the target of {_TARGET}" if ratio > _TARGET else ""
+        row = f"{case:10}{request:>10}{median(seconds):9.2f}{spread:>16}{median(copies):8.2f}{ratio:7.2f}{remark}"
+        print(row, flush=True)
+
+
+if __name__ == "__main__":
+    main()
