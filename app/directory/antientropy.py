@@ -9,6 +9,7 @@ Nothing is pushed: the requesting node decides what it takes. Any node may retur
 `SyncSchedule` decides when to send a request, and to which node:
 
 - A new node requests all filters from one node. If that fails, it tries all others before it asks the same one again.
+  If the response is full, it requests the remaining filters from the same node at once.
 - After that it compares its directory with a random node every `SYNC_INTERVAL_S`. After a difference the interval is
   shorter: it starts at `SHORT_SYNC_INTERVAL_S`, and doubles up to `SYNC_INTERVAL_S` while the directories are equal. If
   they differ, the other node soon sends a comparison too, since it may lack changes of the requesting node.
@@ -85,15 +86,26 @@ def answer_filters(body: bytes, vector: Vector, snapshot: Callable[[Origin], Fil
     known = _decode_vector(rest)
     wanted = [o for o in (vector if everything else known) if vector.get(o, Version()) > known.get(o, Version())]
     packer = zlib.compressobj(_COMPRESSION_LEVEL)
-    room = MAX_ANSWER_BYTES - 1 - 4 * _PIECE  # leave room for the last filter, and for what the compressor adds
+    size = 0
     yield bytes([_VERSION])
     for found in filter(None, map(snapshot, wanted)):
-        filter_ = found.filter.encode()
-        room -= _FILTER.size + len(filter_)
-        yield packer.compress(_FILTER.pack(found.origin, *found.version, found.sequence, len(filter_)) + filter_)
-        if room < 0:
+        entry = encode_filter(found)
+        size += len(entry)
+        yield packer.compress(entry)
+        if is_full(size):
             break
     yield packer.flush()
+
+
+def encode_filter(snapshot: FilterSnapshot) -> bytes:
+    """Return a filter's entry in a response, before compression."""
+    filter_ = snapshot.filter.encode()
+    return _FILTER.pack(snapshot.origin, *snapshot.version, snapshot.sequence, len(filter_)) + filter_
+
+
+def is_full(size: int) -> bool:
+    """Return whether a response takes no further filter if its entries have `size` bytes."""
+    return size >= MAX_ANSWER_BYTES - 4 * _PIECE  # leave room for the last filter, and for what the compressor adds
 
 
 def decode_filters(answer: bytes) -> Iterator[FilterSnapshot]:

@@ -55,6 +55,7 @@ class DirectoryProtocol:
         self._expire_at = now + _EXPIRY_INTERVAL_S
         self._metrics = metrics
         self._effects: list[Delta | DirectoryRequest] = []
+        self._rest: set[Origin] = set()  # the filters that `_request_rest` has requested last
 
     def take_effects(self) -> list[Delta | DirectoryRequest]:
         """Return the deltas to broadcast and the requests to send, in order. Each is returned once."""
@@ -137,7 +138,7 @@ class DirectoryProtocol:
             if what == COMPARE:
                 self._finish_comparison(member, origin, antientropy.decode_comparison(answer), now)
             else:
-                yield from self._load(origin, answer, now)
+                yield from self._load(member, origin, answer, now)
         except DirectoryError as error:
             log.info("peer's response about filters can't be used", peer=member.name, what=what, reason=str(error))
             self.fail_fetch(member, now)
@@ -208,8 +209,10 @@ class DirectoryProtocol:
             self._metrics.directory_syncs.labels("equal").inc()  # the other node had nothing newer
             self.schedule.record_success(origin, differs=theirs is not None, now=now)
 
-    def _load(self, origin: Origin, answer: bytes, now: float) -> Iterator[None]:
+    def _load(self, member: Member, origin: Origin, answer: bytes, now: float) -> Iterator[None]:
+        size = 0
         for number, snapshot in enumerate(antientropy.decode_filters(answer), 1):
+            size += len(antientropy.encode_filter(snapshot))
             if self.directory.load(snapshot, now) and not self.directory.peers[snapshot.origin].replica.gap:
                 self.schedule.cancel_fetch(snapshot.origin)
             if number % _SLICE == 0:
@@ -221,7 +224,23 @@ class DirectoryProtocol:
                 raise DirectoryError("the peer did not send what is missing of its own filter")
             self.directory.confirm_filter(origin, now)
         self._metrics.directory_syncs.labels("repaired").inc()
+        if reason is SyncReason.JOIN and antientropy.is_full(size) and self._request_rest(member):
+            return
         self.schedule.record_success(origin, differs=True, now=now)
         if reason is SyncReason.JOIN:
             for missing in self.directory.gaps():
                 self.schedule.schedule_fetch(missing, self.directory.members, now)
+
+    def _request_rest(self, member: Member) -> bool:
+        """Request the filters that a new node still lacks after a full response. Return whether it has done so.
+
+        Otherwise the node would report ready without them, and then fetch them in thousands of small requests.
+        Case: `test_a_new_node_requests_the_rest_of_a_full_response`.
+        """
+        rest = {gap: self.directory.peers[gap].replica.version for gap in self.directory.gaps()}
+        # Never repeat a request, or a peer whose full responses don't help would keep this node from getting ready.
+        if not rest or rest.keys() == self._rest:
+            return False
+        self._rest = set(rest)
+        self._effects.append(DirectoryRequest(member, FILTERS, antientropy.encode_wanted(rest, everything=False)))
+        return True

@@ -20,9 +20,10 @@ from app.directory.antientropy import (
     encode_compare,
     encode_wanted,
 )
+from app.directory.bloom import MAX_LOG2, Bloom
 from app.directory.directory import FILTER_TTL_S
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
-from app.directory.versions import Delta, encode_delta, origin_of
+from app.directory.versions import Delta, FilterSnapshot, Version, encode_delta, origin_of
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from lab.simulation.gossip.directory_cluster import member
@@ -185,6 +186,38 @@ def test_filters_that_one_member_lacks_are_fetched_from_their_owners() -> None:
     assert question.member == missing
     bench.answer(question, other_feed(missing.name, 2))
     assert bench.protocol.directory.candidates(2) == [missing]
+
+
+def large_cluster(count: int) -> tuple[Bench, DirectoryProtocol]:
+    """Return a new node, and a member with `count` filters that contain `KEY`. A response takes 248 of them."""
+    peers = [member(f"p{number}") for number in range(count)]
+    seed, filter_ = other_feed("a"), Bloom.of([KEY], MAX_LOG2)
+    for peer in peers:
+        seed.add_member(peer, 0.0)
+        seed.directory.load(FilterSnapshot(origin_of(peer.name), Version(1, 1), 1, filter_), 0.0)
+    return Bench(*peers).after(FIRST_SYNC_DELAY_S), seed
+
+
+def test_a_new_node_requests_the_rest_of_a_full_response() -> None:
+    """If the filters need three responses, a new node requests them in a row, and is synchronised after the last."""
+    bench, seed = large_cluster(500)
+    for _ in range(3):
+        assert not bench.protocol.schedule.synchronised
+        (question,) = bench.fetches()
+        bench.answer(question, seed)
+    assert bench.protocol.schedule.synchronised
+    assert len(bench.protocol.directory.candidates(KEY)) == 500
+
+
+def test_full_responses_that_do_not_help() -> None:
+    """A new node stops waiting for the remaining filters if a peer only repeats its full response."""
+    bench, seed = large_cluster(250)
+    answer = b"".join(seed.answer(*everything(), 0.0))
+    for _ in range(2):
+        (question,) = bench.fetches()
+        list(bench.protocol.finish_fetch(question.member, question.what, answer, bench.now))
+    assert bench.protocol.schedule.synchronised
+    assert bench.fetches() == []
 
 
 def test_lost_broadcast() -> None:
