@@ -10,13 +10,20 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from random import Random
 
+import gevent
 import structlog
 from gevent.pool import Pool
 from gevent.queue import Empty, Queue
 
 from app.directory.service import DirectoryService
 from app.fetch.race import Lost, Race, RaceRules, Won
-from app.fetch.settings import HOLDER_TIMEOUT_S, MAX_PROBES, MAX_RANKED
+from app.fetch.settings import (
+    COMPARISON_RETRY_INTERVAL_S,
+    COMPARISON_TIMEOUT_S,
+    HOLDER_TIMEOUT_S,
+    MAX_PROBES,
+    MAX_RANKED,
+)
 from app.fetch.steps import Searched, SourceFailure
 from app.oci.key import Digest, Key, Tag
 from app.peers.client import Peers
@@ -98,10 +105,14 @@ class Resolver:
             return Searched(ranked), None
         # Peers that are known not to respond get no probe, or each layer would wait for their timeout.
         # Case: `test_holders_behind_a_firewall`.
-        asked = [
-            each for each in ranked if health.responds(each) and health.state(each.name) is not PeerState.UNRESPONSIVE
+        skipped = [
+            each for each in ranked if not health.responds(each) or health.state(each.name) is PeerState.UNRESPONSIVE
         ]
-        skipped = [each for each in ranked if each not in asked]
+        # A comparison asks them too, since one of them may be back, and be the only holder of the newer digest.
+        # Case: `test_the_holder_of_the_newer_image_is_late`.
+        if _compares_all(query):
+            skipped = []
+        asked = [each for each in ranked if each not in skipped]
         began = self.clock()
         verdict = self._race(query, asked)
         if isinstance(verdict, Lost):
@@ -155,10 +166,9 @@ class Resolver:
     def _race(self, query: Query, order: Sequence[Member]) -> Won | Lost:
         now = self.clock()
         rules = self.rules
-        is_tag = isinstance(query.key.reference, Tag)
-        if is_tag and query.latest:  # ask all candidates at once, and compare all their responses
-            rules = replace(rules, width=len(order), resolve_timeout_s=rules.deadline_s)
-        race = Race(order, rules, compare=is_tag, now=now)
+        if _compares_all(query):
+            rules = RaceRules(width=len(order), resolve_timeout_s=COMPARISON_TIMEOUT_S, deadline_s=COMPARISON_TIMEOUT_S)
+        race = Race(order, rules, compare=isinstance(query.key.reference, Tag), now=now)
         answers: Queue[tuple[Member, Answer]] = Queue()
         while (verdict := race.verdict(self.clock())) is None:
             for member in race.ask(self.clock()):
@@ -180,14 +190,22 @@ class Resolver:
     def _probe(self, query: Query, member: Member, answers: "Queue[tuple[Member, Answer]]") -> None:
         """Probe a member, and put the result into `answers`, even if the probe is killed."""
         answer: Answer = ProbeFailure("the probe was ended")
+        retries_until = self.clock() + COMPARISON_TIMEOUT_S - COMPARISON_RETRY_INTERVAL_S
         try:
             answer = self._head(query, member)
+            while _compares_all(query) and _is_turned_away(answer) and self.clock() < retries_until:
+                gevent.sleep(COMPARISON_RETRY_INTERVAL_S)
+                answer = self._head(query, member)
         finally:
             answers.put((member, answer))
 
     def _head(self, query: Query, member: Member) -> Answer:
+        timeout_s = self.rules.deadline_s
+        connect_s = None
+        if _compares_all(query):  # a holder whose backlog is full accepts only a repeated SYN, after a second or more
+            timeout_s = connect_s = COMPARISON_TIMEOUT_S
         try:
-            return self.judge(query, member, self.peers.head(member, *request_of(query), self.rules.deadline_s))
+            return self.judge(query, member, self.peers.head(member, *request_of(query), timeout_s, connect_s))
         except PeerError as error:
             return self._count_answer(query, member, ProbeFailure(str(error), error))
 
@@ -214,6 +232,16 @@ class Resolver:
             )
             return False
         return True
+
+
+def _compares_all(query: Query) -> bool:
+    """Return whether the search needs the response of every candidate, to find the latest digest of a tag."""
+    return query.latest and isinstance(query.key.reference, Tag)
+
+
+def _is_turned_away(answer: Answer) -> bool:
+    """Return whether a peer has responded with 503 or closed the connection, as it does if it has too many."""
+    return not isinstance(answer, Hit | Miss) and _failure_in(answer) in (SourceFailure.BUSY, SourceFailure.CLOSED)
 
 
 def _failure_in(answer: Full | ProbeFailure | None) -> SourceFailure:

@@ -110,6 +110,13 @@ MIN_REFUSAL_DELAY_S = 0.02
 
 # -- HEAD probes --
 
+#: When the cluster resolves a tag in place of its registry, it waits this long for each holder, including the time to
+#: connect. With `HOLDER_TIMEOUT_S`, a pod would get an old image because the holder of the new one is busy. A frozen
+#: holder delays the pull by this time. Case: `test_the_holder_of_the_newer_image_is_late`.
+COMPARISON_TIMEOUT_S = 5.0
+#: Within that time, a holder that has too many connections and turns the request away is asked again at this interval.
+#: Case: `test_a_comparison_asks_an_overloaded_holder_again`.
+COMPARISON_RETRY_INTERVAL_S = 1.0
 #: Maximum number of running probes. 100 requests per second with three probes each need some dozen at a time. Above the
 #: limit, peers are not asked, and count as busy.
 MAX_PROBES = 512

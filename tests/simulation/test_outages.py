@@ -204,3 +204,38 @@ def test_the_only_holder_restarts_in_a_known_outage(simulator: Simulator) -> Non
     scenario = Scenario([Host(), Host()], images, pulls, [Fault(Mishap.CRASH, 30.1, 5, host=0)])
     outcome = simulator.run(replace(scenario, registry_faults=[RegistryFault(503, 9, FOREVER_S)]))
     assert (outcome.errors, outcome.pulls[-1].failures) == ([], [])
+
+
+def pull_a_moved_tag(simulator: Simulator, fault: Fault, *other_pulls: Pull) -> PullResult:
+    """At 40 s, in a known outage, let host 2 pull a tag. Host 0 has its old image, and host 1 its new one."""
+    images = [Image("old", [1000], pushed_to="app"), Image("new", [1000], pushed_to="app", pushed_at_s=3)]
+    images += [Image("earlier", [1000]), Image("other", [1000])]
+    pulls = [Pull(0, "old", by_tag=True), Pull(1, "new", 5, by_tag=True), Pull(1, "other")]
+    pulls += [Pull(0, "earlier", by_tag=True), Pull(2, "earlier", AT_S, by_tag=True)]
+    pulls += [*other_pulls, Pull(2, "new", 40, by_tag=True)]
+    outage = RegistryFault(503, 10, FOREVER_S)
+    outcome = simulator.run(Scenario([Host(NEW)] * 3, images, pulls, [fault], registry_faults=[outage]))
+    print(*outcome.log, sep="\n")
+    assert (outcome.errors, outcome.pulls[-1].failures) == ([], [])
+    return outcome.pulls[-1]
+
+
+@pytest.mark.parametrize(
+    ("fault", "other_pulls"),
+    [
+        pytest.param(Fault(Mishap.FREEZE, 39.9, 2, host=1), [], id="it pauses"),
+        pytest.param(Fault(Mishap.CUT, 39.9, 2, host=1), [], id="it drops SYNs, as with a full backlog"),
+        pytest.param(Fault(Mishap.FREEZE, 38.4, 4, host=1), [Pull(2, "other", 38.5)], id="it has just timed out"),
+        pytest.param(Fault(Mishap.CUT, 38.4, 3, host=1), [Pull(2, "other", 38.5)], id="it was just unreachable"),
+    ],
+)
+def test_the_holder_of_the_newer_image_is_late(simulator: Simulator, fault: Fault, other_pulls: list[Pull]) -> None:
+    """In an outage, a pod gets the newer image although its only holder responds seconds after the other one."""
+    assert pull_a_moved_tag(simulator, fault, *other_pulls).attempts[-1].image == "new"
+
+
+def test_the_holder_of_the_newer_image_stays_frozen(simulator: Simulator) -> None:
+    """A frozen holder delays a pull in an outage by 5 s, and the pod then starts with the older image."""
+    pull = pull_a_moved_tag(simulator, Fault(Mishap.FREEZE, 39.9, 30, host=1))
+    assert pull.attempts[-1].image == "old"
+    assert 5 < pull.seconds < 6

@@ -71,6 +71,19 @@ def test_peers_with_different_digests_for_a_tag() -> None:
         assert bench.count("rykte_tag_conflicts_total") == 1
 
 
+@pytest.mark.parametrize("turn_away", [fake_peers.status(503), fake_peers.closing])
+def test_a_comparison_asks_an_overloaded_holder_again(turn_away: fake_peers.Behaviour) -> None:
+    """The newer digest of a tag wins although its holder has no room for the first request."""
+    old, new = good(b"old", extra={"Rykte-Tag-Age": "2000.5"}), good(b"new", extra={"Rykte-Tag-Age": "1000.5"})
+
+    def overloaded(peer: FakePeer, connection: socket.socket, request: fake_peers.Request) -> bool:
+        return (turn_away if len(peer.requests) == 1 else new)(peer, connection, request)
+
+    with relay(old, overloaded) as bench:
+        _, hit = bench.resolver.search(replace(tag_query(), latest=True))
+        assert hit.descriptor.digest == Digest.of(b"new")
+
+
 def test_the_number_of_probes_is_limited() -> None:
     """If too many probes are running, further peers count as busy. `stop` ends the running ones."""
     with relay(fake_peers.silent) as bench:
