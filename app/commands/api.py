@@ -73,8 +73,11 @@ def explained_errors(address: str, flag: str, fix: str = "") -> Iterator[None]:
     try:
         yield
     except (OSError, NoResponse, ValueError) as error:  # the library `requests` raises OSErrors
+        reason = reason_of(error)
+        if reason.endswith("timed out"):  # a mirror that does not run would have refused the connection
+            fix = "the mirror may be busy, or out of reach. Try again, or give a longer --timeout"
         fix = fix or f"is `rykte serve` running there? Give its address by {flag} as http://HOST:PORT"
-        raise ApiError(f"no usable response from {address} ({reason_of(error)}): {fix}") from error
+        raise ApiError(f"no usable response from {address} ({reason}): {fix}") from error
 
 
 class ApiClient:

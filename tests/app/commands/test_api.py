@@ -82,11 +82,11 @@ def test_refused_connection() -> None:
 
 
 def test_timeout() -> None:
-    """A node that does not respond is an error after the timeout."""
+    """A node that does not respond is an error after the timeout. The error does not doubt that it runs."""
     with closing(socket.socket()) as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen(1)
-        with pytest.raises(ApiError, match=r"\(timed out\)"):
+        with pytest.raises(ApiError, match=r"\(timed out\): the mirror may be busy[^?]*longer --timeout$"):
             _get(f"127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.05)
 
 
