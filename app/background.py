@@ -19,7 +19,12 @@ def in_turns(items: Iterable[T], size: int = 100) -> Iterator[T]:
     for number, item in enumerate(items, 1):
         yield item
         if number % size == 0:
-            gevent.sleep(0.0001)  # after 0 s, this greenlet may run again before the hub looks at its sockets
+            let_others_run()
+
+
+def let_others_run() -> None:
+    """Return after the hub has run the greenlets that are ready, also those that wait for a socket."""
+    gevent.sleep(0.0001)  # after 0 s, this greenlet may run again before the hub looks at its sockets
 
 
 class BackgroundTask:

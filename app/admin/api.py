@@ -1,16 +1,18 @@
 """The operations of the JSON API: their paths, parameters and responses. `views.py` serves them over HTTP."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
+from gevent.lock import Semaphore
 from msgspec import Meta
 from msgspec.structs import replace
 
 from app.admin import overview
-from app.admin.collector import Collector, NodeReport
+from app.admin.collector import Collector, NodeReport, ReportMemory
 from app.admin.documents import (
     DiagnosisInfo,
     DiagnosisList,
@@ -93,7 +95,7 @@ class Api:
     wall_clock: Callable[[], float] = time.time
 
     def __post_init__(self) -> None:
-        shared = self.cluster, self.peers.post, self.clock
+        shared = self.cluster, self.peers.post, self.clock, ReportMemory()
         self._reports = Collector(
             "state", StateReport, self.own.report, *shared, fresh_s=0.5, is_busy=lambda report: bool(report.running)
         )
@@ -107,6 +109,7 @@ class Api:
             timeout_s=_DIAGNOSIS_TIMEOUT_S,
         )
         self._collectors = self._reports, self._holdings, self._diagnoses
+        self._merging = Semaphore()
 
     def status(self, _: Parameters) -> Status:
         """The state and the settings of this node."""
@@ -122,15 +125,18 @@ class Api:
 
     def doctors(self, asked: Scope) -> DiagnosisList:
         """Diagnose the nodes now."""
-        return overview.diagnoses_of(_collect(self._diagnoses, asked))
+        with self._collect(self._diagnoses, asked) as collected:
+            return overview.diagnoses_of(collected)
 
     def nodes(self, asked: Scope) -> NodeList:
         """The health and the traffic of the nodes."""
-        return overview.nodes_of(_collect(self._reports, asked), self.wall_clock(), is_cluster=asked.scope == "cluster")
+        with self._collect(self._reports, asked) as collected:
+            return overview.nodes_of(collected, self.wall_clock(), is_cluster=asked.scope == "cluster")
 
     def pulls(self, asked: PullSearch) -> PullList:
         """The running pulls, and the latest finished ones."""
-        return overview.pulls_of(_collect(self._reports, asked), self.wall_clock(), asked.limit)
+        with self._collect(self._reports, asked) as collected:
+            return overview.pulls_of(collected, self.wall_clock(), asked.limit)
 
     def pull(self, asked: OnePull) -> PullInfo:
         """One pull of any node."""
@@ -142,17 +148,29 @@ class Api:
 
     def _find(self, find: Callable[[Sequence[NodeReport[StateReport]], str], T | None], asked: OnePull) -> T:
         # The cause of a pull can be in the pulls of other nodes, so these are needed for one of this node too.
-        if found := find(_collect(self._reports, Scope(scope="cluster", wait=asked.wait)), asked.id):
-            return found
+        with self._collect(self._reports, Scope(scope="cluster", wait=asked.wait)) as collected:
+            if found := find(collected, asked.id):
+                return found
+        missing = overview.unknown_states(collected).total()
+        gap = f", but the reports of {missing:,} of {len(collected):,} nodes are missing" if missing else ""
         raise Refusal(
             404,
-            f"no node reports a pull {asked.id!r}. Other nodes report only their latest pulls, so ask the node that has"
-            " pulled. Its log also has older pulls",
+            f"no node reports a pull {asked.id!r}{gap}. Other nodes report only their latest pulls, so ask the node"
+            " that has pulled. Its log also has older pulls",
         )
+
+    @contextmanager
+    def _collect(self, collector: Collector[T], asked: Scope) -> Iterator[list[NodeReport[T]]]:
+        """Yield the reports to one client at a time. Merging takes memory, which many clients would multiply."""
+        _check_started(collector)
+        collected = collector.collect(asked.wait) if asked.scope == "cluster" else [collector.own()]
+        with self._merging:
+            yield collected
 
     def images(self, asked: ImageSearch) -> ImageList:
         """The images, with the number of their copies."""
-        return overview.images_of(_collect(self._holdings, asked), asked.q, asked.last_copies, asked.limit)
+        with self._collect(self._holdings, asked) as collected:
+            return overview.images_of(collected, asked.q, asked.last_copies, asked.limit)
 
     def explain(self, asked: OneImage) -> Explanation:
         """What would happen if this node pulled an image now; with the scope `cluster`, a node that lacks it."""
@@ -212,11 +230,6 @@ def types_of(operation: Callable[[Api, Any], Document]) -> tuple[type[Parameters
     """Return the types of the parameters and of the response."""
     parameters, response = operation.__annotations__.values()
     return parameters, response
-
-
-def _collect(collector: Collector[T], asked: Scope) -> list[NodeReport[T]]:
-    _check_started(collector)
-    return collector.collect(asked.wait) if asked.scope == "cluster" else [collector.own()]
 
 
 def _check_started(collector: Collector[T]) -> None:

@@ -4,6 +4,9 @@ Each request of the API asks again for the reports that are too old. In a large 
 because the rate is limited. However many clients there are, a collector sends about 200 requests a second to idle
 nodes, and as many to busy ones. Only the collector of the state has busy nodes. Together with that of the images, a
 node thus sends at most 600 requests a second.
+
+A response of the API never needs all reports. It has those that have arrived in time and fit into `ReportMemory`, and
+the state of each other node says why its report is missing.
 """
 
 import hashlib
@@ -11,16 +14,18 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 import gevent
 from gevent import Greenlet
 from gevent.event import Event
 from gevent.lock import Semaphore
-from gevent.pool import Group
+from gevent.pool import Pool
 
 from app.admin.bounds import TooLarge, read_document
 from app.admin.documents import Document, NodeState, to_json
+from app.background import let_others_run
 from app.json_size import count_values
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import Count, Name, PeerMessage, parse_message
@@ -34,8 +39,11 @@ _MAX_REPORTS_PER_S = 200  # requests to peers that begin in a second
 _REPORT_TIMEOUT_S = 2.0
 #: The list of 5,000 images has about 1.3 MB. The decoder can take 14 times as much for an invalid report.
 MAX_REPORT_BYTES = 2 * 1024 * 1024
-#: Memory for the reports of all peers: about 240,000 copies of images. If it is full, the largest reports are dropped.
+#: Memory for the reports of all kinds together: about 150,000 copies of images. A mirror among 5,000 members needs
+#: about 170 MiB without them, merging them takes more, and the chart's limit is 512 MiB.
 _MAX_KEPT_BYTES = 100_000_000
+#: A full memory is emptied down to this share. Otherwise each further report would cause a sort of all others.
+_KEPT_SHARE = 0.9
 #: A node whose report was dropped is not asked for this long, since its next one would be as large.
 _DROPPED_TTL_S = 60.0
 #: A request of the API does not wait for a node that was unreachable this recently, or one dead node would delay every
@@ -58,7 +66,7 @@ class ReportRequest(PeerMessage, frozen=True):
     max_finished: Count = 0
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class NodeReport(Generic[T]):
     """What is known about one node. If there is no `report`, `state` and `problem` say why."""
 
@@ -71,6 +79,28 @@ class NodeReport(Generic[T]):
     asked_at: float = -inf
     dropped_at: float = -inf
     asking: Event | None = None  # set at the end of the request that is queued or running
+
+
+@dataclass(eq=False)
+class ReportMemory:
+    """Limits the memory of the reports that the collectors of a mirror keep together."""
+
+    max_bytes: int = _MAX_KEPT_BYTES
+    _kept_bytes: int = field(default=0, init=False)  # an upper bound, since reports are replaced and forgotten
+    _entries: WeakSet[NodeReport[Any]] = field(default_factory=WeakSet, init=False)
+
+    def add(self, entry: NodeReport[Any], now: float) -> None:
+        """Count the entry's new report. If the memory is full, drop the largest reports, which may include this one."""
+        self._entries.add(entry)
+        self._kept_bytes += entry.memory_bytes
+        if self._kept_bytes > self.max_bytes:
+            kept = [each for each in self._entries if each.report is not None]
+            kept.sort(key=lambda each: each.memory_bytes)
+            self._kept_bytes = sum(each.memory_bytes for each in kept)
+            while self._kept_bytes > _KEPT_SHARE * self.max_bytes:
+                largest = kept.pop()
+                self._kept_bytes -= largest.memory_bytes
+                _leave_out(largest, now)
 
 
 @dataclass(eq=False)
@@ -88,15 +118,15 @@ class Collector(Generic[T]):
     cluster: Engine
     post: PostToPeer
     clock: Callable[[], float]
+    memory: ReportMemory
     fresh_s: float
     is_busy: Callable[[T], bool] = lambda _report: False
-    max_kept_bytes: int = _MAX_KEPT_BYTES
     timeout_s: float = _REPORT_TIMEOUT_S
-    _kept_bytes: int = field(default=0, init=False)  # an upper bound; `_make_room` corrects it
     _answering: Semaphore = field(default_factory=Semaphore, init=False)
     _peers: dict[str, NodeReport[T]] = field(default_factory=dict, init=False)
     _queue: deque[NodeReport[T]] = field(default_factory=deque, init=False)
-    _workers: Group = field(default_factory=Group, init=False)
+    _requests: Pool = field(default_factory=lambda: Pool(_MAX_PARALLEL_REPORTS), init=False)
+    _starting: "Greenlet[..., None] | None" = field(default=None, init=False)
     _dropping: "Greenlet[..., None] | None" = field(default=None, init=False)
 
     def answer(self, body: bytes) -> bytes:
@@ -110,14 +140,18 @@ class Collector(Generic[T]):
         return NodeReport(self.cluster.local(), self.make(_MAX_LISTED_PULLS, False))
 
     def collect(self, wait_s: float) -> list[NodeReport[T]]:
-        """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones."""
+        """Return an entry for each mirror, this one first. Waits up to `wait_s`, but not for unreachable ones.
+
+        The entries are copies. Reports keep arriving while the caller merges them, and it would otherwise count a node
+        as included although it has passed that node before its report came.
+        """
         peers = self._update_peers()
         now = self.clock()
         self._ask_those_due(peers, now)
         for each in peers:
             if each.asking is not None and each.state is not NodeState.UNREACHABLE and self.clock() < now + wait_s:
                 each.asking.wait(now + wait_s - self.clock())
-        return [self.own(), *peers]
+        return [self.own(), *(NodeReport(each.member, each.report, each.state, each.problem) for each in peers)]
 
     def _ask_those_due(self, peers: list[NodeReport[T]], now: float) -> None:
         """Queue a request for each peer whose report is too old. Busy peers are asked first, and more often."""
@@ -133,15 +167,15 @@ class Collector(Generic[T]):
                     self._queue.appendleft(each)
                 else:
                     self._queue.append(each)
-        working = sum(not each.dead for each in self._workers)  # the group forgets a worker some time after its end
-        for _ in range(min(len(self._queue), _MAX_PARALLEL_REPORTS - working)):
-            self._workers.spawn(self._work)
+        if self._queue and (self._starting is None or self._starting.dead):
+            self._starting = gevent.spawn(self._start_requests)
 
     def stop(self) -> None:
         """End the requests. May be called twice."""
-        self._workers.kill()
-        if self._dropping is not None:
-            self._dropping.kill()
+        for greenlet in (self._starting, self._dropping):
+            if greenlet is not None:
+                greenlet.kill()
+        self._requests.kill()
 
     def _update_peers(self) -> list[NodeReport[T]]:
         if self._dropping is not None:
@@ -161,16 +195,24 @@ class Collector(Generic[T]):
     def _drop(self) -> None:
         self._peers = {}
 
-    def _work(self) -> None:
+    def _start_requests(self) -> None:
+        """Start the queued requests, and let the mirror's other work run after each one.
+
+        Thousands of reports take many seconds of CPU time. If they were read 64 at a time, pulls would stall, and the
+        API could not finish its response before the last report. Case: `test_other_work_runs_between_requests`.
+        """
         while self._queue:
-            entry = self._queue.popleft()
-            try:
-                self._ask(entry)
-            finally:
-                entry.asked_at = self.clock()
-                if entry.asking is not None:
-                    entry.asking.set()
-                entry.asking = None
+            self._requests.spawn(self._refresh, self._queue.popleft())  # waits while the pool is full
+            let_others_run()
+
+    def _refresh(self, entry: NodeReport[T]) -> None:
+        try:
+            self._ask(entry)
+        finally:
+            entry.asked_at = self.clock()
+            if entry.asking is not None:
+                entry.asking.set()
+            entry.asking = None
 
     def _ask(self, entry: NodeReport[T]) -> None:
         ask = ReportRequest(entry.known, max(1, _MAX_LISTED_PULLS // (len(self._peers) + 1)))
@@ -182,32 +224,21 @@ class Collector(Generic[T]):
                 entry.state = NodeState.HEALTHY
                 entry.problem = None
                 entry.memory_bytes = _memory_bytes(body)
-                self._make_room(entry.memory_bytes)
+                self.memory.add(entry, self.clock())
         except PeerError as error:
             if isinstance(error, Declined) and error.status < 500:
                 _set_missing(entry, NodeState.OTHER_VERSION, "it refuses to send a report: is it of another version?")
             else:
                 _set_missing(entry, NodeState.UNREACHABLE, str(error).partition(": ")[2])
         except TooLarge:
-            self._drop_report(entry)
+            _leave_out(entry, self.clock())
         except (ValueError, RecursionError) as error:
             _set_missing(entry, NodeState.OTHER_VERSION, f"its report can't be read: {error!s:.200}")
 
-    def _make_room(self, added_bytes: int) -> None:
-        """Drop the largest reports until all fit into `max_kept_bytes`."""
-        self._kept_bytes += added_bytes
-        if self._kept_bytes > self.max_kept_bytes:
-            kept = [each for each in self._peers.values() if each.report is not None]
-            kept.sort(key=lambda each: each.memory_bytes)
-            self._kept_bytes = sum(each.memory_bytes for each in kept)
-            while self._kept_bytes > self.max_kept_bytes:
-                largest = kept.pop()
-                self._kept_bytes -= largest.memory_bytes
-                self._drop_report(largest)
 
-    def _drop_report(self, entry: NodeReport[T]) -> None:
-        entry.dropped_at = self.clock()
-        _set_missing(entry, NodeState.WARNING, "its report is too large for this cluster: ask it directly")
+def _leave_out(entry: NodeReport[T], now: float) -> None:
+    entry.dropped_at = now
+    _set_missing(entry, NodeState.LEFT_OUT, "the mirror that was asked has no room for its report: ask this node")
 
 
 def _memory_bytes(body: bytes) -> int:

@@ -230,9 +230,9 @@ class NodeState(StrEnum):
     """The state of a node, from the worst to the best.
 
     `failed`: the gossip has lost it. `unreachable`: it does not respond. `unhealthy`: it is not ready, or a doctor has
-    found an error of it. `warning`: that is something less serious, or its report is too large. `other_version`: it
-    responds, but not with a report that this mirror can read. `pending`: it has not been asked yet, or its response is
-    on its way.
+    found an error of it. `warning`: that is something less serious. `other_version`: it responds, but not with a report
+    that this mirror can read. `left_out`: it responds, but this mirror has no room for its report. `pending`: it has
+    not been asked yet, or its response is on its way.
 
     A mirror knows nothing about pods, so only `kubectl rykte status` has the following states. `blocked`: the node
     has kept the start-up taint for too long. `missing`: it has a mirror's pod, but no working mirror in the cluster.
@@ -246,6 +246,7 @@ class NodeState(StrEnum):
     UNHEALTHY = "unhealthy"
     WARNING = "warning"
     OTHER_VERSION = "other_version"
+    LEFT_OUT = "left_out"
     PENDING = "pending"
     STARTING = "starting"
     STOPPING = "stopping"
@@ -506,7 +507,8 @@ class RolloutInfo(Document, frozen=True):
 class PullList(Document, frozen=True):
     """The running pulls, the oldest first, and the finished ones, the latest first. Each list ends at `limit`.
 
-    `running_total` counts those beyond the limit too. `unknown_nodes` counts the nodes that have sent no report.
+    `running_total` counts those beyond the limit too. `unknown_nodes` counts the nodes whose report is missing, and
+    `unknown_states` counts them by their state, which is the reason.
     """
 
     node: str
@@ -515,6 +517,7 @@ class PullList(Document, frozen=True):
     running_total: int
     finished: list[PullInfo]
     unknown_nodes: int
+    unknown_states: dict[NodeState, int] = {}
 
 
 # -- images --
@@ -542,7 +545,8 @@ class ImageInfo(Document, frozen=True):
 class ImageList(Document, frozen=True):
     """The images by name, up to `limit`. `total` counts all that match, and `last_copies` those of them with one copy.
 
-    `unknown_nodes` counts the nodes that have sent no report. They may have further copies.
+    `unknown_nodes` counts the nodes whose report is missing, and `unknown_states` counts them by their state, which is
+    the reason. They may have further images and copies.
     """
 
     node: str
@@ -550,6 +554,7 @@ class ImageList(Document, frozen=True):
     total: int
     last_copies: int
     unknown_nodes: int
+    unknown_states: dict[NodeState, int] = {}
 
 
 class Holder(Document, frozen=True):

@@ -1,9 +1,10 @@
 """Merges the reports of one node or of all nodes into the responses of the API. The first entry is the own node."""
 
+import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,7 +30,7 @@ from app.admin.documents import (
 )
 from app.admin.new_nodes import early_nodes
 from app.admin.pull_history import Totals, counted_since
-from app.admin.reports import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, ImagesReport, StateReport
+from app.admin.reports import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, HeldImage, ImagesReport, StateReport
 from app.admin.rollouts import describe_rollout, rollout_of, start_of
 from app.background import in_turns
 from app.doctor.diagnosis import Finding, Severity, Topic, join_names
@@ -211,7 +212,8 @@ def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: in
     finished = (pull for pull in _pulls(collected) if pull.is_over)
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
     own = node_name(collected[0].member)
-    return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], _unknown(collected))
+    unknown = unknown_states(collected)
+    return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], unknown.total(), dict(unknown))
 
 
 def find_pull(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> PullInfo | None:
@@ -243,17 +245,16 @@ def _pulls(collected: Sequence[NodeReport[StateReport]]) -> Iterator[PullInfo]:
                 yield pull if pull.node == node else replace(pull, node=node)
 
 
-@dataclass(slots=True)
-class _Copies:
-    """What the nodes say about one image. `nodes` and `zones` are those of its complete copies."""
+class _Reporter(NamedTuple):
+    """A node that has reported its images."""
 
-    names: set[str] = field(default_factory=set)
-    platforms: set[str] = field(default_factory=set)
-    nodes: list[str] = field(default_factory=list)
-    zones: set[str] = field(default_factory=set)
-    stored_at: list[float] = field(default_factory=list)
-    size: int = 0
-    incomplete: int = 0
+    node: str
+    zone: str
+    platform: str
+
+
+#: What the nodes say about one image.
+_Copies = list[tuple[_Reporter, HeldImage]]
 
 
 def images_of(collected: Sequence[NodeReport[ImagesReport]], search: str, only_last: bool, limit: int) -> ImageList:
@@ -264,48 +265,50 @@ def images_of(collected: Sequence[NodeReport[ImagesReport]], search: str, only_l
     texts = {search.strip().lower()}
     with suppress(InvalidName):
         texts.add(parse_typed_name(search.strip()).image_name.lower())
-    images = []
-    for (digest, _), each in in_turns(_count_copies(collected).items(), 1000):
-        if any(text in name.lower() for name in (digest, *each.names) for text in texts):
-            image = ImageInfo(
-                names=sorted(each.names),
-                digest=digest,
-                platforms=sorted(each.platforms),
-                size=each.size,
-                copies=len(each.nodes),
-                incomplete=each.incomplete,
-                nodes=sorted(each.nodes)[:_NAMED_NODES],
-                zones=sorted(each.zones - {""}),
-                stored_at=min(each.stored_at, default=None),
-            )
-            images.append(image)
-    last = [image for image in images if image.copies == 1]
-    shown = sorted(last if only_last else images, key=lambda image: (image.names, image.digest, image.platforms))
-    return ImageList(node_name(collected[0].member), shown[:limit], len(shown), len(last), _unknown(collected))
+    found = [
+        copies
+        for (digest, _), copies in in_turns(_copies_by_image(collected).items())
+        if any(text in name.lower() for name in (digest, *_names(copies)) for text in texts)
+    ]
+    last = [copies for copies in in_turns(found) if sum(held.is_complete for _, held in copies) == 1]
+    chosen = last if only_last else found
+    # Keep only the documents that are shown. If each node has images of its own, all of them would fill the memory.
+    images = map(_image, in_turns(chosen))
+    shown = heapq.nsmallest(limit, images, key=lambda image: (image.names, image.digest, image.platforms))
+    unknown = unknown_states(collected)
+    return ImageList(node_name(collected[0].member), shown, len(chosen), len(last), unknown.total(), dict(unknown))
 
 
-def _count_copies(collected: Sequence[NodeReport[ImagesReport]]) -> dict[tuple[str, str], _Copies]:
+def _copies_by_image(collected: Sequence[NodeReport[ImagesReport]]) -> dict[tuple[str, str], _Copies]:
     """Return the images by their digest and that of their manifest, since a copy for another platform is no use."""
-    found: defaultdict[tuple[str, str], _Copies] = defaultdict(_Copies)
+    found: defaultdict[tuple[str, str], _Copies] = defaultdict(list)
     for entry in in_turns(collected, 20):
-        if entry.report is None:
-            continue
-        node = node_name(entry.member)
-        its_zone = zone(entry.member)
-        for key, held in {(each.digest, each.manifest): each for each in entry.report.images}.items():
-            copies = found[key]
-            copies.names.update(held.names)
-            copies.platforms.add(entry.report.platform)
-            copies.size = copies.size or held.size
-            if held.stored_at is not None:
-                copies.stored_at.append(held.stored_at)
-            if held.is_complete:
-                copies.nodes.append(node)
-                copies.zones.add(its_zone)
-            else:
-                copies.incomplete += 1
+        if entry.report is not None:
+            reporter = _Reporter(node_name(entry.member), zone(entry.member), entry.report.platform)
+            for key, held in {(each.digest, each.manifest): each for each in entry.report.images}.items():
+                found[key].append((reporter, held))
     return found
 
 
-def _unknown(collected: Sequence[NodeReport[StateReport]] | Sequence[NodeReport[ImagesReport]]) -> int:
-    return sum(each.report is None for each in collected)
+def _names(copies: _Copies) -> set[str]:
+    return {name for _, held in copies for name in held.names}
+
+
+def _image(copies: _Copies) -> ImageInfo:
+    complete = [reporter for reporter, held in copies if held.is_complete]
+    return ImageInfo(
+        names=sorted(_names(copies)),
+        digest=copies[0][1].digest,
+        platforms=sorted({reporter.platform for reporter, _ in copies}),
+        size=next((held.size for _, held in copies if held.size), 0),
+        copies=len(complete),
+        incomplete=len(copies) - len(complete),
+        nodes=sorted(each.node for each in complete)[:_NAMED_NODES],
+        zones=sorted({each.zone for each in complete} - {""}),
+        stored_at=min((held.stored_at for _, held in copies if held.stored_at is not None), default=None),
+    )
+
+
+def unknown_states(collected: Sequence[NodeReport[Any]]) -> Counter[NodeState]:
+    """Count the nodes whose report is missing, by their state."""
+    return Counter(each.state for each in collected if each.report is None)

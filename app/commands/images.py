@@ -49,16 +49,19 @@ def _text(found: ImageList, name: str | None, *, cluster: bool, last_copies: boo
         yield Table(_COLUMNS, rows) if cluster else _of_one_node(rows)
         yield BLANK
     summary = counted(found.total, "image") + (f" with {name!r}" if name else "")
+    # The nodes whose reports are missing may have further images, and further copies of these.
+    fate = "may be lost with one node" if found.unknown_nodes else "would be lost with one node"
+    where = "on the nodes that are included" if found.unknown_nodes else "in the cluster"
     if last_copies:
-        yield Paragraph(f"{summary} would be lost with one node.")
+        yield Paragraph(f"{summary} {fate}.")
     elif cluster:
-        lost = f" {found.last_copies:,} would be lost with one node: see --last-copies." if found.last_copies else ""
-        yield Paragraph(f"{summary} in the cluster.{lost}")
+        lost = f" {found.last_copies:,} {fate}: see --last-copies." if found.last_copies else ""
+        yield Paragraph(f"{summary} {where}.{lost}")
     else:
         yield Paragraph(f"{summary} on {found.node}. --cluster shows those of all nodes.")
     if found.total > len(found.images):
         yield Paragraph(f"Only the first {len(found.images):,} are shown: give a part of a name.", "yellow")
-    yield from missing_reports(found.unknown_nodes)
+    yield from missing_reports(found)
 
 
 def _rows(image: ImageInfo) -> Iterator[list[Cell]]:

@@ -251,7 +251,7 @@ def _text(answer: PullInfo | PullList, *, cluster: bool, latest: int | None) -> 
     if answer.running_total > len(answer.running):
         shown = f", of which the oldest {len(answer.running)} are shown"
     yield Paragraph(f"{running} running {where}{shown}.{'' if cluster else ' --cluster shows all nodes.'}")
-    yield from missing_reports(answer.unknown_nodes)
+    yield from missing_reports(answer)
     if answer.running:
         yield from (BLANK, _table(_RUNNING, [_running(each) for each in answer.running], cluster))
     if answer.finished:

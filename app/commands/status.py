@@ -9,7 +9,16 @@ from app.admin.documents import Gossip, NodeInfo, NodeList, NodeState, Status, S
 from app.admin.units import size, span
 from app.commands.api import EXIT_CODES, ApiClient, Exit, asks_node, cluster_option, finish
 from app.commands.terminal import BLANK, Block, Cell, Column, Fields, Paragraph, Styled, Table
-from app.commands.wording import at_fault, by_name, counted, early_pull_lines, headline, outage_lines, percent
+from app.commands.wording import (
+    at_fault,
+    by_name,
+    counted,
+    early_pull_lines,
+    headline,
+    missing_because,
+    outage_lines,
+    percent,
+)
 from app.doctor.diagnosis import join_names
 
 #: The style of each state, and the exit code that it leads to.
@@ -21,6 +30,7 @@ _STATES = {
     NodeState.UNHEALTHY: ("bold red", Exit.FAULT),
     NodeState.WARNING: ("bold yellow", Exit.FAULT),
     NodeState.OTHER_VERSION: ("cyan", Exit.NO_ANSWER),
+    NodeState.LEFT_OUT: ("cyan", Exit.NO_ANSWER),
     NodeState.PENDING: ("cyan", Exit.NO_ANSWER),
     NodeState.STARTING: ("cyan", Exit.OK),
     NodeState.STOPPING: ("cyan", Exit.OK),
@@ -74,6 +84,8 @@ def _cluster(nodes: NodeList) -> Iterator[Block]:
             *_traffic(nodes),
         ]
     )
+    if counts[NodeState.PENDING]:
+        yield from (BLANK, Paragraph(missing_because(NodeState.PENDING, counts[NodeState.PENDING]), "yellow"))
     yield from _problems(nodes, "`rykte doctor --cluster` names the fixes.")
     if nodes.early_nodes:
         yield from (BLANK, *early_pull_lines(nodes))

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from app.admin.documents import FindingInfo, NodeList, Outage
-from app.commands.terminal import Block, Paragraph
+from app.admin.documents import FindingInfo, ImageList, NodeList, NodeState, Outage, PullList
+from app.commands.terminal import Block, Bullet, Paragraph
 from app.doctor.diagnosis import FAULTS, Finding, join_names
 
 PEERS = "bright_blue"  # the style of bytes from peers
@@ -14,6 +14,11 @@ _ORDER = {name: number for number, name in enumerate(FAULTS)}
 #: What `parse_typed_name` adds to a name. A first folder with a dot stays, since it would look like a registry.
 _DOCKER_HUB = re.compile(r"^docker\.io/(library/(?=[^/]+$)|(?=[^/.]+/))")
 _LONG_DIGEST = re.compile(r"(sha\d+:[0-9a-f]{12})[0-9a-f]+")
+#: Why the report of a node is missing although it may be healthy, and what to do.
+_MISSING_REASONS = {
+    NodeState.PENDING: "no report has arrived yet. Try again, or give a longer --timeout.",
+    NodeState.LEFT_OUT: "the mirror has no room for more reports. You can still ask each node by --node or --api.",
+}
 
 
 def percent(share: float) -> str:
@@ -87,8 +92,14 @@ def early_pull_lines(nodes: NodeList) -> Iterator[Block]:
         yield from with_advice([FindingInfo.of(Finding("pulls-before-mirror", join_names(nodes.early_nodes)))])
 
 
-def missing_reports(count: int) -> Iterator[Block]:
-    """Yield a warning if the cluster's answer lacks this number of nodes."""
-    if count:
-        text = f"This leaves out {counted(count, 'node')} without a report: see `rykte status --cluster`."
-        yield Paragraph(text, "yellow")
+def missing_reports(answer: ImageList | PullList) -> Iterator[Block]:
+    """Yield a warning if the answer lacks the reports of some nodes, with the reasons."""
+    if answer.unknown_nodes:
+        yield Paragraph(f"This leaves out {counted(answer.unknown_nodes, 'node')}.", "yellow")
+        yield from (Bullet(missing_because(state, count)) for state, count in sorted(answer.unknown_states.items()))
+
+
+def missing_because(state: NodeState, count: int) -> str:
+    """Return why the reports of this many nodes are missing, and what to do."""
+    reason = _MISSING_REASONS.get(state, "see `rykte status --cluster`.")
+    return f"{counted(count, 'node')} {'is' if count == 1 else 'are'} {state}: {reason}"

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from selenium.webdriver import Keys
 
 from app.admin.documents import FindingInfo
+from app.json_size import MAX_VALUES
 from app.oci.key import Digest
 from lab.browser import Browser
 from lab.fakes.admin import MB, FakeFleet, fake_cluster, fake_mirror, fake_pull, held_image
@@ -246,6 +247,18 @@ def test_the_search_finds_an_image(page: Page) -> None:
     page.wait_for("redis:7", "tbody tr:only-child")
     page.browser.driver.find_element("css selector", "input").send_keys(":8", Keys.ENTER)
     page.wait_for("docker.io/library/redis:8", "h1")
+
+
+def test_views_say_what_they_leave_out(page: Page) -> None:
+    """The images and the pulls count the nodes whose reports are missing, by the reason."""
+    fleet = fake_cluster(4, images=3)
+    fleet.mirrors[1].body = b"[%b0]" % (b"0," * MAX_VALUES)
+    fleet.mirrors[2].fail()
+    page.serve(fleet)
+    reasons = "may be missing. The mirror has no room for 1 report. 1 node has sent no report."
+    page.open("images", f"This leaves out 2 nodes, so images and copies {reasons}")
+    page.open("pulls", f"This leaves out 2 nodes, so pulls {reasons}")
+    page.open("nodes", "Left out")
 
 
 def test_a_hostile_name_runs_no_script(page: Page) -> None:

@@ -21,7 +21,7 @@ export function needOfCluster(path, everyS, parameters = {}) {
 /** The requests of one kind. At most one of them runs at a time. */
 class Feed {
   need = null;
-  result = null; // { data } or { error }
+  result = null; // { data, leftOut } or { error }
   isLost = false;
   #isRunning = false;
   #timer;
@@ -54,12 +54,13 @@ class Feed {
   }
 }
 
-/** Returns `{ data }`, `{ error }` if the mirror refuses, or null if no mirror responds. */
+/** Returns `{ data, leftOut }`, `{ error }` if the mirror refuses, or null if no mirror responds. */
 async function request(url) {
   try {
     const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
     const body = await response.json();
-    return response.ok ? { data: body } : { error: body.error ?? `The status is ${response.status}.` };
+    const leftOut = Number(response.headers.get("Rykte-Left-Out")); // the entries that made the response too large
+    return response.ok ? { data: body, leftOut } : { error: body.error ?? `The status is ${response.status}.` };
   } catch {
     return null;
   }
@@ -91,12 +92,13 @@ export class Api {
     for (const [kind, feed] of this.#feeds) feed.watch(needs[kind] ?? null);
   }
 
-  /** Returns `{ data }` with the responses by kind, `{ error }`, or `{}` while a response is missing. */
+  /** Returns `{ data, leftOut }` with the responses by kind, `{ error }`, or `{}` while a response is missing. */
   read() {
     const results = this.#watched().map(([kind, feed]) => [kind, feed.result]);
     if (results.some(([, result]) => !result)) return {};
     const [, failed] = results.find(([, result]) => result.error) ?? [];
-    return failed ?? { data: Object.fromEntries(results.map(([kind, result]) => [kind, result.data])) };
+    const leftOut = results.reduce((total, [, result]) => total + result.leftOut, 0);
+    return failed ?? { data: Object.fromEntries(results.map(([kind, result]) => [kind, result.data])), leftOut };
   }
 
   #watched() {

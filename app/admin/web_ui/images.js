@@ -24,8 +24,8 @@ export const images = {
           ${toggle(route, "last_copies", html`Last copies <b>${number(images.last_copies)}</b>`)}
         </div>
       </div>
+      ${unknownNodes(images, "images and copies")}
       ${images.total ? table(images, route) : noImages(route)}
-      ${unknownNodes(images.unknown_nodes, "copies")}
     `;
   },
 };

@@ -4,7 +4,7 @@
 // `render(data, route)`. Templates escape all values, so no name from another machine can become markup.
 
 import { Api } from "./api.js";
-import { clock } from "./format.js";
+import { clock, count } from "./format.js";
 import { explanation, images } from "./images.js";
 import { nodes } from "./nodes.js";
 import { overview } from "./overview.js";
@@ -83,10 +83,11 @@ function draw() {
 }
 
 function content() {
-  const { data, error } = api.read();
+  const { data, leftOut, error } = api.read();
   if (error) return empty("The mirror can't show this", error);
   if (!data) return html`<h1 class="loading">Loading…</h1>`;
-  return route.view.render(data, route);
+  const gap = html`<p class="note gap">${icon("notice")}<strong>This leaves out ${count(leftOut, "entry", "entries")}, because the response would be too large.</strong></p>`;
+  return html`${leftOut ? gap : nothing}${route.view.render(data, route)}`;
 }
 
 function lost() {
@@ -96,7 +97,7 @@ function lost() {
       <span>
         <strong>The mirror does not respond.</strong>
         ${api.heardAt ? `This is the state of ${clock(api.heardAt)}.` : nothing}
-        The web UI keeps trying. Check that <code>rykte ui</code> or your port forwarding still runs.
+        It may be busy, so the web UI keeps trying. If this lasts, check that <code>rykte ui</code> or your port forwarding still runs.
       </span>
     </p>
   `;

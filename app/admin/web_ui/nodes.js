@@ -13,6 +13,7 @@ export const STATES = {
   unhealthy: { text: "Unhealthy", kind: "error" },
   warning: { text: "Warning", kind: "warning" },
   other_version: { text: "Other version", kind: "notice" },
+  left_out: { text: "Left out", kind: "notice" },
   pending: { text: "Pending", kind: "waiting" },
   healthy: { text: "Healthy", kind: "good" },
 };
@@ -21,7 +22,7 @@ const SEVERITIES = ["error", "warning", "notice"];
 const MAX_PLACES = 3;
 
 export const needNodes = () => needOfCluster("nodes", 2);
-export const isUnhealthy = (node) => !["healthy", "pending"].includes(node.state);
+export const isUnhealthy = (node) => !["healthy", "pending", "left_out"].includes(node.state);
 
 export const nodes = {
   title: "Nodes",

@@ -79,9 +79,9 @@ export function pullSections(pulls, most, rest, dead) {
         <span class="muted">${pulls.running_total ? count(pulls.running_total, "pull") : "No pull is running"}</span>
         ${all.length ? legend : nothing}
       </div>
+      ${unknownNodes(pulls, "pulls")}
       ${all.length ? repeat(shown, (each) => each.id, (each) => card(each, MAX_ROWS, dead)) : noPulls}
       ${beyond > 0 ? html`<p class="note">${icon("notice")}${count(beyond, "more pull is", "more pulls are")} running.</p>` : nothing}
-      ${unknownNodes(pulls.unknown_nodes, "pulls")}
     </section>
     ${finished.length ? finishedTable(finished.slice(0, most), pulls.now_at, rest(finished.length)) : nothing}
     ${pulls.finished.length >= MAX_PULLS ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}

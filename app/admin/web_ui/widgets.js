@@ -2,7 +2,7 @@
 //
 // The Content-Security-Policy forbids the attribute `style`. So sizes are set by the property, with `.style`.
 
-import { bytes, number, shortDigest, sum } from "./format.js";
+import { bytes, count, number, shortDigest, sum } from "./format.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
 /** Long lists grow in steps of this many rows, so that the web UI stays fast in large clusters. */
@@ -107,11 +107,18 @@ export function more(route, total) {
   `;
 }
 
-/** Says that a view lacks the data of some nodes. */
-export function unknownNodes(nodes, missing) {
-  if (!nodes) return nothing;
-  const subject = nodes === 1 ? "1 node has" : `${number(nodes)} nodes have`;
-  return html`<p class="note">${icon("notice")}<span><a href="#/nodes?unhealthy=true">${subject}</a> sent no report, so ${missing} may be missing.</span></p>`;
+/** Says that a view lacks the data of some nodes, and why. */
+export function unknownNodes({ unknown_nodes, unknown_states: { pending = 0, left_out = 0 } }, missing) {
+  if (!unknown_nodes) return nothing;
+  const silent = unknown_nodes - pending - left_out;
+  return html`
+    <p class="note gap">${icon("notice")}<span>
+      <strong>This leaves out ${count(unknown_nodes, "node")}, so ${missing} may be missing.</strong>
+      ${pending ? `${count(pending, "report has", "reports have")} not arrived yet.` : nothing}
+      ${left_out ? `The mirror has no room for ${count(left_out, "report")}.` : nothing}
+      ${silent ? html`<a href="#/nodes?unhealthy=true">${count(silent, "node has", "nodes have")}</a> sent no report.` : nothing}
+    </span></p>
+  `;
 }
 
 /** A fault that the doctor has found. `places` says where. */

@@ -8,8 +8,9 @@ import gevent
 import pytest
 from gevent.event import Event
 
-from app.admin.collector import Collector, ReportRequest
+from app.admin.collector import Collector, ReportMemory, ReportRequest
 from app.admin.documents import Document, NodeState
+from app.background import let_others_run
 from app.json_size import MAX_VALUES
 from app.peers.errors import Declined, PeerError
 from app.peers.messages import BadMessage
@@ -37,6 +38,7 @@ class Crowd:
         self.gate, self.waiting = Event(), 0
         self.gate.set()
         self.clock = FakeClock()
+        self.memory = ReportMemory()
         self.collector = self._collector("node-0")
 
     def members(self) -> list[Member]:
@@ -55,7 +57,7 @@ class Crowd:
         def make(_most: int, for_peer: bool) -> Count:
             return Count(self.numbers.get(node, 0), for_peer)
 
-        return Collector("count", Count, make, self, self._post, self.clock, 0.5, lambda report: report.number > 0)
+        return Collector("count", Count, make, self, self._post, self.clock, self.memory, 0.5, lambda it: it.number > 0)
 
     def _post(self, member: Member, _path: str, body: bytes, _limit: int, _timeout_s: float) -> bytes:
         self.waiting += 1
@@ -134,11 +136,28 @@ def test_requests_are_bounded(crowd: Crowd) -> None:
     crowd.gate.clear()
     for _ in range(3):
         assert crowd.collect(after_s=10, wait_s=0)["node-299"] is NodeState.PENDING
-        gevent.idle()
+        for _ in range(100):
+            let_others_run()
     assert crowd.waiting == 64
     crowd.gate.set()
     assert set(crowd.collect(after_s=0).values()) == {0}
     assert crowd.waiting == 299
+
+
+def test_other_work_runs_between_requests(crowd: Crowd) -> None:
+    """Work that needs ten turns, such as a response of the API, does not wait for hundreds of reports."""
+    crowd.all = [fake_mirror(number).member for number in range(300)]
+    crowd.collect(wait_s=0)
+    for _ in range(10):
+        let_others_run()
+    assert 0 < crowd.waiting <= 20
+
+
+def test_result_does_not_change(crowd: Crowd) -> None:
+    """A report that arrives after the wait is only in the next result, so that a response knows what it lacks."""
+    early = crowd.collector.collect(0)
+    assert crowd.collect()["node-1"] == 0
+    assert (early[1].report, early[1].state) == (None, NodeState.PENDING)
 
 
 def test_busy_nodes_of_a_large_cluster(crowd: Crowd) -> None:
@@ -186,20 +205,20 @@ def test_restart_after_the_clock_was_set_back(crowd: Crowd, state: MemberState) 
 def test_memory_is_bounded(crowd: Crowd, padding: bytes) -> None:
     """If the reports together are too large, the largest ones are dropped, and never those of the modest nodes."""
     crowd.all = [fake_mirror(number).member for number in range(6)]
-    crowd.collector.max_kept_bytes = 10_000
+    crowd.memory.max_bytes = 10_000
     crowd.faults = dict.fromkeys(("node-1", "node-2", "node-3"), b'{"number":1,"x":%b}' % padding)
     for _ in range(3):
-        assert Counter(crowd.collect().values()) == {0: 3, 1: 1, NodeState.WARNING: 2}
+        assert Counter(crowd.collect().values()) == {0: 3, 1: 1, NodeState.LEFT_OUT: 2}
 
 
 @pytest.mark.parametrize("max_kept_bytes", [1000, 10**9], ids=["no room", "too many values"])
 def test_dropped_report_is_not_requested_each_time(crowd: Crowd, max_kept_bytes: int) -> None:
     """A node whose report was too large is asked again only after a minute."""
-    crowd.collector.max_kept_bytes = max_kept_bytes
+    crowd.memory.max_bytes = max_kept_bytes
     crowd.faults["node-1"] = b'{"number":1,"x":[%b0]}' % (b"0," * (MAX_VALUES if max_kept_bytes > 1000 else 100))
     crowd.collect()
     crowd.faults.clear()
-    assert (crowd.collect(after_s=59)["node-1"], list(dict(crowd.responses))) == (NodeState.WARNING, ["node-2"])
+    assert (crowd.collect(after_s=59)["node-1"], list(dict(crowd.responses))) == (NodeState.LEFT_OUT, ["node-2"])
     assert crowd.collect(after_s=2)["node-1"] == 0
 
 

@@ -24,6 +24,24 @@ def change(fleet: FakeFleet, number: int, **fields: object) -> None:
     fleet.mirrors[number].state = replace(fleet.mirrors[number].state, **fields)
 
 
+def test_all_kinds_of_reports_share_one_memory(fleet_of: FleetOf) -> None:
+    """States and images that fit only separately are not all kept. The response counts the nodes that it leaves out."""
+    fleet = fleet_of(41, clock=float)
+    for mirror in fleet.mirrors[1:]:
+        padding = b"x" * 1_500_000  # counts as memory, but takes little
+        mirror.body = b'{"version":"1","started_at":1,"platform":"p","images":[],"x":"%b"}' % padding
+    assert get(fleet, "pulls", scope="cluster")["unknown_nodes"] == 0
+    images = get(fleet, "images", scope="cluster")
+    pulls = get(fleet, "pulls", scope="cluster")
+    assert {*images["unknown_states"], *pulls["unknown_states"]} == {"left_out"}
+    assert 14 <= images["unknown_nodes"] + pulls["unknown_nodes"] <= 21
+
+
+def test_a_pull_may_be_in_a_missing_report(fleet_of: FleetOf) -> None:
+    """If a pull is not found, the error says how many reports are missing."""
+    assert "the reports of 2 of 3 nodes are missing" in get(fleet_of(3), "rollouts/nope", wait=0)["error"]
+
+
 def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
     """Nodes are sorted by their state. A notice of the doctor is no fault."""
     fleet = fleet_of(8)

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from app.admin.documents import ImageInfo, ImageList
+from app.admin.documents import ImageInfo, ImageList, NodeState
 from lab.fakes.admin import FakeFleet, held_image
 from tests.app.commands.node_api import NodeApi, run, words
 
@@ -64,13 +64,18 @@ def test_incomplete_list(node: NodeApi) -> None:
     image = ImageInfo(
         ["a.test/b:1", "a.test/b:2", f"a.test/b@{_WEB.digest}"], _WEB.digest, [], 5, 9, 0, list("uvwx"), []
     )
-    node.answers(ImageList("n1", [image], 12_000, 0, 2))
+    unknown = {NodeState.PENDING: 3, NodeState.LEFT_OUT: 2, NodeState.FAILED: 1}
+    node.answers(ImageList("n1", [image], 12_000, 4, 6, unknown))
     assert run(node.url, "images", "--cluster").exit_code == 3
     assert _lines(node.url, "--cluster")[1:] == [
         "a.test/b:1 - 5 B 9 - - u,v,w,+6",
         "a.test/b:2 - 5 B 9 - - u,v,w,+6",
         "",
-        "12,000 images in the cluster.",
+        "12,000 images on the nodes that are included. 4 may be lost with one node: see --last-copies.",
         "Only the first 1 are shown: give a part of a name.",
-        "This leaves out 2 nodes without a report: see `rykte status --cluster`.",
+        "This leaves out 6 nodes.",
+        "- 1 node is failed: see `rykte status --cluster`.",
+        "- 2 nodes are left_out: the mirror has no room for more reports. You can still ask each node by --node or"
+        " --api.",
+        "- 3 nodes are pending: no report has arrived yet. Try again, or give a longer --timeout.",
     ]
