@@ -3,7 +3,7 @@
 The node gets the same traffic as in an idle cluster of that size: one probe per second, each change as often as
 memberlist sends it to a member, push/pulls with the complete member table, and comparisons of directories. Its own
 requests get responses: probes, push/pulls and anti-entropy. The changes are new images on random members. Signs of
-life, and later copies of changes, are piggybacked on other packets.
+life, and later copies of changes, are piggybacked on other packets. If the node has a key file, the members use it too.
 
 The numbers come from the simulator. With 500 nodes and a new image somewhere every 1.2 s, a node gets 5.8 packets per
 second with 17 to 19 messages. Two of the packets are a probe and its response.
@@ -14,18 +14,21 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import reduce
 from itertools import count
+from operator import or_
 
 import gevent
-import requests
 from gevent import Greenlet, socket
 from gevent.pool import Group
 from gevent.server import StreamServer
 
-from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
-from app.directory import antientropy
+from app.access.access import CONTENT_DIGEST, PROOF, Access, _proof, content_digest
+from app.access.key_file import read_gossip_keys, read_http_keys
+from app.directory import antientropy, bloom
 from app.directory.announcer import REFRESH_INTERVAL_S, OwnFilter
-from app.directory.antientropy import COMPARE, FILTERS
+from app.directory.antientropy import COMPARE, FILTERS, MAX_ANSWER_BYTES
 from app.directory.versions import (
     REFRESH_TOPIC,
     Delta,
@@ -35,16 +38,22 @@ from app.directory.versions import (
     encode_delta,
     origin_of,
 )
+from app.peers.client import Peers
+from app.peers.errors import PeerError
 from app.peers.tags import PROTOCOL_VERSION
+from gossip.membership import Member, MemberState
 from gossip.swim.settings import LAN
 from gossip.wire import codec
+from gossip.wire.keyring import Keyring
 from gossip.wire.messages import Ack, NodeEntry, Ping, PushPull, SerfState, UserEvent, UserMessage, WireState
-from gossip.wire.security import PLAIN
+from gossip.wire.security import PLAIN, Security
 from gossip.wire.serf import encode_serf, encode_tags
 from gossip.wire.stream import StreamDecoder
 from lab.fakes.streams import encode_stream
+from lab.loopback.mirrors import LoopbackNode, free_port
 
-GOSSIP_PORT, REGISTRY_PORT = 7946, 7950
+#: The number of different images in the cluster.
+CLUSTER_IMAGES = 2000
 #: The copies of one change arrive within this time, in seconds. This is an estimate of about two gossip intervals.
 _SPREAD_S = 0.4
 #: Share of the copies that arrive in a packet with other changes, as in the simulator.
@@ -52,35 +61,75 @@ _SHARED = 0.08
 #: Maximum number of messages that are piggybacked on a packet. The average is two.
 _RIDERS = 5
 _IMAGE_KEYS = 17
-_IMAGES_AT_START = 12
 _COMPARE_S = 10.0
+_IP_PKTINFO = 8  # chooses the source address of a datagram; Python names it only from 3.12 on
 
 
-class _Puppet:
-    """A simulated member: an address, a filter, and a row in the member table."""
+class Puppet:
+    """A simulated member: an address, the numbers of its images, their filter, and a row in the member table."""
 
-    def __init__(self, number: int, size: int, rng: random.Random) -> None:
-        self.name = f"puppet-{number}"
+    def __init__(self, number: int, ports: tuple[int, int], images: list[int], bits: bloom.Bloom) -> None:
+        now = int(time.time())
+        gossip_port, registry_port = ports
+        self.node = f"puppet-{number:05}.region-1.compute.example"  # as long as the names of a cloud's nodes
+        self.name = f"{self.node}-{number:06x}"
         self.host = f"127.77.{number >> 8}.{number & 255}"
-        self.udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self.udp.bind((self.host, GOSSIP_PORT))
-        self.filter = OwnFilter(origin_of(self.name), int(time.time()))
-        for _ in range(_IMAGES_AT_START * _IMAGE_KEYS):
-            self.filter.add(rng.getrandbits(64))
-        self.filter.rebuild(size, time.monotonic())
-        tags = {"node": self.name, "v": PROTOCOL_VERSION, "http": str(REGISTRY_PORT), "start": str(int(time.time()))}
+        self.images = images
+        self.filter = OwnFilter(origin_of(self.name), now)
+        self.filter.filter = bits
+        self.filter.revision = len(images) * _IMAGE_KEYS
+        tags = {"node": self.node, "v": PROTOCOL_VERSION, "http": str(registry_port), "start": f"{number:06x}"}
+        tags |= {"since": f"{now}000", "herd": str(now), "zone": f"zone-{number % 3}"}
         addr = socket.inet_aton(self.host)
-        self.row = NodeEntry(self.name, addr, GOSSIP_PORT, encode_tags(tags), 1, WireState.ALIVE)
+        self.row = NodeEntry(self.name, addr, gossip_port, encode_tags(tags), 1, WireState.ALIVE)
+
+
+def _make_puppets(size: int, held: int, ports: tuple[int, int], rng: random.Random) -> Iterator[Puppet]:
+    """Yield members with `held` images each, of which a quarter is on all of them."""
+    # Combine the bits of whole images, since it would take minutes to add millions of keys one by one.
+    log2 = bloom.log2_for(held * _IMAGE_KEYS, size + 1)
+    filters = (bloom.Bloom.of([rng.getrandbits(64) for _ in range(_IMAGE_KEYS)], log2) for _ in range(CLUSTER_IMAGES))
+    of_image = [int.from_bytes(each.bits) for each in filters]
+    common = held // 4
+    for number in range(1, size + 1):
+        images = [*range(common), *rng.sample(range(common, CLUSTER_IMAGES), held - common)]
+        bits = bloom.Bloom(log2)
+        bits.bits[:] = reduce(or_, (of_image[each] for each in images)).to_bytes(len(bits.bits))
+        yield Puppet(number, ports, images, bits)
+
+
+def _bind_loopback(kind: int, port: int) -> socket.socket:
+    """Return a socket for this port of all loopback addresses. Sockets for each member would use up the descriptors."""
+    bound = socket.socket(socket.AF_INET, kind)
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    bound.bind(("", port))
+    return bound
 
 
 class Crowd:
-    """`size` simulated members for the node at `node`, which finds them by joining `seed`. `stop` ends them all."""
+    """`size` simulated members for `node`, which finds them by joining `seed`. `stop` ends them all.
 
-    def __init__(self, size: int, node: tuple[str, int], registry: str, image_every_s: float) -> None:
+    Each begins with `held` images, and one of them gets a new image every `image_every_s`.
+    """
+
+    def __init__(self, size: int, node: LoopbackNode, image_every_s: float, held: int = 12) -> None:
         self._rng = random.Random(1)
-        self._node, self._registry, self._image_every_s = node, registry, image_every_s
-        self._puppets = [_Puppet(number, size + 1, self._rng) for number in range(1, size + 1)]
-        self._by_origin = {puppet.filter.origin: puppet for puppet in self._puppets}
+        self._node = (node.host, node.gossip_port)
+        self._member = Member(node.name, *self._node, MemberState.ALIVE, {"http": str(node.registry_port)})
+        self._image_every_s = image_every_s
+        self._keys = read_http_keys(node.key_file) if node.key_file else ()
+        self._security = Security(Keyring(read_gossip_keys(node.key_file))) if node.key_file else PLAIN
+        self._gossip_port = free_port("", 17946)
+        self._registry_port = free_port("", self._gossip_port + 1)
+        self._udp = _bind_loopback(socket.SOCK_DGRAM, self._gossip_port)
+        self.puppets = list(_make_puppets(size, held, (self._gossip_port, self._registry_port), self._rng))
+        self.peers = Peers(self.puppets[0].node, Access(self._keys, time.time), doubts_members=False)
+        #: Makes the responses to other requests than those of the directory, by their path. Gets the request's body.
+        self.handlers: dict[str, Callable[[Puppet, bytes], bytes]] = {}
+        self._by_name = {puppet.name: puppet for puppet in self.puppets}
+        self._by_host = {puppet.host: puppet for puppet in self.puppets}
+        self._by_origin = {puppet.filter.origin: puppet for puppet in self.puppets}
         self._node_row: NodeEntry | None = None
         self._node_version: dict[Origin, Version] = {}
         self._copies, self._urgent = LAN.retransmit_limit(size + 1), LAN.urgent_limit(size + 1)
@@ -96,15 +145,16 @@ class Crowd:
 
     @property
     def seed(self) -> str:
-        return f"{self._puppets[0].host}:{GOSSIP_PORT}"
+        return f"{self.puppets[0].host}:{self._gossip_port}"
 
     def start(self) -> None:
-        for puppet in self._puppets:
-            for port, serve in ((GOSSIP_PORT, self._answer_stream), (REGISTRY_PORT, self._answer_http)):
-                server = StreamServer((puppet.host, port), serve)
-                server.start()
-                self._servers.append(server)
-            self._greenlets.spawn(self._hear, puppet)
+        for port, serve in ((self._gossip_port, self._answer_stream), (self._registry_port, self._answer_http)):
+            listener = _bind_loopback(socket.SOCK_STREAM, port)
+            listener.listen(1024)
+            server = StreamServer(listener, serve)
+            server.start()
+            self._servers.append(server)
+        self._greenlets.spawn(self._hear)
 
     def talk(self) -> None:
         """Start to probe the node, and to send it changes."""
@@ -121,8 +171,8 @@ class Crowd:
         self._greenlets.kill()
         for server in self._servers:
             server.stop()
-        for puppet in self._puppets:
-            puppet.udp.close()
+        self._udp.close()
+        self.peers.close()
 
     def _now_and_then(self, act: Callable[[], None], mean_s: float) -> None:
         while True:
@@ -131,37 +181,38 @@ class Crowd:
 
     # -- gossip --
 
-    def _hear(self, puppet: _Puppet) -> None:
+    def _hear(self) -> None:
         """Respond to probes, and ignore all other messages."""
         while True:
-            data = puppet.udp.recv(65536)
+            data = self._security.unwrap(self._udp.recv(65536))
             for message in map(codec.decode, codec.unpack(data)):
                 if isinstance(message, Ping):
-                    self._send(puppet, codec.encode(Ack(message.seq_no)))
+                    self._send(self._by_name[message.node], codec.encode(Ack(message.seq_no)))
 
     def _probe(self) -> None:
         if self._node_row is not None:
-            puppet = self._rng.choice(self._puppets)
+            puppet = self._rng.choice(self.puppets)
             addr = socket.inet_aton(puppet.host)
-            ping = Ping(next(self._seqs) & 0xFFFFFFFF, self._node_row.name, addr, GOSSIP_PORT, puppet.name)
+            ping = Ping(next(self._seqs) & 0xFFFFFFFF, self._node_row.name, addr, self._gossip_port, puppet.name)
             self._send(puppet, codec.encode(ping))
 
-    def _send(self, puppet: _Puppet, message: bytes) -> None:
+    def _send(self, puppet: Puppet, message: bytes) -> None:
         """Send a message to the node, with some of the messages that can be piggybacked."""
         riders = [self._riders.popleft() for _ in range(min(len(self._riders), _RIDERS))]
-        puppet.udp.sendto(codec.pack([message, *riders]), self._node)
+        source = (socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + socket.inet_aton(puppet.host) + bytes(4))
+        self._udp.sendmsg([self._security.wrap(codec.pack([message, *riders]))], [source], 0, self._node)
         self.packets += 1
         self.messages += 1 + len(riders)
 
     def _land_image(self) -> None:
-        own = self._rng.choice(self._puppets).filter
+        own = self._rng.choice(self.puppets).filter
         before, keys = own.revision, tuple(self._rng.getrandbits(64) for _ in range(_IMAGE_KEYS))
         for key in keys:
             own.add(key)
         self._tell(own.broadcast(keys, before, own.revision))
 
     def _refresh(self) -> None:
-        self._tell(self._rng.choice(self._puppets).filter.refresh())
+        self._tell(self._rng.choice(self.puppets).filter.refresh())
 
     def _tell(self, news: Delta) -> None:
         """Send the node as many copies of a message as a member of a real cluster gets, each from another member."""
@@ -172,7 +223,7 @@ class Crowd:
             self._riders.extend([data] * self._copies)
             return
         self._riders.extend([data] * (self._copies - self._urgent))
-        for puppet in self._rng.choices(self._puppets, k=self._urgent):
+        for puppet in self._rng.choices(self.puppets, k=self._urgent):
             if self._rng.random() < _SHARED:
                 self._riders.appendleft(data)
                 continue
@@ -181,11 +232,11 @@ class Crowd:
             copy.start_later(self._rng.uniform(0.0, _SPREAD_S))
 
     def _state(self, *, join: bool) -> bytes:
-        rows = [puppet.row for puppet in self._puppets]
+        rows = [puppet.row for puppet in self.puppets]
         if self._node_row is not None:
             rows.append(self._node_row)
         serf = SerfState(1, {row.name: 1 for row in rows}, event_ltime=self._ltime, query_ltime=1)
-        return encode_stream(PushPull(join, tuple(rows), encode_serf(serf)))
+        return self._security.wrap_stream(encode_stream(PushPull(join, tuple(rows), encode_serf(serf))))
 
     def _push_pull(self) -> None:
         with socket.create_connection(self._node, 10) as stream:
@@ -193,13 +244,16 @@ class Crowd:
             self._read_state(stream)
 
     def _answer_stream(self, stream: socket.socket, _peer: tuple[str, int]) -> None:
-        self._read_state(stream)
-        stream.sendall(self._state(join=False))
+        with suppress(ConnectionError):  # the node's doctor only connects
+            self._read_state(stream)
+            stream.sendall(self._state(join=False))
 
     def _read_state(self, stream: socket.socket) -> None:
-        decoder, message = StreamDecoder(security=PLAIN), None
+        decoder, message = StreamDecoder(security=self._security), None
         while message is None and (data := stream.recv(65536)):
             message = decoder.feed(data)
+            while message is None and decoder.busy:
+                message = decoder.feed(b"")
         if isinstance(message, PushPull):
             self._node_row = next(row for row in message.nodes if not row.name.startswith("puppet-"))
 
@@ -214,28 +268,34 @@ class Crowd:
         return None if puppet is None else puppet.filter.snapshot()
 
     def _compare(self) -> None:
-        question = antientropy.encode_compare(self._vector(), self._puppets[0].filter.origin)
-        headers = {FORWARDED_BY: self._puppets[0].name, CONTENT_DIGEST: content_digest(question)}
-        url = f"{self._registry}/_rykte/v1/directory/{COMPARE}"
-        answer = requests.post(url, data=question, headers=headers, timeout=5)
-        theirs = antientropy.decode_comparison(answer.content) or {}
-        self._node_version |= {origin: known for origin, known in theirs.items() if origin not in self._by_origin}
+        question = antientropy.encode_compare(self._vector(), self.puppets[0].filter.origin)
+        with suppress(PeerError):  # the node may be overloaded
+            answer = self.peers.post(self._member, f"/_rykte/v1/directory/{COMPARE}", question, MAX_ANSWER_BYTES)
+            theirs = antientropy.decode_comparison(answer) or {}
+            self._node_version |= {origin: known for origin, known in theirs.items() if origin not in self._by_origin}
+
+    # -- HTTP --
 
     def _answer_http(self, stream: socket.socket, _peer: tuple[str, int]) -> None:
-        with stream.makefile("rb") as lines:
+        puppet = self._by_host[stream.getsockname()[0]]
+        with suppress(ConnectionError), stream.makefile("rb") as lines:
             while request := lines.readline():
                 headers = dict(_headers(iter(lines.readline, b"\r\n")))
                 body = lines.read(int(headers.get(b"content-length", b"0")))
-                path = request.split()[1].decode()
-                what = path.rpartition("/")[2]
-                if what == COMPARE:
-                    answer, _ = antientropy.answer_compare(body, self._vector())
-                elif what == FILTERS:
-                    answer = b"".join(antientropy.answer_filters(body, self._vector(), self._snapshot))
-                else:
-                    answer = b""
-                digest = f"{CONTENT_DIGEST}: {content_digest(answer)}".encode()
-                stream.sendall(b"HTTP/1.1 200 OK\r\n%s\r\nContent-Length: %d\r\n\r\n%s" % (digest, len(answer), answer))
+                answer = self._answer(puppet, request.split()[1].decode(), body)
+                fields = {CONTENT_DIGEST.lower(): content_digest(answer), "content-length": str(len(answer))}
+                if self._keys:
+                    fields[PROOF] = _proof(self._keys[0], headers.get(b"authorization", b"").decode(), "200", fields)
+                head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+                stream.sendall(f"HTTP/1.1 200 OK\r\n{head}\r\n".encode() + answer)
+
+    def _answer(self, puppet: Puppet, path: str, body: bytes) -> bytes:
+        what = path.rpartition("/")[2]
+        if what == COMPARE:
+            return antientropy.answer_compare(body, self._vector())[0]
+        if what == FILTERS:
+            return b"".join(antientropy.answer_filters(body, self._vector(), self._snapshot))
+        return self.handlers[path](puppet, body) if path in self.handlers else b""
 
 
 def _headers(lines: Iterator[bytes]) -> Iterator[tuple[bytes, bytes]]:

@@ -78,7 +78,7 @@ def in_crowd(node: LoopbackNode, images: dict[str, TestImage], size: int, engine
     """Print the figures of the node in a cluster of `size` members."""
     by_itself = alone(node, seconds / 3)
     show("alone", by_itself)
-    crowd = Crowd(size - 1, (node.host, node.gossip_port), node.registry, _IMAGE_EVERY_S / (size - 1))
+    crowd = Crowd(size - 1, node, _IMAGE_EVERY_S / (size - 1))
     agent = SerfAgent("agent", node.host, node.gossip_port, watched=False) if engine == "serf" else None
     node.options = ("--bootstrap", "static", "--bootstrap-peers", crowd.seed)
     with ExitStack() as stack:
