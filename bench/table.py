@@ -53,4 +53,10 @@ BENCHMARKS = {
     ),
     "cold": Benchmark("bench.overhead.cold", "what the mirror adds to the pull of a new image", "--pairs 2"),
     "idle": Benchmark("bench.overhead.idle", "an idle node in a large cluster", "--size 10 --images 2 --seconds 5"),
+    "roles": Benchmark(
+        "bench.roles",
+        "one real mirror among 5,000 members, as coordinator and in its other roles",
+        "--members 30 --clients 20 --seconds 2",
+        _CONTAINERDS,
+    ),
 }

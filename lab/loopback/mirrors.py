@@ -33,6 +33,7 @@ class LoopbackNode:
     gossip_port: int
     layout: Path
     log: Path
+    #: Further options of the command. If they have `--store`, the node does not use `layout`.
     options: tuple[str, ...] = ()
     #: The key file of a node that needs credentials. None starts an open node.
     key_file: Path | None = None
@@ -75,7 +76,7 @@ class LoopbackNode:
             *("--registry-addr", host_port(self.host, self.registry_port)),
             *("--metrics-addr", host_port(self.host, self.metrics_port)),
             *("--gossip-addr", host_port(self.host, self.gossip_port)),
-            *("--store", "layout", "--layout-path", str(self.layout)),
+            *([] if "--store" in self.options else ["--store", "layout", "--layout-path", str(self.layout)]),
             *("--immutable-tags", "."),  # resolve all tags without their registries, which don't exist
             *(["--open"] if self.key_file is None else ["--key-file", str(self.key_file)]),
             *join,
