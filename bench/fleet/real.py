@@ -14,7 +14,7 @@ from bench.herd import Case, pull_all
 from lab.nodes.containerd import RELEASES
 from lab.nodes.lab import Lab
 from lab.simulation.pulls import Simulator
-from lab.simulation.pulls.fleet import SPREAD_S, Fleet
+from lab.simulation.pulls.fleet import Fleet
 
 #: On a small machine, more mirrors at once would miss the lab's time limit for a start.
 _STARTED_AT_ONCE = 6
@@ -33,7 +33,7 @@ def _run_real(fleet: Fleet, rounds: int) -> None:
         pull_all(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
         for _ in range(rounds):
             before = _crossed_bytes(lab)
-            result = pull_all(lab, replace(case, start_s=lambda node, _: SPREAD_S * (node + 1) / fleet.nodes))
+            result = pull_all(lab, replace(case, start_s=lambda node, _: fleet.spread_s * (node + 1) / fleet.nodes))
             _show("real", fleet, result.uplink, (_crossed_bytes(lab) - before) / fleet.size, result.late_s)
             print(f"  idle {result.idle:.0%}, {result.failed} failed", flush=True)
 

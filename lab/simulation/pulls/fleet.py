@@ -1,4 +1,4 @@
-"""Rollouts in fleets: many hosts pull the same image within a second. Speeds are in bytes per second."""
+"""Rollouts in fleets: many hosts pull the same image at about the same time. Speeds are in bytes per second."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,8 +7,8 @@ from random import Random
 
 from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Outcome, Pull, PullResult, Scenario
 
-#: The pulls of a rollout begin within this time, and those of `Fleet.first` at this interval.
-SPREAD_S, _TURN_S = 1.0, 0.2
+#: The pulls of `Fleet.first` begin at this interval.
+_TURN_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -17,6 +17,8 @@ class FleetScenario(Scenario):
 
     #: Limits the sockets' buffers to what this speed needs. Those for 10 Gbit/s would swallow whole layers.
     buffered_for: float = inf
+    #: Each host stands for this many nodes; see `load.py`.
+    weight: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,14 @@ class Fleet:
     #: Their times count from the start of the first rollout. The gossip does not notice them.
     faults: Sequence[Fault] = ()
     seed: int = 0
+    #: The pulls of a rollout begin within this time.
+    spread_s: float = 1.0
+    #: If this is set, only so many hosts are simulated, and together they stand for all `nodes`.
+    stand_ins: int = 0
+
+    @property
+    def hosts(self) -> int:
+        return self.stand_ins or self.nodes
 
     @property
     def size(self) -> float:
@@ -75,16 +85,16 @@ class Fleet:
         rng, layers = Random(self.seed), [round(each * MB) for each in self.layers_mb]
         images = [Image(f"app{self.seed}-{number}", layers) for number in range(self.rollouts)]
         earlier = Image("earlier", [round(0.8 * min(self.larger * self.receives, self.uplink))] * 2)
-        pulls, at_s = [Pull(self.nodes - 1, earlier.name, by_tag=True)], 6.0
+        pulls, at_s = [Pull(self.hosts - 1, earlier.name, by_tag=True)], 6.0
         if self.is_held:
             pulls += [Pull(0, image.name, at_s, by_tag=True) for image in images]
             at_s += self.rollouts * self.alone_s + 12
         for number, image in enumerate(images):
             begin_s = at_s + number * (4 * self.alone_s + 10)
-            hosts = range(self.is_held, self.nodes)
+            hosts = range(self.is_held, self.hosts)
             pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), by_tag=True) for host in hosts]
         return FleetScenario(
-            [self._host(number) for number in range(self.nodes)],
+            [self._host(number) for number in range(self.hosts)],
             [earlier, *images],
             pulls,
             [Fault(each.mishap, at_s + each.at_s, each.for_s, each.host) for each in self.faults],
@@ -92,6 +102,7 @@ class Fleet:
             seed=self.seed,
             later_uplink=self.uplink * self.registry_share,
             rollout_at_s=at_s,
+            weight=self.nodes / self.hosts,
         )
 
     def measured(self, outcome: Outcome) -> list[Rollout]:
@@ -113,7 +124,7 @@ class Fleet:
     def _start_s(self, number: int, rng: Random) -> float:
         if number in self.first:
             return _TURN_S * self.first.index(number)
-        return rng.uniform(_TURN_S * len(self.first), SPREAD_S)
+        return rng.uniform(_TURN_S * len(self.first), self.spread_s)
 
     def _is_fast(self, number: int) -> bool:
         return self._share(number) == 1 and all(each.host != number for each in self.faults)
@@ -122,6 +133,6 @@ class Fleet:
         return self.tenth if number % 10 == 5 else 1.0
 
     def _host(self, number: int) -> Host:
-        share, larger = self._share(number), self.larger if number == self.nodes - 1 else 1.0
+        share, larger = self._share(number), self.larger if number == self.hosts - 1 else 1.0
         options = {"bootstrap_peers": "10.0.0.1"} | ({"zone": f"zone{number % self.zones}"} if self.zones > 1 else {})
         return Host(self.containerd, link=share * self.sends, receives=share * larger * self.receives, options=options)

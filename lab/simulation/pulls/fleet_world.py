@@ -4,12 +4,13 @@
 - No broadcast is lost, so the directories need no anti-entropy. No doctor runs.
 - All mirrors share one inotify instance, since a user may have only 128.
 
-But here a request from another machine takes CPU time, so that a node can be overwhelmed by a thousand others.
+But here a request from another machine takes CPU time, so that a thousand nodes can overwhelm one (`load.py`).
 """
 
 import select
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -19,16 +20,16 @@ from inotify_simple import Event
 import app.content.growth
 import app.content.watch
 import app.directory.antientropy
+from app.config.config import Config
 from app.doctor.regular import NodeDoctor
 from gossip.membership import Member, MembershipListener
 from lab.simulation.pulls import network
 from lab.simulation.pulls.fleet import FleetScenario
 from lab.simulation.pulls.kernel import LOOP, IoWatcher
+from lab.simulation.pulls.load import LoadedListener, StandIns
 from lab.simulation.pulls.membership import ModelEngine
 from lab.simulation.pulls.world import World
 
-#: What a mirror needs for a request, as measured for the messages to a coordinator.
-_REQUEST_S = 0.0005
 #: Each node gets the new broadcasts at this interval.
 _GOSSIP_S = 0.15
 
@@ -40,20 +41,12 @@ class FleetWorld(World):
         app.directory.antientropy.MAX_REQUESTS = 0
         NodeDoctor.start = lambda _self: None
         network.allow_speed(min(scenario.buffered_for, max(host.receives or host.link for host in scenario.hosts)))
+        Config.encrypts_gossip = True  # as with the real engine; otherwise each new peer would first get a HEAD request
+        stand_ins = StandIns(scenario.weight, has_cells=False)
+        stand_ins.shrink_limits()
         self.engine = _CalmEngine
+        self.listen = partial(LoadedListener, stand_ins)
         super().__init__(scenario, folder)
-
-    def served(self, application: Any) -> Any:
-        free_at = 0.0
-
-        def after_its_turn(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
-            nonlocal free_at
-            if not environ["REMOTE_ADDR"].startswith("127."):
-                free_at = max(free_at, LOOP.time) + _REQUEST_S
-                gevent.sleep(free_at - LOOP.time)
-            return application(environ, start_response)
-
-        return after_its_turn
 
 
 class _CalmEngine(ModelEngine):

@@ -54,6 +54,8 @@ class Machine:
     is_refused: bool = False
     #: The last byte of each file that it sends is wrong.
     lies: bool = False
+    #: The connections that its mirror has had no time to accept; see `load.py`.
+    unaccepted: float = 0.0
     listeners: dict[int, "Endpoint"] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -105,6 +107,7 @@ class Endpoint:
         self.process = KERNEL
         self.peer: Endpoint | None = None
         self.backlog: deque[Endpoint] = deque()
+        self.max_backlog = 0
         self.unsent, self.arrived = Buffer(), Buffer()
         self.watchers: dict[IoWatcher, None] = {}
         self.wakes_at = 1
@@ -137,6 +140,8 @@ class Endpoint:
     def _establish(self, other: Machine, address: tuple[str, int]) -> None:
         if (listener := other.listeners.get(address[1])) is None:
             self.error = errno.ECONNREFUSED
+        elif other is not self.machine and other.unaccepted > listener.max_backlog:
+            KERNEL.call_later(1.0, self.connect, *address)
         elif not self.is_closed:
             self.peer = Endpoint(other)
             self.peer.peer, self.peer.address = self, address
@@ -308,6 +313,7 @@ class Socket:
         self._end.address = address[0], address[1] or self._end.address[1]
 
     def listen(self, backlog: int = 0) -> None:
+        self._end.max_backlog = backlog
         self._end.machine.listeners[self._end.address[1]] = self._end
 
     def _accept(self) -> tuple[int, tuple[str, int]]:

@@ -83,8 +83,8 @@ _SETTLE_S = 40.0
 class Mirror:
     """One run of `rykte serve`: the real node, behind the real registry port."""
 
-    def __init__(self, config: Config, machine: Machine, served: Callable[[Any], Any]) -> None:
-        self._served = served
+    def __init__(self, config: Config, machine: Machine, listen: Callable[..., Listener]) -> None:
+        self._listen = listen
         self._is_up = False
         self.process = Process(config.node_name, machine)
         self._stopping = Event()
@@ -99,7 +99,7 @@ class Mirror:
             "record_refusal": node.record_refusal,
         }
         gossip = socket.create_server(config.gossip_addr)  # for the doctors of the peers
-        port = Listener(node.registry_addr, self._served(node.registry_app), _HTTP, **limits)
+        port = self._listen(node.registry_addr, node.registry_app, _HTTP, **limits)
         node.start()
         port.open()
         self._is_up = True
@@ -212,7 +212,7 @@ class Computer:
 
     def _start_mirror(self) -> None:
         if self._world.scenario.has_mirrors:
-            self._mirror = Mirror(self._config, self.machine, self._world.served)
+            self._mirror = Mirror(self._config, self.machine, self._world.listen)
 
     def pull(self, result: PullResult) -> None:
         """Pull an image as the kubelet does: again and again until it is there. Runs in containerd's process."""
@@ -467,15 +467,15 @@ class World(logging.Handler):
         gevent.sleep(fault.for_s)
         del self.registry.faults[fault]
 
-    def served(self, application: Any) -> Any:
-        """Return the WSGI application for a mirror's registry port."""
+    def listen(self, address: tuple[Any, ...], application: Any, *args: Any, **limits: Any) -> Listener:
+        """Return a mirror's registry port."""
 
         def damaged(environ: dict[str, Any], start_response: Any) -> Any:
             if environ["PATH_INFO"].startswith(HERD_PREFIX):
                 environ["wsgi.input"] = io.BytesIO(environ["wsgi.input"].read()[::-1])
             return application(environ, start_response)
 
-        return damaged if self.scenario.damages_herd_messages else application
+        return Listener(address, damaged if self.scenario.damages_herd_messages else application, *args, **limits)
 
     def _cause(self, fault: Fault) -> None:
         gevent.sleep(fault.at_s)
