@@ -11,6 +11,9 @@ Nodes report how fast they download from the registry. Each such measurement is 
   follows only if the canaries are clearly faster there than it is with its peers.
 - A node's own expected rate is at most its `PeakRate`, since its own link may be the limit.
 
+In a cluster that is divided (`app/peers/cells.py`), a node reports to the aggregator of its cell. Only the few that it
+selects report to the cluster's aggregator too; see `CellAggregator`.
+
 All speeds are in bytes per second.
 """
 
@@ -21,13 +24,19 @@ from itertools import islice
 from math import inf
 
 from app.limited_dict import LimitedDict
-from app.peers.messages import Backpressure, Count, Name, PeerMessage
+from app.peers.messages import Count, Name, PeerMessage
 from app.source import DOWNLOAD_SLOTS, PIECE_BYTES
 
 #: The expected rate while nothing is known. A holder that is much slower than this makes the node try the registry.
 _DEFAULT_RATE = 10_000_000
-#: A node that pulls reports at this interval, or less often if there are very many; see `Backpressure`.
+#: A node that pulls reports at this interval, or less often if there are very many; see `_MIN_REPORT_GAP_S`.
 RATE_INTERVAL_S = 0.4
+#: The aggregator asks for pauses that leave this much time between two reports, since each takes a millisecond of CPU.
+_MIN_REPORT_GAP_S = 0.002
+MAX_PAUSE_S = 10.0  # a node is told to pause for this long at most
+#: A cell passes on at most one sample in this time. So the cluster's aggregator hears from a few downloads of each
+#: cell, even if all nodes are at the registry.
+_MIN_FORWARD_GAP_S = 0.1
 #: A sample of this size is *solid*: it shows that the registry is at least that fast. Smaller ones count only if there
 #: is no other.
 _MIN_SOLID_BYTES = 4 * PIECE_BYTES
@@ -80,6 +89,7 @@ class RegistryRate(PeerMessage, frozen=True):
     - `nodes`: how many nodes are pulling images of this registry now.
     - `pause_ms`: how long the reporting node must wait before its next report.
     - `is_canary`: the late pulls of the reporting node may fall back to the registry.
+    - `must_forward`: a cell's aggregator wants the node to send the same report to the cluster's.
     """
 
     alone: Count = 0
@@ -87,6 +97,7 @@ class RegistryRate(PeerMessage, frozen=True):
     nodes: Count = 0
     pause_ms: Count = 0
     is_canary: bool = False
+    must_forward: bool = False
 
     @property
     def expected_rate(self) -> float:
@@ -104,6 +115,7 @@ class RateReport(PeerMessage, frozen=True):
     - `known`: what the node has learned from an earlier aggregator, or as one. So the rates survive a change of the
       aggregator.
     - `wanted_speed`: the node is late, and wants to fall back if canaries get this speed. 0 if it is not late.
+    - `in_cell`: the report is for the aggregator of the node's cell, and not for that of the whole cluster.
     """
 
     node: Name
@@ -116,6 +128,7 @@ class RateReport(PeerMessage, frozen=True):
     known: RegistryRate | None = None
     unseen: Count = 0
     wanted_speed: Count = 0
+    in_cell: bool = False
 
     @property
     def speed(self) -> float:
@@ -228,7 +241,7 @@ class RateAggregator:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._registries: LimitedDict[str, _Registry] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.alone > 0)
-        self._backpressure = Backpressure()
+        self._next_report_at = 0.0  # all nodes that have reported will have had their next turn by then
 
     def report(self, report: RateReport) -> RegistryRate:
         """Record a node's report, and return what is known now."""
@@ -236,7 +249,8 @@ class RateAggregator:
         known = self._registries[report.registry] = self._registries.get(report.registry) or _Registry()
         if report.known is not None and report.known.alone:
             known.samples["", 0] = True, report.known.alone  # an earlier aggregator's rate counts as one solid sample
-        pause_s = max(RATE_INTERVAL_S, self._backpressure.assign_pause_s(now))
+        self._next_report_at = min(max(now, self._next_report_at) + _MIN_REPORT_GAP_S, now + MAX_PAUSE_S)
+        pause_s = max(RATE_INTERVAL_S, self._next_report_at - now)
         if now >= known.counted_at + RATE_INTERVAL_S:  # `count` reads all nodes, which is too slow for each report
             known.count(now)
         self._make_room()
@@ -263,6 +277,35 @@ class RateAggregator:
         """Yield the measured registries that were used last, with their speeds."""
         latest = reversed(self._registries.items())
         return islice(((name, RegistryRate(int(each.alone))) for name, each in latest if each.alone), maximum)
+
+
+class CellAggregator:
+    """Counts the pulling nodes of one cell, and selects those that the cluster's aggregator must hear from.
+
+    These are some of the nodes that have a sample, and the late nodes that would be canaries if the cell were the
+    whole cluster. The other nodes learn the speeds from this one.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._own = RateAggregator(clock)
+        self._forward_at = 0.0
+
+    def report(self, report: RateReport, cluster: RegistryRate, cells: float) -> RegistryRate:
+        """Record a node's report, and return the reply.
+
+        `cluster` is the latest reply of the cluster's aggregator. The cluster is `cells` times as large as this cell.
+        """
+        own = self._own.report(report)
+        now = self._clock()
+        is_sampled = report.sample > 0 and now >= self._forward_at
+        if is_sampled:
+            self._forward_at = now + _MIN_FORWARD_GAP_S
+        # A hash chooses the cells, so the other nodes that pull in this cell are a random sample of the cluster's.
+        nodes = 1 + round(max(0, own.nodes - 1) * cells)
+        return RegistryRate(
+            cluster.alone, cluster.shared, nodes, own.pause_ms, must_forward=own.is_canary or is_sampled
+        )
 
 
 class PeakRate:

@@ -3,11 +3,14 @@
 The aggregator is the live member that has started first. So it seldom changes. When it leaves, it passes on what
 it knows. If it crashes, the nodes that pull tell the next one what they have learned. A pull waits for it only if it is
 late; see `ask_to_leave`.
+
+In a divided cluster, the oldest member of each cell is that cell's aggregator. While its nodes report, it asks the
+cluster's aggregator for the speeds, like a node that pulls.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from heapq import nsmallest
+from itertools import islice
 from math import inf
 
 import gevent
@@ -16,8 +19,10 @@ from gevent.pool import Group
 from msgspec.structs import replace
 
 from app.deadline.aggregator import (
+    MAX_PAUSE_S,
     MAX_RATED_REGISTRIES,
     RATE_INTERVAL_S,
+    CellAggregator,
     PeakRate,
     RateAggregator,
     RateReport,
@@ -25,9 +30,10 @@ from app.deadline.aggregator import (
     RegistryRate,
 )
 from app.limited_dict import LimitedDict
+from app.peers.cells import cell_of
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.messages import MAX_BYTES, MAX_PAUSE_S, BadMessage, parse_message
+from app.peers.messages import MAX_BYTES, BadMessage, parse_message
 from app.peers.tags import started_at_ms
 from gossip.membership import Member, Membership, MemberState
 
@@ -61,6 +67,19 @@ class _Learned:
     #: Whether no aggregator has replied to the last report. A late pull then falls back without being made a canary.
     is_alone: bool = False
 
+    def valid_rate(self, now: float) -> RegistryRate:
+        return self.rate if now < self.counted_until else RegistryRate(self.rate.alone)
+
+    def record_reply(self, rate: RegistryRate | None, now: float) -> None:
+        """Record the reply to a report, or None if no aggregator has responded."""
+        self.is_alone = rate is None
+        self.due_at = now
+        if rate is not None:
+            pause_s = min(max(RATE_INTERVAL_S, rate.pause_ms / 1000), MAX_PAUSE_S)
+            self.rate = rate
+            self.due_at += pause_s
+            self.counted_until = now + 2 * pause_s
+
 
 class RateExchange:
     """Both sides of the exchange. Use it from one hub only."""
@@ -72,12 +91,19 @@ class RateExchange:
         self._aggregator = RateAggregator(clock)
         self._peak_rate = PeakRate()
         self._learned: LimitedDict[str, _Learned] = LimitedDict(MAX_RATED_REGISTRIES, lambda each: each.rate.alone > 0)
+        #: As the aggregator of a cell: its nodes, and what the cluster's aggregator has said for them.
+        self._cell_aggregator = CellAggregator(clock)
+        self._learned_for_cell: LimitedDict[str, _Learned] = LimitedDict(MAX_RATED_REGISTRIES)
+        #: The gossip's list, its live mirrors with the oldest first, and those of this node's cell.
+        self._members: Sequence[Member] = ()
+        self._mirrors: list[Member] = []
+        self._cell: list[Member] = []
         self._greenlets = Group()
 
     def rate(self, registry: str) -> RegistryRate:
         """Return what this node knows about the registry."""
         learned = self._learned.get(registry) or _Learned(RegistryRate())
-        return learned.rate if self._clock() < learned.counted_until else RegistryRate(learned.rate.alone)
+        return learned.valid_rate(self._clock())
 
     def expected_rate(self, registry: str) -> float:
         """Return this node's own expected rate."""
@@ -127,12 +153,13 @@ class RateExchange:
 
     def answer(self, _what: str, body: bytes, _sender: str) -> bytes:
         """Respond to another node's report. Raises `BadMessage`."""
-        return self._aggregator.report(parse_message(body, RateReport)).to_json()
+        return self._handle(parse_message(body, RateReport)).to_json()
 
     def pass_on(self) -> None:
         """Tell the next aggregators the known rates. Call it before leaving. Takes `_AGGREGATOR_TIMEOUT_S` at most."""
         own = self._membership.local().name
-        heirs = [member for member in self._oldest(_SUCCESSORS + 1) if member.name != own]
+        self._sort_members()
+        heirs = [member for member in self._responding(self._mirrors, _SUCCESSORS + 1) if member.name != own]
         reports = [RateReport(own, name, is_over=True, known=it) for name, it in self._aggregator.known(_MAX_PASSED_ON)]
         calls = [self._greenlets.spawn(self._send, heir, report) for heir in heirs for report in reports]
         gevent.joinall(calls, timeout=_AGGREGATOR_TIMEOUT_S)
@@ -141,27 +168,53 @@ class RateExchange:
         """End the background work. May be called twice."""
         self._greenlets.kill()
 
-    def _report(self, report: RateReport, learned: _Learned) -> None:
-        pause_s = 0.0
+    def _handle(self, report: RateReport) -> RegistryRate:
+        """Return the reply to a report. As a cell's aggregator, this node never waits for the cluster's."""
+        if not report.in_cell:
+            return self._aggregator.report(report)
+        learned = self._learned_for_cell.setdefault(report.registry, _Learned(RegistryRate()))
+        if self._clock() >= learned.due_at:
+            learned.due_at = inf
+            self._greenlets.spawn(self._learn_for_cell, report.registry, learned)
+        cells = len(self._mirrors) / len(self._cell) if self._cell else 1.0
+        return self._cell_aggregator.report(report, learned.valid_rate(self._clock()), cells)
+
+    def _learn_for_cell(self, registry: str, learned: _Learned) -> None:
+        rate = None
         try:
-            for member in self._oldest(_MAX_TRIED_AGGREGATORS) or [self._membership.local()]:
-                # A new aggregator may know nothing yet, so tell it what the previous one has said.
-                known = None if learned.aggregator in ("", member.name) else learned.rate
-                rate = self._send(member, replace(report, known=known))
-                if rate is not None:
-                    learned.rate = rate
-                    learned.aggregator = member.name
-                    learned.is_alone = False
-                    pause_s = min(max(RATE_INTERVAL_S, rate.pause_ms / 1000), MAX_PAUSE_S)
-                    learned.counted_until = self._clock() + 2 * pause_s
-                    return
-            learned.is_alone = True
+            self._sort_members()
+            rate = self._ask_cluster(RateReport(self._membership.local().name, registry, is_over=True), learned)
         finally:
-            learned.due_at = self._clock() + pause_s
+            learned.record_reply(rate, self._clock())
+
+    def _report(self, report: RateReport, learned: _Learned) -> None:
+        rate = None
+        try:
+            self._sort_members()
+            rate = self._ask_cell(report, learned) if self._cell else self._ask_cluster(report, learned)
+        finally:
+            learned.record_reply(rate, self._clock())
+
+    def _ask_cell(self, report: RateReport, learned: _Learned) -> RegistryRate | None:
+        members = self._responding(self._cell, _MAX_TRIED_AGGREGATORS)
+        of_cell = next(filter(None, (self._send(each, replace(report, in_cell=True)) for each in members)), None)
+        if of_cell is None or not of_cell.must_forward:
+            return of_cell
+        of_cluster = self._ask_cluster(report, learned)
+        return of_cluster and replace(of_cluster, nodes=max(of_cluster.nodes, of_cell.nodes))
+
+    def _ask_cluster(self, report: RateReport, learned: _Learned) -> RegistryRate | None:
+        for member in self._responding(self._mirrors, _MAX_TRIED_AGGREGATORS) or [self._membership.local()]:
+            # A new aggregator may know nothing yet, so tell it what the previous one has said.
+            known = None if learned.aggregator in ("", member.name) else learned.rate
+            if (rate := self._send(member, replace(report, known=known))) is not None:
+                learned.aggregator = member.name
+                return rate
+        return None
 
     def _send(self, member: Member, report: RateReport) -> RegistryRate | None:
         if member.name == self._membership.local().name:
-            return self._aggregator.report(report)
+            return self._handle(report)
         try:
             reply = self._peers.post(member, _REPORT_PATH, report.to_json(), MAX_BYTES, _AGGREGATOR_TIMEOUT_S)
             rate: RegistryRate = parse_message(reply, RegistryRate)
@@ -170,7 +223,14 @@ class RateExchange:
             return None
         return rate
 
-    def _oldest(self, count: int) -> list[Member]:
-        alive = (each for each in self._membership.members() if each.state is MemberState.ALIVE)
-        able = (each for each in alive if self._peers.health.responds(each) and started_at_ms(each) is not None)
-        return nsmallest(count, able, key=lambda member: (started_at_ms(member), member.name))
+    def _responding(self, members: Sequence[Member], count: int) -> list[Member]:
+        return list(islice(filter(self._peers.health.responds, members), count))
+
+    def _sort_members(self) -> None:
+        """Update `_mirrors` and `_cell` if the gossip's list has changed. With 5,000 members, that takes 10 ms."""
+        members = self._membership.members()
+        if members != self._members:
+            self._members = members
+            alive = (each for each in members if each.state is MemberState.ALIVE and started_at_ms(each) is not None)
+            self._mirrors = sorted(alive, key=lambda member: (started_at_ms(member), member.name))
+            self._cell = cell_of(self._membership.local(), self._mirrors)

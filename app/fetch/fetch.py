@@ -143,7 +143,8 @@ class Fetch:
             is_manifest=self.is_manifest,
             is_layer=part.is_layer and size > 0,
             is_lookup=is_lookup,
-            may_share=bool(share),
+            may_share=share is not None and query.is_download,
+            in_cell=share is not None and share.is_in_cell,
             zone=services.resolver.zone,
         )
         excluded = self._health.excluded(digest) if isinstance(digest, Digest) else ()
@@ -173,12 +174,8 @@ class Fetch:
     def _do(self, action: Action) -> PlanEvent | None:
         share = self._share
         match action:
-            case steps.Search(known):
-                self.services.searched.add(self.part)
-                searched, hit = self.services.resolver.search(self.query, known, self._last_holder())
-                if hit is not None and self.descriptor is None:
-                    self._accept_hit(hit)
-                return searched
+            case steps.Search():
+                return self._search(action)
             case steps.Open():
                 return self._open(action)
             case steps.Ask(long_poll_s, avoid, holder, failed) if share is not None:
@@ -192,9 +189,19 @@ class Fetch:
                 if is_replaced and self._is_news(root):
                     self.part.record_failover(LostPeer(self._node_of(root) or lost, self.now, "replaced"))
                 gevent.sleep(settings.MIN_REFUSAL_DELAY_S)
+            case steps.LeaveCell() if share is not None:
+                share.leave_cell()
             case steps.Pause(seconds):
                 gevent.sleep(seconds)
         return steps.Done()
+
+    def _search(self, action: steps.Search) -> steps.Searched:
+        self.services.searched.add(self.part)
+        among = self._share.cell if action.in_cell and self._share is not None else None
+        searched, hit = self.services.resolver.search(self.query, action.known, self._last_holder(), among)
+        if hit is not None and self.descriptor is None:
+            self._accept_hit(hit)
+        return searched
 
     def _last_holder(self) -> Member | None:
         """Return the holder that has just sent a complete body for the same pull, if any."""
@@ -316,7 +323,8 @@ class Fetch:
         # Otherwise the coordinator would not know of the download, and all nodes would queue at the holder. Bodies to
         # this node count too, although nobody may need the reports: the first receiver alone makes a holder busy, which
         # then refuses all others. Case: `test_children_of_a_holder`.
-        if self._health.load(source.name) and descriptor.size > SMALL_BYTES:
+        # A gate always reports, since its cell waits for it.
+        if self._share.is_gate or (self._health.load(source.name) and descriptor.size > SMALL_BYTES):
             self._share.report_copy(source.name)
 
     def _accept(self, source: Candidate, member: Member, head: ResponseHead) -> Descriptor:

@@ -10,6 +10,9 @@ The plan passes each event to one of two state machines, and returns that machin
 **A time limit only switches to another peer, as long as any peer delivers.** A running plan falls back to the registry
 in two cases. Either no holder is left, and its wait for a parent ends (`_ENDS` in `wait.py`). Or its pull misses the
 deadline: then `app/deadline` cancels the request, in any state.
+
+In a divided cluster, all this happens within the node's cell first. `LeaveCell` then takes the place of the first
+`Leave`, and the plan begins again in the whole cluster; see `app/herd/share.py`.
 """
 
 from collections.abc import Collection
@@ -71,7 +74,7 @@ class Plan:
             # could use up all of them, and the layer could not free its download slot when it later waits for a parent.
             context.track_empty().maximum = settings.MAX_EMPTY + 1
             return steps.SendEmpty(self._request.size)
-        return steps.Search(self.rounds.known)
+        return self.rounds.search()
 
     def _react(self, event: PlanEvent) -> Action | None:
         """Record the result of the last action. Return the next action if the event alone decides it."""
@@ -136,19 +139,24 @@ class Plan:
         """Search for holders, or wait for a parent, if the round has come to that."""
         rounds = self.rounds
         if rounds.stage is RoundStage.SEARCH:
-            return steps.Search(rounds.known)
-        if rounds.stage is not RoundStage.WAIT or not self._request.may_share:
+            return rounds.search()
+        if rounds.stage is not RoundStage.WAIT or not (self._request.may_share or rounds.in_cell):
             return None
         if self._wait is None:
-            self._wait = ParentWait(
-                self._request, self._context, self._health, rounds, lambda: self._has_only_headers, self._context.now
-            )
+            self._wait = self._new_wait(self._context.now)
         return self._enter(self._wait, WaitState.READY)
+
+    def _new_wait(self, began_at: float) -> ParentWait:
+        return ParentWait(
+            self._request, self._context, self._health, self.rounds, lambda: self._has_only_headers, began_at
+        )
 
     def _end_round(self) -> Action:
         """Begin the next round, or fall back to the registry if no holder or no client is left."""
         rounds = self.rounds
         if not (rounds.queue and self._context.check_client()):
+            if rounds.in_cell and self._context.check_client():
+                return self._leave_cell(self._context.now)
             return steps.Leave(rounds.fallback_reason or FallbackReason.NO_HOLDER)
         return rounds.next_round(self._rng) or self._next_action()
 
@@ -157,9 +165,10 @@ class Plan:
         result = wait.enter(state)
         if not isinstance(result, EndRule):
             return result
-        self.ended_waits.append(result.name)
         end = result.end
         self._wait = None
+        if not (end is WaitEnd.UPSTREAM and self.rounds.in_cell):  # it has only become its cell's gate
+            self.ended_waits.append(result.name)
         if end is WaitEnd.NOT_NEEDED:
             return None
         if end is WaitEnd.REQUEUED:
@@ -170,4 +179,12 @@ class Plan:
         self.rounds.record_wait(is_in_line=end is WaitEnd.IN_LINE)
         if self.rounds.queue and end is not WaitEnd.CANCELLED:
             return self._next_action()
+        if self.rounds.in_cell and end is not WaitEnd.CANCELLED:
+            return self._leave_cell(wait.began_at)
         return steps.Leave(self.rounds.fallback_reason or _REASONS.get(end, FallbackReason.NO_HOLDER), end)
+
+    def _leave_cell(self, waits_since: float) -> Action:
+        """Try the whole cluster before the registry. The time in the cell counts towards the limits of the new wait."""
+        self.rounds.leave_cell()
+        self._wait = self._new_wait(waits_since)
+        return steps.LeaveCell()

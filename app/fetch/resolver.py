@@ -89,14 +89,18 @@ class Resolver:
         return zone(self.directory.membership.local())
 
     def search(
-        self, query: Query, known: Collection[str] = (), last: Member | None = None
+        self,
+        query: Query,
+        known: Collection[str] = (),
+        last: Member | None = None,
+        among: Collection[str] | None = None,
     ) -> tuple[Searched, Hit | None]:
         """Return the peers that may have the content, except for the `known` ones, and the response of the first.
 
-        `last` is the holder that has just sent other content of the same image.
+        `last` is the holder that has just sent other content of the same image. With `among`, only these members count.
         """
         health = self.peers.health
-        ranked = self._candidates(query.key, known, last)
+        ranked = self._candidates(query.key, known, last, among)
         # Skip the probe if a whole blob or manifest is requested by digest, and its only candidate is in this zone.
         # There is nothing to choose, so a probe would only add a round trip before the GET.
         # Case: `test_a_single_candidate`.
@@ -152,9 +156,15 @@ class Resolver:
         """End the probes that still run. May be called twice."""
         self.probes.kill()
 
-    def _candidates(self, key: Key, known: Collection[str], last: Member | None) -> list[Member]:
+    def _candidates(
+        self, key: Key, known: Collection[str], last: Member | None, among: Collection[str] | None
+    ) -> list[Member]:
         """Return the candidates, the best one first."""
-        matching = self.directory.sample(key.fingerprint, MAX_RANKED)
+        if among is None:
+            matching = self.directory.sample(key.fingerprint, MAX_RANKED)
+        else:
+            matching = [each for each in self.directory.candidates(key.fingerprint) if each.name in among]
+            matching = self.rng.sample(matching, min(len(matching), MAX_RANKED))
         # If the directory has no candidate, try the holder that has just served this pull, provided that the directory
         # has forgotten it. That happens when a holder pauses for so long that the gossip declares it failed, and the
         # holder may be back before the gossip knows. Otherwise the next layer would find no holder, and the pull would

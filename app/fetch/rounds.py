@@ -17,7 +17,18 @@ from math import inf
 from random import Random
 
 from app.fetch import settings
-from app.fetch.steps import Candidate, ContentRequest, Copy, Failed, FetchContext, Open, Pause, Searched, SourceFailure
+from app.fetch.steps import (
+    Candidate,
+    ContentRequest,
+    Copy,
+    Failed,
+    FetchContext,
+    Open,
+    Pause,
+    Search,
+    Searched,
+    SourceFailure,
+)
 from app.peers.health import PROOF_BYTES, UNRESPONSIVE_TIMEOUT_S, PeerHealth, PeerState
 from app.peers.tags import zone
 from app.pulls.record import FallbackReason
@@ -44,6 +55,8 @@ class HolderRounds:
         self._context = context
         self._health = health
         self.stage = RoundStage.SEARCH
+        #: Whether the request is still within its cell. Only ever changes from True to False.
+        self.in_cell = request.in_cell
         #: The source whose body is open: a parent, or a holder of the queue.
         self.source: Candidate | None = None
         #: A holder is in only one of `queue`, `_far` and `dropped`, and never leaves `dropped`.
@@ -84,6 +97,17 @@ class HolderRounds:
         busy = (each for each in self.queue if each.failure is SourceFailure.BUSY)
         slow = (each for each in self.queue if each.failure is SourceFailure.SLOW)
         return next(iter((*busy, *self._far, *slow)), None)
+
+    def search(self) -> Search:
+        """Return the search for further holders."""
+        # Look only in the cell, or thousands of nodes would ask the first few holders of new content at once, and take
+        # them for dead. Case: `test_thousands_of_nodes`. But after a failure, any holder is better than a slow one.
+        return Search(self.known, self.in_cell and self.fallback_reason is not FallbackReason.PEERS_FAILED)
+
+    def leave_cell(self) -> None:
+        """Begin again in the whole cluster. The holders that were dropped stay so."""
+        self.in_cell = False
+        self.stage = RoundStage.SEARCH
 
     def healthy_holders(self) -> list[Member]:
         """Return the holders that may send stripes of the open body, its source first. Empty if that is a parent."""

@@ -1,7 +1,6 @@
 """The limits of a request that peers serve. Durations are in seconds."""
 
-from app.herd.settings import COORDINATOR_TIMEOUT_S, MAX_LONG_POLL_S, PROGRESS_TTL_S
-from app.peers.messages import MAX_PAUSE_S
+from app.herd.settings import MAX_ASK_S, MAX_LONG_POLL_S, PROGRESS_TTL_S
 from app.source import DOWNLOAD_SLOTS
 
 _KIB, _MIB = 1024, 1024 * 1024
@@ -155,10 +154,8 @@ STRIPES_PER_HOLDER = 2
 #: Case: `test_two_holders`.
 MAX_STRIPE_SLOWDOWN = 4
 
-assert max(HEADERS_DELAY_S + MAX_PAUSE_S, SHORT_WAIT_TIMEOUT_S + MAX_LONG_POLL_S) + COORDINATOR_TIMEOUT_S < 30, (
-    "containerd 2.4 needs a head in 30 s"
-)
-assert IDLE_PULL_TIMEOUT_S + MAX_PAUSE_S + SLOT_TIMEOUT_S < 300, (
+assert max(HEADERS_DELAY_S, SHORT_WAIT_TIMEOUT_S) + MAX_ASK_S < 30, "containerd 2.4 needs a head in 30 s"
+assert IDLE_PULL_TIMEOUT_S + MAX_ASK_S + SLOT_TIMEOUT_S < 300, (
     "containerd cancels a pull after five minutes without a byte"
 )
 assert MIN_LONG_POLL_S < MAX_LONG_POLL_S < PROGRESS_TTL_S, "a waiting node must be heard within its lease"

@@ -44,7 +44,8 @@ class ContentRequest:
     is_manifest: bool = False
     is_layer: bool = False  # true only if the mirror knows the layer's manifest, and so its size
     is_lookup: bool = False  # the client wants no body, so waiting saves no traffic, and no deadline would end it
-    may_share: bool = False  # the content may come from a parent
+    may_share: bool = False  # the content may come from a parent; within the cell, it always may
+    in_cell: bool = False  # the cluster is divided, so the request begins in this node's cell
     zone: str = ""  # of this node
 
 
@@ -194,9 +195,10 @@ PlanEvent: TypeAlias = Searched | Opened | Slow | Failed | RangeChanged | Advise
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """Look for holders, except for the `known` ones."""
+    """Look for holders, except for the `known` ones. `in_cell`: only in this node's cell."""
 
     known: Collection[str] = ()
+    in_cell: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +247,11 @@ class ChangeRoot:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaveCell:
+    """From now on, ask the coordinator of the whole cluster."""
+
+
+@dataclass(frozen=True, slots=True)
 class SendHead:
     """Send containerd the response headers early, and go on waiting for a source."""
 
@@ -266,4 +273,4 @@ class Leave:
     end: WaitEnd | None = None
 
 
-Action: TypeAlias = Search | Open | Copy | Ask | Pause | ChangeRoot | SendHead | SendEmpty | Leave
+Action: TypeAlias = Search | Open | Copy | Ask | Pause | ChangeRoot | LeaveCell | SendHead | SendEmpty | Leave

@@ -28,14 +28,12 @@ from app.fetch.steps import (
     ContentRequest,
     FetchContext,
     Pause,
-    Search,
     SourceFailure,
     WaitEnd,
 )
 from app.herd.messages import MAX_NAMES, Advice, AskAgain, RootLost, UseParent, UseRegistry
 from app.herd.settings import MAX_LONG_POLL_S
 from app.peers.health import PeerHealth
-from app.peers.messages import MAX_PAUSE_S
 
 
 class WaitState(Enum):
@@ -95,8 +93,10 @@ class ParentWait:
                 return self.rounds.open(Candidate(parent.node, parent=parent))
             case WaitState.ADVISED, RootLost(root):
                 return ChangeRoot(root)
-            case WaitState.ADVISED, AskAgain(pause_ms=pause_ms):
-                return self._pause(pause_ms, now)
+            case WaitState.ADVISED, AskAgain():
+                # A coordinator normally keeps the request open (long polling). One that holds too many responds at
+                # once, and would be flooded if nodes asked again at once. Case: `test_between_two_requests`.
+                return Pause(max(0.0, self.asked_at + self.ask.long_poll_s - now))
             case WaitState.REFUSED, UseParent() as parent:
                 self._record_refusal(parent, now)
             case WaitState.PAUSED, _ if self.context.needs_slot:
@@ -105,7 +105,7 @@ class ParentWait:
                 # Search for holders again, since the coordinator knows only the nodes that report to it. Otherwise the
                 # request could wait for a stuck root while another node has the whole blob.
                 # Case: `test_a_holder_outside_the_herd`.
-                return Search(self.rounds.known)
+                return self.rounds.search()
         return None
 
     def _begin_exchange(self, now: float) -> Ask:
@@ -114,21 +114,6 @@ class ParentWait:
         self.ask = self._next_ask()
         self.asked_at = now
         return self.ask
-
-    def _pause(self, pause_ms: int, now: float) -> Pause:
-        """Return the pause before the request asks its coordinator again.
-
-        A coordinator normally keeps the request open (long polling). An overloaded one responds at once, and would be
-        flooded if nodes asked again at once. So the request waits here for the rest of the hold, or for `pause_ms` if
-        the coordinator asks for more. Case: `test_between_two_requests`.
-
-        It ignores `pause_ms` if a parent has just failed, or containerd needs the download slot. A pause of several
-        seconds would then delay the pull. Case: `test_containerd_needs_its_slot`.
-        """
-        is_urgent = self.ask.avoid or self.context.needs_slot
-        wanted_s = 0.0 if is_urgent else min(pause_ms / 1000, MAX_PAUSE_S)
-        rest_of_poll_s = self.asked_at + self.ask.long_poll_s - now
-        return Pause(max(wanted_s, rest_of_poll_s))
 
     def _record_refusal(self, parent: UseParent, now: float) -> None:
         # After a refusal, avoid that parent for a short time only, and go on waiting. A parent refuses new content

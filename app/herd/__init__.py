@@ -8,13 +8,15 @@ roles at once. docs/decisions/0013-shared-downloads.md has the reasons.
 link. A smaller one passes through a *tree*, which has fewer hops. A zone's *gate* is the one node that copies the blob
 from outside the zone, so that it usually crosses each border once.
 
+**Cells.** A large cluster has a coordinator in each cell, and above them one for the cells' gates; see `share.py`.
+
 | File | What it does |
 | --- | --- |
 | `herd.py` | builds and runs the parts |
 | `settings.py` | the limits |
 | `messages.py` | the requests to a coordinator or a root, and their replies |
 | `coordinator.py` | the coordinator's rules (pure); `server.py` runs them, and `client.py` reaches the right node |
-| `members.py` | which members share downloads, and which one coordinates a digest |
+| `members.py` | which members share downloads, and which one coordinates a digest in the cell and in the cluster |
 | `share.py` | what one request of containerd asks and tells its coordinator; `app/fetch/plan.py` decides when |
 | `roots.py` | which node is the root of each image that this node pulls |
 | `reporter.py` | tells coordinators how far this node's downloads are |

@@ -37,7 +37,7 @@ class CoordinatorClient:
 
     def ask(self, request: ParentRequest) -> Advice | None:
         dead = tuple(name for name in request.avoid if self._peers.health.state(name) is PeerState.UNRESPONSIVE)
-        reply: Advice | None = self._send(replace(request, dead=dead), Advice, request.long_poll_ms / 1000)
+        reply: Advice | None = self._send(replace(request, dead=dead), Advice)
         return reply
 
     def report(self, report: Report) -> ReportReply | None:
@@ -48,13 +48,21 @@ class CoordinatorClient:
         reply: CurrentRoot | None = self._send(request, CurrentRoot)
         return reply
 
-    def _send(self, message: ToCoordinator, expected: Any, long_poll_s: float = 0.0) -> Any:
+    def _send(self, message: ToCoordinator, expected: Any) -> Any:
         """Send the message to the first coordinator of its digest that responds, and return the reply or None."""
         sharers = self._sharers
         if self._clock() < self._alone_until:
             return None
-        coordinators = list(filter(self._peers.health.responds, sharers.coordinators(message.digest)))
-        for member in coordinators[:MAX_COORDINATORS_TRIED]:
+        coordinators = sharers.coordinators(message.digest, in_cell=message.in_cell)
+        began_at = self._clock()
+        for member in list(filter(self._peers.health.responds, coordinators))[:MAX_COORDINATORS_TRIED]:
+            # All tries share one long poll. With a new one for each, containerd could time out before the last reply.
+            long_poll_s = 0.0
+            if isinstance(message, ParentRequest):
+                waited_ms = int(1000 * (self._clock() - began_at))
+                message = replace(message, long_poll_ms=max(0, message.long_poll_ms - waited_ms))
+                long_poll_s = message.long_poll_ms / 1000
+                began_at = self._clock()
             if member.name == sharers.own:
                 return self._own.handle(message)
             if long_poll_s:

@@ -20,6 +20,9 @@ Each node is in one state for each digest, and only `_HerdTable.move` changes it
 
 A report can skip steps, since a node may find a source itself, and the coordinator may be new.
 
+A cell's coordinator has the same rules. To it, the rest of the cluster looks like a registry, so the node that it sends
+there becomes the cell's gate; see `share.py`.
+
 The nodes try to agree on one root for each image, because containerd 2.1 and later request layers in random order, and
 all pulls of a node share three download slots. If several nodes downloaded parts of an image, all their slots could
 wait for each other.
@@ -41,7 +44,6 @@ from app.herd import settings
 from app.herd.messages import MAX_NAMES, AskAgain, ParentRequest, Report, UseParent, UseRegistry
 from app.limited_dict import LimitedDict, least_needed
 from app.oci.key import Digest
-from app.peers.messages import MAX_PAUSE_S
 from app.source import PIECE_BYTES, SMALL_BYTES
 
 #: Maximum number of herds of one coordinator.
@@ -160,7 +162,8 @@ class _NodeProgress:
 
     def is_fresh(self, now: float) -> bool:
         """Whether the node has reported recently. A complete node stops reporting, so its last report counts longer."""
-        return now - self.heard_at < (MAX_PAUSE_S if self.state is _NodeState.COMPLETE else settings.PROGRESS_TTL_S)
+        ttl_s = settings.COMPLETE_TTL_S if self.state is _NodeState.COMPLETE else settings.PROGRESS_TTL_S
+        return now - self.heard_at < ttl_s
 
 
 @dataclass(slots=True)
@@ -354,7 +357,7 @@ class _HerdTable:
         more children than their links can serve. Case: `test_one_holder_on_slow_links`.
         """
         since = max(self.zones[row.zone].grew_at, row.since)
-        slow_s = min(settings.OVERDUE_FACTOR * self.start_s, MAX_PAUSE_S) if self.start_s < inf else 0.0
+        slow_s = min(settings.OVERDUE_FACTOR * self.start_s, settings.MAX_OVERDUE_S) if self.start_s < inf else 0.0
         return now - since >= max(settings.MIN_OVERDUE_S, slow_s)
 
 
@@ -500,7 +503,7 @@ class Coordinator:
         # A mirror that has restarted no longer knows the registry of its running downloads, so it reports them in the
         # herd of the plain digest. Look for a downloading node in that herd too. Otherwise the asking node would
         # download a second copy. Case: `test_a_forgotten_root`.
-        expected = self._herds.get(ask.digest, herd).downloader(now) or ask.root
+        expected = "" if ask.in_cell else self._herds.get(ask.digest, herd).downloader(now) or ask.root
         if expected in ("", ask.node) or self._is_useless(herd, expected, ask, now):
             return self._grant(herd, ask, now)
         is_confirmed = herd.confirmed == expected and herd.confirmed_until > now
@@ -628,6 +631,15 @@ class Coordinator:
         if row.children and row.verdict is not _SpeedVerdict.SLOW:
             herd.judge(row, parent, siblings)
         return ""
+
+    def is_far_behind(self, report: Report) -> bool:
+        """Return whether the node is too slow for the gate of a cell. Call `report` first."""
+        herd = self._herds.get(report.herd, _HerdTable())
+        row = herd.rows.get(report.node)
+        parent = None if row is None else herd.rows.get(row.parent)
+        if row is None or parent is None:
+            return False
+        return row.lags(parent, parent, settings.MIN_GATE_SHARE / settings.MIN_SPEED_RATIO)
 
     def waiting(self, report: Report) -> tuple[str, ...]:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""

@@ -71,7 +71,10 @@ class Herd:
         """Return the request's `Share`, or None if this node can't pass the content on: nobody may then wait for it."""
         digest = query.key.reference
         store = self._store
-        if not self._is_on or query.start is None or not isinstance(digest, Digest):
+        # A pull by digest begins with a HEAD request for the manifest, which a cell shares too. Otherwise thousands of
+        # nodes would send it to the first holder, and keep that root from its work. Case: `test_thousands_of_nodes`.
+        is_shared = query.start is not None or (query.begins_pull and bool(self._sharers.cell))
+        if not (self._is_on and is_shared and isinstance(digest, Digest)):
             return None
         if store.files_problem or store.problem or store.is_unshared(digest):
             return None

@@ -1,12 +1,24 @@
 """The members that share downloads, and the coordinators among them."""
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from enum import Flag, auto
 
 from app.herd.settings import MAX_COORDINATORS
 from app.oci.key import Digest
+from app.peers.cells import cell_of
 from app.peers.tags import node_name, sharing_since, zone
 from gossip.membership import Member, Membership
+
+
+class Level(Flag):
+    """The coordinators that know of a download. A cell's gate has both levels."""
+
+    CELL = auto()
+    CLUSTER = auto()
+
+
+GATE = Level.CELL | Level.CLUSTER
 
 
 class SharingMembers:
@@ -19,12 +31,20 @@ class SharingMembers:
         self._members: Sequence[Member] = ()
         self._live: dict[str, Member] = {}
         self._eligible: list[Member] = []  # the possible coordinators
+        self._eligible_in_cell: list[Member] = []  # those of this node's cell
+        self._cell: set[str] = set()
         self._sharing: dict[str, str] = {}  # the nodes that share downloads: node name -> member name
 
     @property
     def own(self) -> str:
         """The gossip name of this node."""
         return self._membership.local().name
+
+    @property
+    def cell(self) -> Collection[str]:
+        """The names of the members in this node's cell. Empty if the cluster is not divided."""
+        self._refresh()
+        return self._cell
 
     def member(self, name: str) -> Member | None:
         """Return the live member with this name, or None."""
@@ -41,10 +61,11 @@ class SharingMembers:
         member = self._live.get(name)
         return "" if member is None else zone(member)
 
-    def coordinators(self, digest: Digest) -> list[Member]:
+    def coordinators(self, digest: Digest, *, in_cell: bool = False) -> list[Member]:
         """Return the coordinators for a digest by rendezvous hashing, so that all nodes have the same order."""
         self._refresh()
-        return sorted(self._eligible, key=lambda each: hashlib.blake2b(f"{digest} {each.name}".encode()).digest())
+        eligible = (in_cell and self._eligible_in_cell) or self._eligible
+        return sorted(eligible, key=lambda each: hashlib.blake2b(f"{digest} {each.name}".encode()).digest())
 
     def _refresh(self) -> None:
         now = self._clock()
@@ -62,5 +83,9 @@ class SharingMembers:
         # started last. After a crash, the old member stays live in the gossip for a while. If it were chosen to
         # coordinate a download, the nodes would send their requests to a process that is gone.
         newest = {node_name(self._live[name]): (since, name) for since, name in sorted(sharing)}
-        self._eligible = [self._live[name] for _, name in sorted(newest.values())[:MAX_COORDINATORS]]
+        oldest_first = [self._live[name] for _, name in sorted(newest.values())]
+        self._eligible = oldest_first[:MAX_COORDINATORS]
+        cell = cell_of(self._membership.local(), oldest_first)
+        self._eligible_in_cell = cell[:MAX_COORDINATORS]
+        self._cell = {each.name for each in cell}
         self._sharing = {node: name for node, (_, name) in newest.items()}

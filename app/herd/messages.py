@@ -26,6 +26,8 @@ Names: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=MAX_NAMES)]
 class _FromRegistry(PeerMessage, frozen=True, kw_only=True):
     #: The registry from which containerd has requested the content. Empty if the mirror has restarted since then.
     registry: Name = ""
+    #: Whether the message is for the coordinator of the sender's cell, and not for that of the whole cluster.
+    in_cell: bool = False
 
 
 class _AboutDownload(_FromRegistry, frozen=True):
@@ -40,13 +42,16 @@ class _AboutDownload(_FromRegistry, frozen=True):
 
         Anybody who may start a pod can pull a digest from a registry of their own. If nodes shared downloads from
         different registries, such a registry could send wrong bytes to all other nodes, or keep them waiting.
+
+        One mirror may coordinate a digest both for its cell and for the cluster, and these are two herds.
         """
-        return _herd(self.registry, self.digest) if self.registry else self.digest
+        herd = _herd(self.registry, self.digest) if self.registry else self.digest
+        return _herd("in cell", herd) if self.in_cell else herd
 
 
 @lru_cache(maxsize=1024)
-def _herd(registry: str, digest: Digest) -> Digest:
-    return Digest.of(f"{registry}/{digest}".encode())
+def _herd(scope: str, digest: Digest) -> Digest:
+    return Digest.of(f"{scope}/{digest}".encode())
 
 
 def _check_offset(offset: int, total: int) -> None:
@@ -145,7 +150,6 @@ class AskAgain(PeerMessage, frozen=True):
 
     root: Name = ""
     total: Count = 0
-    pause_ms: Count = 0  # see `Backpressure`
 
 
 class RootLost(PeerMessage, frozen=True):
@@ -161,11 +165,14 @@ class CurrentRoot(PeerMessage, frozen=True):
 
 
 class ReportReply(PeerMessage, frozen=True):
-    """`leave`: the sender must leave this parent, and ask again. `waiting`: some nodes that await its first byte."""
+    """`leave`: the sender must leave this parent, and ask again. `waiting`: some nodes that await its first byte.
+
+    `is_far_behind`: the sender receives only a small part of what its parent does; see `MIN_GATE_SHARE`.
+    """
 
     leave: Name = ""
     waiting: Names = ()
-    pause_ms: Count = 0  # see `Backpressure`
+    is_far_behind: bool = False
 
 
 class RootQueryReply(PeerMessage, frozen=True):

@@ -10,17 +10,17 @@ from pathlib import Path
 import gevent
 import structlog
 from gevent.pool import Group
+from msgspec.structs import replace
 
 from app.content.growth import GrowingFile, GrowthWatcher
 from app.content.store import ContentStore
 from app.content.values import Ingest, StoreError
 from app.herd import settings
 from app.herd.client import CoordinatorClient
-from app.herd.members import SharingMembers
+from app.herd.members import GATE, Level, SharingMembers
 from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.roots import Roots
 from app.oci.key import Digest
-from app.peers.messages import MAX_PAUSE_S
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
 from app.source import SMALL_BYTES
@@ -39,6 +39,8 @@ class ReportedDownload:
 
     #: The registry of the download. After a restart of the mirror it is empty, until a `RootQuery` names it.
     registry: str
+    #: The coordinators that get its reports.
+    levels: Level = Level.CLUSTER
     #: The node that sends the content. Empty for the registry.
     parent: str = ""
     #: Whether containerd has gone to the registry, and has not come back to the mirror since.
@@ -50,13 +52,13 @@ class ReportedDownload:
     awaited_by: Sequence[str] = ()
     #: The parent that the coordinator has told this node to leave.
     leave: str = ""
-    #: The pause that a coordinator of very many nodes has asked for.
-    pause_s: float = 0.0
+    #: How many replies in a row have said that this node is far behind its parent.
+    times_behind: int = 0
 
     @property
     def interval_s(self) -> float:
         """The time between two regular reports."""
-        return max(settings.CHILD_REPORT_INTERVAL_S, self.pause_s) if self.parent else settings.ROOT_REPORT_INTERVAL_S
+        return settings.CHILD_REPORT_INTERVAL_S if self.parent else settings.ROOT_REPORT_INTERVAL_S
 
     def record_size(self, size: int) -> None:
         """Record the size of its file."""
@@ -109,7 +111,7 @@ class Reporter:
         is_unreported = digest not in self.downloads and pull.parts[digest].offset > 0
         return RootQueryReply(self._roots.is_pulled(pull, digest) and not is_unreported)
 
-    def track(self, digest: Digest, registry: str, parent: str = "") -> None:
+    def track(self, digest: Digest, registry: str, levels: Level, parent: str = "") -> None:
         """Report this download to the coordinator until it ends. Without a parent, it comes from the registry."""
         if digest not in self.downloads:
             free = _MAX_REPORTED - len(self.downloads)
@@ -123,6 +125,7 @@ class Reporter:
         if download.parent and not parent:
             self._grew_at = self._clock()
         download.registry = registry
+        download.levels = levels
         download.parent = parent
         download.is_upstream = not parent
         download.leave = ""
@@ -130,10 +133,19 @@ class Reporter:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
 
-    def withdraw(self, digest: Digest, registry: str) -> None:
-        """Tell the coordinator that this node neither awaits nor has the content, unless its download is running."""
+    def withdraw(self, digest: Digest, registry: str, levels: Level | None = None) -> None:
+        """Tell the coordinators that this node neither awaits nor has the content, unless its download is running.
+
+        Without `levels`, it tells all that this node has.
+        """
         if digest not in self.downloads:
-            self._report(digest, ReportedDownload(registry), 0, 0, ended=True)
+            levels = levels or (GATE if self._sharers.cell else Level.CLUSTER)
+            self._report(digest, ReportedDownload(registry, levels), 0, 0, ended=True)
+
+    def stay_gate(self, digest: Digest, registry: str, offset: int) -> None:
+        """Tell the cell that this node still awaits the content for it. Otherwise it would choose another gate."""
+        if digest not in self.downloads:
+            self._report(digest, ReportedDownload(registry, Level.CELL, is_upstream=True), offset, 0)
 
     def resume(self) -> None:
         """Report the downloads that began before this process.
@@ -156,7 +168,7 @@ class Reporter:
             file.wait(settings.DOWNLOAD_STALL_TIMEOUT_S)
         current = self._store.ingest(ingest.digest)
         if current is not None and current.offset > ingest.offset and ingest.digest not in self.downloads:
-            self.track(ingest.digest, "")
+            self.track(ingest.digest, "", Level.CLUSTER)
 
     def _size(self, digest: Digest) -> int | None:
         """Return the size of the content if it is complete on this node, else None."""
@@ -254,6 +266,7 @@ class Reporter:
             if self._has_ended(pull, ingest.digest) or self._is_stuck(download, grew_at, timeout_s):
                 return
             self._hand_over_if_slow(ingest.digest, download)
+            self._resign_if_slow(ingest.digest, download)
             if is_urgent or now - reported_at >= download.interval_s:
                 self._report(ingest.digest, download, offset, total)
                 reported = offset
@@ -301,10 +314,27 @@ class Reporter:
             waits_for_containerd=any(each.waits_for_containerd for each in self._pulls.with_part(digest)),
             registry=download.registry,
         )
-        reply = self._client.report(report) or ReportReply()
+        reply = None
+        if Level.CELL in download.levels:
+            is_source = download.is_upstream or download.levels == GATE
+            reply = self._client.report(replace(report, in_cell=True, upstream=is_source))
+        if Level.CLUSTER in download.levels:
+            reply = self._client.report(report)
+        reply = reply or ReportReply()
         download.awaited_by = reply.waiting
         download.leave = reply.leave
-        download.pause_s = min(reply.pause_ms / 1000, MAX_PAUSE_S)
+        download.times_behind = download.times_behind + 1 if reply.is_far_behind else 0
+
+    def _resign_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
+        """Let another node replace this one as the gate of its cell, if two reports in a row have shown it to be slow.
+
+        Otherwise hundreds of nodes would get only its speed, and then miss their deadlines.
+        Case: `test_a_slow_gate_of_a_cell`.
+        """
+        if download.levels == GATE and download.times_behind > 1:
+            log.info("this node receives slowly, another one brings the layer into its cell", digest=str(digest))
+            download.times_behind = 0
+            self._stop_sharing(digest)
 
     def _hand_over_if_slow(self, digest: Digest, download: ReportedDownload) -> None:
         """Let a child replace this node as the root of the image; see `Roots.must_hand_over`."""

@@ -59,6 +59,10 @@ class Roots:
             known.is_first = False
         known.node = node
 
+    def is_root_for(self, node: str, digest: Digest) -> bool:
+        """Return whether `node` is the root of a running pull with this part."""
+        return any(self.root(pull) == node for pull in self._pulls.with_part(digest))
+
     def is_pulled(self, pull: Pull, digest: Digest) -> bool:
         """Return whether containerd downloads this part, or will do so, and other nodes may wait for that.
 

@@ -28,7 +28,7 @@ from app.limited_dict import LimitedDict
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.messages import MAX_BYTES, Backpressure, BadMessage, PeerMessage, parse_message
+from app.peers.messages import MAX_BYTES, BadMessage, PeerMessage, parse_message
 from app.peers.tags import node_name
 from gossip.membership import Member
 
@@ -64,7 +64,6 @@ class CoordinatorServer:
         self._waiting: dict[Digest, dict[str, deque[Event]]] = {}  # a queue for each zone
         self._confirming: set[Digest] = set()
         self._long_polls = 0
-        self._pauses = Backpressure()
         #: Roots whose mirror does not respond, and until when nodes wait for it to come back.
         self._awaited_until: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
 
@@ -88,7 +87,8 @@ class CoordinatorServer:
             return CurrentRoot(coordinator.replace_root(message.herd, message.lost, message.node))
         if coordinator.report(message):
             self._wake_next(message.herd)
-        return ReportReply(coordinator.parent_to_leave(message), coordinator.waiting(message), self._pause_ms())
+        leave = coordinator.parent_to_leave(message)
+        return ReportReply(leave, coordinator.waiting(message), coordinator.is_far_behind(message))
 
     def _meet(self, name: str) -> Member | None:
         """Return the live member with this name. If it is unknown, wait briefly: it may have just joined."""
@@ -96,14 +96,6 @@ class CoordinatorServer:
         while (member := self._sharers.member(name)) is None and self._clock() < deadline:
             gevent.sleep(settings.SETTLE_TIMEOUT_S / 20)
         return member
-
-    def _pause_ms(self) -> int:
-        """Return how long the sender should wait before its next message.
-
-        Without this backpressure, thousands of nodes would use up the coordinator's CPU. The simulation has no CPU
-        limits, so see `test_thousands_of_nodes_send_messages`.
-        """
-        return int(1000 * self._pauses.assign_pause_s(self._clock()))
 
     def _decide(self, ask: ParentRequest) -> Advice:
         """Keep the long poll open until there is a decision, for `ask.long_poll_ms` at most."""
@@ -122,7 +114,7 @@ class CoordinatorServer:
                 elif (left_s := deadline - self._clock()) > 0:
                     self._wait(ask.herd, self._sharers.zone(ask.node), min(left_s, settings.FORK_DELAY_S))
                 else:
-                    return replace(self._coordinator.known(ask.herd), pause_ms=self._pause_ms())
+                    return self._coordinator.known(ask.herd)
         finally:
             self._long_polls -= 1
         self._wake_next(ask.herd)  # there may be capacity for another node

@@ -39,6 +39,8 @@ PROGRESS_TTL_S = 3.0
 MAX_RESTART_S = 12.0
 #: Time between two reports of a download from another node.
 CHILD_REPORT_INTERVAL_S = PROGRESS_TTL_S / 2
+#: A node stops reporting when it has all of the content, so its last report counts for this long.
+COMPLETE_TTL_S = 10.0
 #: A coordinator forgets a digest this long after the last message about it.
 HERD_TTL_S = 30.0
 
@@ -70,11 +72,16 @@ MIN_OVERDUE_S = 2.0
 #: A node is not overdue before this multiple of the herd's shortest wait for first bytes. Otherwise all nodes on slow
 #: links would be overdue, and each would fetch the layer from another zone. Case: `test_a_slow_zone`.
 OVERDUE_FACTOR = 3.0
+#: But a node is overdue after this time, however slow the herd is.
+MAX_OVERDUE_S = 10.0
 #: A root that has agreed to download something is asked again after this long.
 ROOT_QUERY_INTERVAL_S = 1.0
 #: A node is slow if it receives less than this share of what its parent could send it. The limit can be strict, because
 #: a wrong verdict only takes the node's children away.
 MIN_SPEED_RATIO = 0.75
+#: A cell's gate resigns if it receives less than this share of what its parent receives. This limit is low, because a
+#: gate that is a parent in the cluster and in its cell gives each child only a third of its speed.
+MIN_GATE_SHARE = 0.25
 #: A node can be slow only if it is this many bytes behind its parent. Files grow in whole pieces, so on a slow link one
 #: piece more or less changes the measured speed a lot, and healthy chains would be reordered.
 #: Case: `test_coarse_measurements`.
@@ -105,6 +112,8 @@ ROOT_QUERY_TIMEOUT_S = 0.75 * COORDINATOR_TIMEOUT_S
 MAX_IDLE_BEFORE_LONG_POLL_S = 1.0
 #: Maximum number of coordinators to try for one request. If none responds, the cause is probably this node's network.
 MAX_COORDINATORS_TRIED = 3
+#: The longest that a node may need for an advice: one long poll, and all its tries in its cell and in the cluster.
+MAX_ASK_S = MAX_LONG_POLL_S + 2 * MAX_COORDINATORS_TRIED * COORDINATOR_TIMEOUT_S
 #: A node that has reached no coordinator asks none for this long. Otherwise each blob of a pull would wait for the same
 #: timeouts again. Case: `test_an_isolated_host`.
 ISOLATION_TTL_S = 30.0

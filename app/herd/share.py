@@ -1,13 +1,20 @@
-"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when."""
+"""What one download of containerd asks its coordinator, and tells the herd. `app/fetch/plan.py` decides when.
+
+In a cluster that is divided (`app/peers/cells.py`), a request begins in its cell, which works like a small cluster.
+Where that would send it to the registry, it leaves the cell instead, and begins again in the whole cluster. Its node is
+then the cell's *gate* for this content, and reports to both coordinators. Only the cluster's coordinator knows of
+roots, and only it sends a node to the registry. So a mistake within a cell makes a second gate, but no second download.
+"""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 import structlog
+from msgspec.structs import replace
 
 from app.herd.client import CoordinatorClient
-from app.herd.members import SharingMembers
-from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent
+from app.herd.members import GATE, Level, SharingMembers
+from app.herd.messages import Advice, AskAgain, ParentRequest, ReplaceRoot, UseParent, UseRegistry
 from app.herd.reporter import Reporter
 from app.herd.roots import Roots
 from app.herd.settings import MAX_RESTART_S
@@ -47,6 +54,22 @@ class Share:
         self._registry = query.key.registry
         self._is_manifest = query.kind is Kind.MANIFEST
         self._had_parent = False
+        self._has_asked_cluster = False
+        #: The coordinators that know of this request. It changes only when the request leaves its cell.
+        self._levels = Level.CELL if herd.sharers.cell else Level.CLUSTER
+
+    @property
+    def is_in_cell(self) -> bool:
+        return self._levels is Level.CELL
+
+    @property
+    def is_gate(self) -> bool:
+        return self._levels == GATE
+
+    @property
+    def cell(self) -> Collection[str]:
+        """The names of the members in this node's cell."""
+        return self._herd.sharers.cell
 
     @property
     def needs_slot(self) -> bool:
@@ -91,30 +114,55 @@ class Share:
         self._herd.waiting.setdefault(self, self._herd.clock())
         if download := self._reporter.downloads.get(self._digest):
             download.is_upstream = False
-        root = self._roots.root(self.pull)
-        if not root and self.pull is not None and not (self._is_manifest or holder):
-            root = self.replace_root("")
-        # Replace a root that has failed to deliver to this node, unless a holder has the content. Otherwise each
-        # further layer would wait for the same root again. Case: `test_an_unreachable_root`.
-        if root in failed and not holder:
-            root = self.replace_root(root)
-        spare_s = min(self.pull.spare_s, MAX_RESTART_S) if self.pull else 0.0
         request = ParentRequest(
             digest=self._digest,
             node=self._own,
             offset=offset,
-            root=root,
+            root="",
             avoid=avoid,
             holder=holder,
             total=total,
             long_poll_ms=int(long_poll_s * 1000),
-            spare_ms=int(spare_s * 1000),
             registry=self._registry,
         )
-        advice = self._herd.client.ask(request)
+        advice = self._ask_cell(request) if self.is_in_cell else self._ask_cluster(request, failed)
+        self._had_parent |= isinstance(advice, UseParent)
+        return advice
+
+    def leave_cell(self) -> None:
+        """Go on in the whole cluster."""
+        # The root does not become a gate, since its link would then have to serve two levels with each layer.
+        self._levels = Level.CLUSTER if self._is_root else GATE
+        if download := self._reporter.downloads.get(self._digest):
+            download.levels = self._levels
+
+    @property
+    def _is_root(self) -> bool:
+        """Whether this node is the root of any image with this content, so that the gates may wait for it."""
+        return self._roots.is_root_for(self._own, self._digest)
+
+    def _ask_cell(self, request: ParentRequest) -> Advice | None:
+        # If the root waited for its gate while that waits for the root, neither would get the content.
+        # Case: `test_the_root_skips_its_cell`.
+        if self._is_root:
+            return UseRegistry()
+        return self._herd.client.ask(replace(request, in_cell=True))
+
+    def _ask_cluster(self, request: ParentRequest, failed: Collection[str]) -> Advice | None:
+        self._has_asked_cluster = True
+        if self.is_gate:
+            self._reporter.stay_gate(self._digest, self._registry, request.offset)
+        root = self._roots.root(self.pull)
+        if not root and self.pull is not None and not (self._is_manifest or request.holder):
+            root = self.replace_root("")
+        # Replace a root that has failed to deliver to this node, unless a holder has the content. Otherwise each
+        # further layer would wait for the same root again. Case: `test_an_unreachable_root`.
+        if root in failed and not request.holder:
+            root = self.replace_root(root)
+        spare_s = min(self.pull.spare_s, MAX_RESTART_S) if self.pull else 0.0
+        advice = self._herd.client.ask(replace(request, root=root, spare_ms=int(spare_s * 1000)))
         if isinstance(advice, UseParent | AskAgain) and self._is_manifest and advice.root != self._own:
             self._set_root(advice.root or root)
-        self._had_parent |= isinstance(advice, UseParent)
         return advice
 
     def replace_root(self, lost: str) -> str:
@@ -151,13 +199,15 @@ class Share:
 
     def report_copy(self, name: str) -> None:
         """Report the download from this peer, so that other nodes can copy it while it grows."""
-        self._reporter.track(self._digest, self._registry, name)
+        if self.is_gate:
+            log.info("bringing content into this node's cell", digest=str(self._digest))
+        self._reporter.track(self._digest, self._registry, self._levels, name)
 
     def use_registry(self) -> None:
         """Record that containerd downloads this content for all nodes."""
         if self._is_manifest:
             self._set_root(self._own, is_first=True)
-        self._reporter.track(self._digest, self._registry)
+        self._reporter.track(self._digest, self._registry, self._levels)
 
     def take_over(self) -> None:
         """Record that this node has given up waiting, and that its containerd gets the content from the registry.
@@ -167,10 +217,17 @@ class Share:
         `make bench NAME=herd`). The root stays if the coordinator had assigned a parent, since the root has then done
         its part. Case: `test_an_occupied_root`.
         """
-        self._reporter.track(self._digest, self._registry)
-        if self.pull is not None and not (self._had_parent or self.pull.parts[self._digest].is_layer):
+        levels = self._levels
+        if self.is_in_cell:  # its pull is late, and the late gates of other cells should copy from it too
+            levels = GATE
+        elif self.is_gate and not self._has_asked_cluster:
+            # A whole cell may give up at once, and its nodes must not all turn to the cluster's coordinator then.
+            levels = Level.CELL
+        self._reporter.track(self._digest, self._registry, levels)
+        has_waited_for_root = Level.CLUSTER in levels and not self._had_parent
+        if has_waited_for_root and self.pull is not None and not self.pull.parts[self._digest].is_layer:
             self._reporter.spawn(self.replace_root, self._roots.root(self.pull))
 
     def cancel(self) -> None:
         """Tell the coordinator that this node no longer waits."""
-        self._reporter.withdraw(self._digest, self._registry)
+        self._reporter.withdraw(self._digest, self._registry, self._levels)

@@ -10,9 +10,6 @@ from typing import Annotated, Any, TypeAlias
 import msgspec
 
 MAX_BYTES = 4096
-#: Thousands of nodes may report to one, and a message takes up to 0.9 ms of CPU time. So 500 a second are the limit.
-_MIN_MESSAGE_INTERVAL_S = 0.002
-MAX_PAUSE_S = 10.0  # senders are told to pause for this long at most
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -30,18 +27,6 @@ class PeerMessage(msgspec.Struct, frozen=True, tag=True):
 
     def to_json(self) -> bytes:
         return msgspec.json.encode(self)
-
-
-class Backpressure:
-    """Limits the rate of the messages that a node receives."""
-
-    def __init__(self) -> None:
-        self._next_at = 0.0
-
-    def assign_pause_s(self, now: float) -> float:
-        """Count a message, and return how long its sender must wait before the next one."""
-        self._next_at = min(max(now, self._next_at) + _MIN_MESSAGE_INTERVAL_S, now + MAX_PAUSE_S)
-        return self._next_at - now
 
 
 def parse_message(body: bytes, expected: Any) -> Any:

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from math import inf
 from random import Random
 
-from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Outcome, Pull, PullResult, Scenario
+from app.peers.cells import MAX_CELL_NODES
+from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Mishap, Outcome, Pull, PullResult, Scenario
 
 #: The pulls of `Fleet.first` begin at this interval.
 _TURN_S = 0.2
@@ -56,6 +57,7 @@ class Fleet:
     #: These nodes begin first, in this order. So the first one is the root, and the next of each zone its zone gate.
     first: Sequence[int] = ()
     containerd: str = NEW
+    by_tag: bool = True
     #: Their times count from the start of the first rollout. The gossip does not notice them.
     faults: Sequence[Fault] = ()
     seed: int = 0
@@ -63,6 +65,8 @@ class Fleet:
     spread_s: float = 1.0
     #: If this is set, only so many hosts are simulated, and together they stand for all `nodes`.
     stand_ins: int = 0
+    #: In place of the product's limit, which is also the default.
+    cell_nodes: float = MAX_CELL_NODES
 
     @property
     def hosts(self) -> int:
@@ -92,7 +96,7 @@ class Fleet:
         for number, image in enumerate(images):
             begin_s = at_s + number * (4 * self.alone_s + 10)
             hosts = range(self.is_held, self.hosts)
-            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), by_tag=True) for host in hosts]
+            pulls += [Pull(host, image.name, begin_s + self._start_s(host, rng), self.by_tag) for host in hosts]
         return FleetScenario(
             [self._host(number) for number in range(self.hosts)],
             [earlier, *images],
@@ -103,6 +107,7 @@ class Fleet:
             later_uplink=self.uplink * self.registry_share,
             rollout_at_s=at_s,
             weight=self.nodes / self.hosts,
+            cell_hosts=self.cell_nodes * self.hosts / self.nodes,
         )
 
     def measured(self, outcome: Outcome) -> list[Rollout]:
@@ -110,8 +115,11 @@ class Fleet:
         failures = [*outcome.errors, *(failure for each in outcome.pulls for failure in each.failures)]
         assert not failures, failures[:3]
 
+        # Without anti-entropy, a new mirror knows no holders. So its copy says nothing about the product.
+        rebooted = {each.host for each in self.faults if each.mishap is Mishap.REBOOT}
+
         def rollout(pulls: list[PullResult]) -> Rollout:
-            copies = sum(each.registry_bytes for each in pulls) / self.size
+            copies = sum(each.registry_bytes for each in pulls if each.pull.host not in rebooted) / self.size
             last_fast_s = max(each.seconds for each in pulls if self._is_fast(each.pull.host))
             crossed = outcome.crossed_bytes / self.size / self.rollouts
             return Rollout(copies, crossed, max(each.seconds for each in pulls), last_fast_s, self.alone_s)

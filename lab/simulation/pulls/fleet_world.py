@@ -11,6 +11,7 @@ import select
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -42,8 +43,8 @@ class FleetWorld(World):
         NodeDoctor.start = lambda _self: None
         network.allow_speed(min(scenario.buffered_for, max(host.receives or host.link for host in scenario.hosts)))
         Config.encrypts_gossip = True  # as with the real engine; otherwise each new peer would first get a HEAD request
-        stand_ins = StandIns(scenario.weight, has_cells=False)
-        stand_ins.shrink_limits()
+        stand_ins = StandIns(scenario.weight, has_cells=len(scenario.hosts) > 2 * (scenario.cell_hosts or inf))
+        stand_ins.install()
         self.engine = _CalmEngine
         self.listen = partial(LoadedListener, stand_ins)
         super().__init__(scenario, folder)

@@ -7,6 +7,7 @@ Whole nodes are too costly beyond about a thousand, so each host can stand for `
 the receiver as much as those of all these nodes, and the product's limits that count nodes shrink by that factor.
 """
 
+import re
 from collections.abc import Iterable
 from io import BytesIO
 from socket import MSG_PEEK
@@ -17,18 +18,20 @@ from gevent.socket import socket, wait_read
 from msgspec.structs import replace
 
 from app.access.access import PLACED
-from app.deadline.aggregator import RateAggregator
+from app.deadline import aggregator
 from app.herd import settings
-from app.peers.messages import Backpressure
+from app.herd.client import CoordinatorClient
+from app.herd.messages import Advice, ParentRequest, UseRegistry
 from app.server.listener import Listener
 from lab.simulation.pulls.kernel import LOOP
 
 #: The CPU time of a message to a coordinator on an open connection, and what a new connection adds to that.
-#: `make bench NAME=roles` measures both.
-REQUEST_S = 0.00075
-CONNECTION_S = 0.00085
+#: `make bench NAME=roles` measures 0.62 and 0.41 ms. A quarter is added for slower cores.
+REQUEST_S = 0.00078
+CONNECTION_S = 0.00052
 _PLACED_KEY = "HTTP_" + PLACED.upper().replace("-", "_")
 _PEEK_BYTES = 8192
+_DIGEST = re.compile(rb"sha256:[0-9a-f]{64}")
 
 
 class StandIns:
@@ -37,36 +40,44 @@ class StandIns:
     def __init__(self, weight: float, *, has_cells: bool) -> None:
         self._weight = weight
         self._has_cells = has_cells
+        #: The address of each host that a cell has made its gate, with the digest.
+        self._gates: set[tuple[str, bytes]] = set()
 
-    def shrink_limits(self) -> None:
-        """Change the product's limits that count nodes. Call it once, before the mirrors start."""
+    def install(self) -> None:
+        """Change the product's limits that count nodes, and watch for gates. Call it before the mirrors start."""
         settings.MIN_HOP_BYTES *= self._weight
         if not self._has_cells:  # no cell has so many nodes, and gates stand only for themselves
             settings.MAX_LONG_POLLS = round(settings.MAX_LONG_POLLS / self._weight)
-        assign_pause_s, report = Backpressure.assign_pause_s, RateAggregator.report
+        report, gap_s = aggregator.RateAggregator.report, aggregator._MIN_REPORT_GAP_S
+        ask = CoordinatorClient.ask
 
-        def assign_pauses_s(backpressure: Backpressure, now: float) -> float:
-            return max(assign_pause_s(backpressure, now) for _ in range(round(_current_weight())))
+        def report_for_all(receiver: aggregator.RateAggregator, message: aggregator.RateReport) -> Any:
+            weight = self.weight_of(message.to_json())
+            aggregator._MIN_REPORT_GAP_S = weight * gap_s
+            rate = report(receiver, message)
+            return replace(rate, nodes=round(rate.nodes * weight))
 
-        def count_all_nodes(aggregator: RateAggregator, *args: Any) -> Any:
-            rate = report(aggregator, *args)
-            return replace(rate, nodes=round(rate.nodes * _current_weight()))
+        def note_gate(client: CoordinatorClient, request: ParentRequest) -> Advice | None:
+            advice = ask(client, request)
+            if self._has_cells and (isinstance(advice, UseRegistry) or not request.in_cell):
+                self._gates.add((LOOP.process.machine.address, str(request.digest).encode()))
+            return advice
 
-        Backpressure.assign_pause_s = assign_pauses_s
-        RateAggregator.report = count_all_nodes
+        aggregator.RateAggregator.report = report_for_all
+        CoordinatorClient.ask = note_gate
 
-    def weight_of(self, body: bytes, *, is_message: bool, is_placed: bool) -> float:
+    def weight_of(self, body: bytes, sender: str = "", head: bytes = b"") -> float:
         """Return for how many nodes a request stands.
 
-        A parent has as many children in the small fleet as in the large one, and both have the same number of cells. So
-        requests to a parent or a root count once, and so do the messages that leave a cell.
+        A parent has as many children in the small fleet as in the large one, and both have the same number of gates. So
+        requests to a parent or a root count once. So do a gate's requests to holders, and messages that leave a cell.
         """
-        leaves_cell = self._has_cells and is_message and b'"in_cell":true' not in body
-        return 1.0 if is_placed or leaves_cell or b"RootQuery" in body else self._weight
-
-
-def _current_weight() -> float:
-    return getattr(gevent.getcurrent(), "weight", 1.0)
+        if body:
+            is_single = b"RootQuery" in body or (self._has_cells and b'"in_cell":true' not in body)
+        else:
+            digest = _DIGEST.search(head)
+            is_single = PLACED.encode() in head or (digest is not None and (sender, digest[0]) in self._gates)
+        return 1.0 if is_single else self._weight
 
 
 class LoadedListener(Listener):
@@ -78,31 +89,31 @@ class LoadedListener(Listener):
         self._machine = LOOP.process.machine
         self._free_at = 0.0
         super().__init__(address, self._serve, *args, **limits)
+        self._max_connections = self.max_connections
+        self._stood_for = 0.0  # the further connections for which the open ones stand
 
     def _handle(self, client: socket, address: tuple[Any, ...]) -> None:
         weight = 1.0
         if not address[0].startswith("127."):
             wait_read(client.fileno())
             head, _, body = _peek(client).partition(b"\r\n\r\n")
-            weight = self._stand_ins.weight_of(
-                body, is_message=head.startswith(b"POST"), is_placed=PLACED.encode() in head
-            )
+            weight = self._stand_ins.weight_of(body, address[0], head)
             self._machine.unaccepted += weight
             self._spend(CONNECTION_S, weight)
             self._machine.unaccepted -= weight
-        self.max_connections -= weight - 1
+        self._stood_for += weight - 1
+        self.max_connections = max(1, round(self._max_connections - self._stood_for))
         try:
             super()._handle(client, address)
         finally:
-            self.max_connections += weight - 1
+            self._stood_for -= weight - 1
 
     def _serve(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         if not environ["REMOTE_ADDR"].startswith("127."):
             body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
             environ["wsgi.input"] = BytesIO(body)
-            weight = self._stand_ins.weight_of(body, is_message=bool(body), is_placed=_PLACED_KEY in environ)
-            gevent.getcurrent().weight = weight
-            self._spend(REQUEST_S, weight)
+            head = environ["PATH_INFO"] + (f" {PLACED}" if _PLACED_KEY in environ else "")
+            self._spend(REQUEST_S, self._stand_ins.weight_of(body, environ["REMOTE_ADDR"], head.encode()))
         return self._application(environ, start_response)
 
     def _spend(self, cpu_s: float, weight: float) -> None:

@@ -229,6 +229,8 @@ class Scenario:
     has_busy_hosts: bool = False
     #: The network damages all messages to coordinators, which therefore refuse them.
     damages_herd_messages: bool = False
+    #: If this is set, it replaces the product's `MAX_CELL_NODES`, so that a few hosts are divided into cells.
+    cell_hosts: float | None = None
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)
@@ -408,7 +410,7 @@ def scenario_of(seed: int) -> Scenario:
     """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
 
     A quarter of the seeds have busy hosts; see `_with_busy_hosts`. One in 28 has crawling holders. One in eight of
-    those with a login has an outage behind it.
+    those with a login has an outage behind it. One in five is divided into tiny cells.
     """
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
@@ -416,6 +418,8 @@ def scenario_of(seed: int) -> Scenario:
     options = rng.choice([{}, STALE_TAGS])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     scenario = replace(scenario, hosts=hosts, needs_login=needs_login, is_watched=True)
+    if seed % 5 == 4 and len(hosts) > 2:
+        scenario = replace(scenario, cell_hosts=(len(hosts) - 1) / 2)
     if seed % 28 == 26:  # only even seeds have a deadline
         return _with_crawling_holders(scenario, rng)
     scenario = _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
@@ -545,10 +549,12 @@ def _with_busy_hosts(scenario: Scenario, rng: Random) -> Scenario:
     which takes all download slots for many seconds. Often a host is already pulling that under another tag.
     """
     hosts, uplink = scenario.hosts[:3], rng.choice([0.25 * MB, 0.5 * MB, MB])
+    has_cells = scenario.cell_hosts is not None
     old = _small_images(rng)
     names = [Pull(0, image.name, 0, True, number) for image in old for number in range(len(image.tags))]
     earlier = [each for each in names if rng.random() < 0.8]
     scenario = Scenario(hosts, old, earlier, (), uplink, seed=scenario.seed, needs_login=scenario.needs_login)
+    scenario = replace(scenario, cell_hosts=1 if has_cells else None)
     at_s = round(scenario.slowest_s + 5)
     new = [
         replace(image, name=f"{image.name}-new", pushed_at_s=at_s + rng.choice([-1, -1, round(rng.uniform(0, 10), 3)]))

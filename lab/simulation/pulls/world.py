@@ -34,6 +34,7 @@ from app.config.config import Config
 from app.herd.messages import PREFIX as HERD_PREFIX
 from app.node.engines import ENGINES, local_node
 from app.node.node import Node
+from app.peers import cells
 from app.server.connection import PARSING
 from app.server.listener import Listener
 from lab.simulation.pulls import registry
@@ -397,6 +398,7 @@ class World(logging.Handler):
         self.outcome = Outcome(scenario, [PullResult(pull) for pull in scenario.pulls])
         self._began = LOOP.time + _START_S
         seed_randomness(scenario.seed)
+        cells.MAX_CELL_NODES = scenario.cell_hosts or cells.MAX_CELL_NODES
         (folder / "key").write_bytes(_KEY)
         (folder / "key").chmod(0o600)
         self.registry = Registry(scenario)

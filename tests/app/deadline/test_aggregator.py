@@ -5,8 +5,15 @@ from math import inf
 
 import pytest
 
-from app.deadline.aggregator import RATE_INTERVAL_S, PeakRate, RateAggregator, RateReport, RateSample, RegistryRate
-from app.peers.messages import MAX_PAUSE_S
+from app.deadline.aggregator import (
+    MAX_PAUSE_S,
+    RATE_INTERVAL_S,
+    PeakRate,
+    RateAggregator,
+    RateReport,
+    RateSample,
+    RegistryRate,
+)
 from lab.fakes.clock import FakeClock
 
 MB = 1_000_000

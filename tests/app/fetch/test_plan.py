@@ -26,6 +26,7 @@ from app.fetch.steps import (
     EmptyResponses,
     Failed,
     Leave,
+    LeaveCell,
     Open,
     Opened,
     Pause,
@@ -337,10 +338,35 @@ def test_advice(advice: Advice | None, end: Action | str) -> None:
 
 def test_between_two_requests() -> None:
     """While the coordinator has no parent, the node looks for a holder that the coordinator does not know."""
-    world = World(advice=iter([AskAgain(pause_ms=6000), RootLost("n2"), UseRegistry()]))
+    world = World(advice=iter([AskAgain(), RootLost("n2"), UseRegistry()]))
     world.request()
     assert [type(action) for action in world.actions] == [Search, Ask, Pause, Search, Ask, ChangeRoot, Ask, Leave]
-    assert world.all(Pause) == [Pause(6)]
+    assert world.all(Pause) == [Pause(pytest.approx(MAX_LONG_POLL_S - 0.051))]
+
+
+@pytest.mark.parametrize("in_cell", [UseRegistry(), None], ids=["made the gate", "no coordinator"])
+def test_the_cluster_comes_before_the_registry(in_cell: Advice | None) -> None:
+    """Where its cell would send a request to the registry, it searches and asks again in the whole cluster."""
+    world = World(advice=iter([in_cell, UseRegistry()]))
+    assert world.request(replace(LAYER, in_cell=True)) == Leave(FallbackReason.FIRST, WaitEnd.UPSTREAM)
+    assert [type(action) for action in world.actions] == [Search, Ask, LeaveCell, Search, Ask, Leave]
+    assert [each.in_cell for each in world.all(Search)] == [True, False]
+    assert world.ended_waits.count("sent_to_registry") == 1
+
+
+def test_a_wait_in_the_cell_counts() -> None:
+    """After a long wait in its cell, a request looks for holders elsewhere, but does not wait as long again."""
+    world = World(last_byte_at=500)
+    assert world.request(replace(MANIFEST, in_cell=True)) == GIVEN_UP
+    assert world.actions[-3:] == [LeaveCell(), Search([]), GIVEN_UP]
+    assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_LONG_POLL_S)
+
+
+def test_a_slow_holder_in_the_cell() -> None:
+    """Once a holder has failed, a request looks for others in the whole cluster."""
+    world = World({"n0": CRAWLS}, heals_at=5)
+    assert world.request(replace(LAYER, in_cell=True)) == "n0"
+    assert [each.in_cell for each in world.all(Search)][:2] == [True, False]
 
 
 def test_range_behind_the_end() -> None:
@@ -351,7 +377,7 @@ def test_range_behind_the_end() -> None:
 
 def test_other_layers_arrive() -> None:
     """A request gets its head in time, and waits while its image gets bytes."""
-    world = World(advice=repeat(AskAgain(pause_ms=2**62)), last_byte_at=500)
+    world = World(advice=repeat(AskAgain()), last_byte_at=500)
     assert world.request() == GIVEN_UP
     assert settings.HEADERS_DELAY_S < world.head_at < 30
     assert 0 <= world.now - 500 - settings.IDLE_PULL_TIMEOUT_S < 11
@@ -365,10 +391,10 @@ def test_short_wait(content: ContentRequest, excluded: tuple[str, ...]) -> None:
     assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_LONG_POLL_S)
 
 
-@pytest.mark.parametrize(("needed_s", "pause_ms", "has_head"), [(60, 0, False), (60, 9000, False), (4, 0, True)])
-def test_containerd_needs_its_slot(needed_s: int, pause_ms: int, has_head: bool) -> None:
+@pytest.mark.parametrize(("needed_s", "has_head"), [(60, False), (4, True)])
+def test_containerd_needs_its_slot(needed_s: int, has_head: bool) -> None:
     """A request frees its slot twice. The third one soon ends, unless containerd no longer needs the slot."""
-    world = World(advice=repeat(AskAgain(pause_ms=pause_ms)), is_slot_needed=lambda now: now < needed_s)
+    world = World(advice=repeat(AskAgain()), is_slot_needed=lambda now: now < needed_s)
     assert [world.request(), world.request()] == [SendEmpty(SIZE)] * 2
     assert world.now < 1
     assert world.request() == GIVEN_UP
@@ -459,7 +485,7 @@ def test_parent_may_refuse() -> None:
 def test_a_parent_is_not_ready() -> None:
     """A parent refuses a manifest until containerd has recorded it. The request neither gives up, nor pauses long."""
     world = World(heals_at=0.3)
-    world.advice = iter(lambda: AskAgain(pause_ms=9000) if world.all(Ask)[-1].avoid else UseParent("n2"), None)
+    world.advice = iter(lambda: AskAgain() if world.all(Ask)[-1].avoid else UseParent("n2"), None)
     assert world.request(MANIFEST) == "n2"
     assert world.now < 1
 
@@ -526,7 +552,7 @@ def test_the_names_are_explained() -> None:
 
 _NODES = st.sampled_from(["n0", "n1", "other"])
 _ADVICE = (
-    st.builds(AskAgain, total=st.sampled_from([0, SIZE]), pause_ms=st.sampled_from([0, 2**62]))
+    st.builds(AskAgain, total=st.sampled_from([0, SIZE]))
     | st.builds(UseParent, _NODES, may_refuse=st.booleans())
     | st.builds(RootLost, _NODES)
 )

@@ -32,7 +32,7 @@ MESSAGES = [
     RootQuery(DIGEST),
     UseRegistry(),
     UseParent("n1", "n2", 2, may_refuse=True, max_gap_ms=300),
-    AskAgain("n1", 10, 300),
+    AskAgain("n1", 10),
     RootLost("n1"),
     CurrentRoot("n1"),
     ReportReply(leave="n3", waiting=("n2",)),

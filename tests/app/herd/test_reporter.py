@@ -11,6 +11,7 @@ from gevent.queue import Queue
 
 from app.content.growth import GrowthWatcher
 from app.content.values import Ingest
+from app.herd.members import GATE, Level
 from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
 from app.herd.reporter import Reporter
 from app.herd.settings import (
@@ -52,7 +53,7 @@ class Bench(Pulling):
         return self.reports.get(timeout=10)
 
     def follow(self, digest: Digest, parent: str = "") -> None:
-        self.reporter.track(digest, REGISTRY, parent)
+        self.reporter.track(digest, REGISTRY, Level.CLUSTER, parent)
 
     def wants(self, digest: Digest) -> RootQueryReply:
         return self.reporter.wants(RootQuery(digest, registry=REGISTRY))
@@ -312,19 +313,30 @@ def test_silent_downloads_end_together(bench: Bench, tmp_path: Path) -> None:
         file.cancel()
 
 
-@pytest.mark.parametrize(("parent", "reports"), [("n2", 1), ("", 4)])
-def test_many_nodes_copy(bench: Bench, parent: str, reports: int) -> None:
-    """If the coordinator asks for it, nodes that copy a layer report less often, but not the one that downloads it."""
-    bench.reply = ReportReply(pause_ms=5000)
+def test_a_gate_reports_to_both_levels(bench: Bench) -> None:
+    """To its cell, a gate looks like a node at the registry. The cluster's coordinator hears its real source."""
     bench.file.grow(1_000_000)
-    bench.follow(bench.file.digest, parent)
-    assert bench.next_report().offset == 1_000_000
-    for _ in range(4):
+    bench.reporter.track(bench.file.digest, REGISTRY, GATE, "n2")
+    reports = bench.next_report(), bench.next_report()
+    assert [(each.in_cell, each.upstream) for each in reports] == [(True, True), (False, False)]
+
+
+@pytest.mark.parametrize(
+    ("levels", "verdicts", "resigns"),
+    [(GATE, "++", True), (GATE, "+-+-", False), (Level.CELL, "+++", False), (Level.CLUSTER, "+++", False)],
+)
+def test_a_slow_gate_resigns(bench: Bench, levels: Level, verdicts: str, resigns: bool) -> None:
+    """Only a gate stops sharing because it is far behind, and only if two replies in a row say so."""
+    bench.file.grow(1_000_000)
+    bench.reporter.track(bench.file.digest, REGISTRY, levels, "n2")
+    let_reporter_run()
+    for verdict in (*verdicts, "-", "-"):
+        bench.reply = ReportReply(is_far_behind=verdict == "+")
         bench.clock.now += 2
         bench.file.grow(1000)
         bench.file.path.touch()  # wakes the greenlet that follows the download
         let_reporter_run()
-    assert len(bench.reports) == reports
+    assert (bench.file.digest not in bench.reporter.downloads) is resigns
 
 
 def test_wants_after_a_restart(bench: Bench) -> None:
@@ -386,7 +398,7 @@ def test_new_manifest(bench: Bench) -> None:
 def test_one_registry_cannot_take_all_places(bench: Bench) -> None:
     """While a tenant's registry keeps many downloads open, those from another registry are still reported."""
     for number in range(1000):
-        bench.reporter.track(Digest.of(b"%d" % number), "tenant.test")
+        bench.reporter.track(Digest.of(b"%d" % number), "tenant.test", Level.CLUSTER)
     bench.follow(bench.file.digest)
     assert bench.file.digest in bench.reporter.downloads
     assert len(bench.reporter.downloads) < 300

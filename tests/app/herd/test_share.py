@@ -6,7 +6,17 @@ import gevent
 import pytest
 
 from app.content.growth import GrowthWatcher
-from app.herd.messages import Advice, AskAgain, CurrentRoot, ParentRequest, ReplaceRoot, Report, UseParent, UseRegistry
+from app.herd.members import Level
+from app.herd.messages import (
+    Advice,
+    AskAgain,
+    CurrentRoot,
+    ParentRequest,
+    ReplaceRoot,
+    Report,
+    UseParent,
+    UseRegistry,
+)
 from app.herd.reporter import ReportedDownload, Reporter
 from app.herd.share import Share, ShareServices
 from app.oci.key import Digest, Key
@@ -24,16 +34,18 @@ class Coordinator:
     """Always gives the same advice."""
 
     own = "n1"
+    cell: Collection[str] = ()
 
     def __init__(self) -> None:
         self.advice: Advice | None = UseRegistry()
+        self.advice_in_cell: Advice | None = AskAgain()
         self.root = "n2"  # of all images, until it is replaced
         self.asked: list[ParentRequest] = []
         self.reports: list[Report] = []
 
     def ask(self, request: ParentRequest) -> Advice | None:
         self.asked.append(request)
-        return self.advice
+        return self.advice_in_cell if request.in_cell else self.advice
 
     def report(self, report: Report) -> None:
         self.reports.append(report)
@@ -112,3 +124,40 @@ def test_end_of_a_wait(bench: Bench) -> None:
     share.cancel()
     assert (bench.sharing.waiting, [report.ended for report in bench.coordinator.reports]) == ({}, [True])
     assert bench.metrics.registry.get_sample_value("rykte_herd_wait_seconds_count", {"outcome": "cancelled"}) == 1
+
+
+def test_a_gate(bench: Bench) -> None:
+    """A cell's coordinator hears of no root. A node that has left its cell still tells it that it awaits the layer."""
+    it = bench.coordinator
+    it.cell, it.advice = ["n1"], AskAgain()
+    bench.roots.set_root(bench.begin(IMAGE), "n2")
+    share = bench.ask()
+    share.leave_cell()
+    share.ask(0, 0.0, (), (), "", 0)
+    share.cancel()
+    assert [(each.in_cell, each.root) for each in it.asked] == [(True, ""), (False, "n2")]
+    assert [(each.in_cell, each.ended) for each in it.reports] == [(True, False), (True, True), (False, True)]
+    assert it.reports[0].upstream
+
+
+def test_a_cell_gives_up(bench: Bench) -> None:
+    """A node whose wait has ended before it has asked the cluster's coordinator sends that one nothing."""
+    bench.coordinator.cell = ["n1"]
+    bench.roots.set_root(bench.begin(IMAGE), "n2")
+    share = bench.ask(IMAGE.config.digest)
+    share.leave_cell()
+    share.take_over()
+    assert bench.reporter.downloads[IMAGE.config.digest].levels is Level.CELL
+    gevent.idle()
+    assert bench.coordinator.root == "n2"
+
+
+def test_a_root_skips_its_cell(bench: Bench) -> None:
+    """The root of any image with the layer does not wait for its own gate, and does not become one."""
+    bench.coordinator.cell = ["n1"]
+    bench.roots.set_root(bench.begin(IMAGE), "n1")
+    bench.roots.set_root(bench.begin(build_image([CONTENT, b"other"])), "n2")
+    share = bench.share()
+    assert share.ask(0, 0.0, (), (), "", 0) == UseRegistry()
+    share.leave_cell()
+    assert (bench.coordinator.asked, share.is_gate, share.is_in_cell) == ([], False, False)
