@@ -23,6 +23,7 @@ Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale
 
 import argparse
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -33,6 +34,7 @@ from math import inf
 from pathlib import Path
 from threading import Event, Thread
 
+from lab.nodes import tiny_cells
 from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import unpack_and_discard
@@ -92,6 +94,8 @@ class Case:
     is_second: bool = False
     #: Whether the pulls of the first node (with `fail`: of the root) can't succeed, so that they are not counted.
     is_lost: bool = False
+    #: Whether the mirrors are divided into tiny cells. `fail` and `is_lost` then apply to a gate in place of the root.
+    has_cells: bool = False
     #: The case fails if the column `uplink` of its row `herd` is higher.
     max_uplink: float = 1.1
 
@@ -180,9 +184,12 @@ CASES = {
     "mirror-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[0].rykte.kill(), max_uplink=2.05),
     "mirror-restarted": Case(4, [_IMAGE], fail=_restart_mirror, max_uplink=1.3),
     "coordinator-killed": Case(4, [_IMAGE], fail=lambda nodes, _: nodes[-1].rykte.kill()),
+    "cells": Case(8, [_IMAGE], has_cells=True),
+    "gate-cut": Case(8, [[100] * 3], has_cells=True, fail=lambda nodes, _: nodes[0].namespace.cut(), is_lost=True),
 }
 _MORE_ROWS = {"without": "without mirrors", "ideal": "with an uplink for each node", "off": "with --no-herd"}
 _ROOT_LINE = "downloading an image from the registry for the cluster"
+_GATE_LINE = "bringing content into this node's cell"
 _numbers = count()
 _shown_alone: set[str] = set()
 
@@ -245,6 +252,8 @@ def pull_all(lab: Lab, case: Case) -> Result:
         if case.fail is not None:
             time.sleep(max(0.0, began + 4 - time.time()))
             root = next((node for node in nodes if _is_root(node, images[names[0]])), nodes[0])
+            if case.has_cells:
+                root = eventually(partial(_gate, nodes, images[names[0]]), 10, "a gate has children")
             case.fail([root, *(node for node in lab.nodes.values() if node is not root)], pulls[root])
             lost = root if case.is_lost else None
         wanted = [(number, image) for number, image in wanted if nodes[number] is not lost]
@@ -322,6 +331,18 @@ def _push(lab: Lab, case: Case) -> dict[str, Image]:
 
 def _is_root(node: Node, image: Image) -> bool:
     return any(_ROOT_LINE in line and image.digest in line for line in node.rykte.process.tail(100_000).splitlines())
+
+
+def _gate(nodes: Sequence[Node], image: Image) -> Node | None:
+    """Return a node that is bringing a layer into its cell, and passes it on."""
+    for node in nodes:
+        lines = [line for line in node.rykte.process.tail(100_000).splitlines() if _GATE_LINE in line]
+        running = [layer.digest for layer in image.layers if not node.has_file(layer.digest)]
+        if any(digest in line for digest in running for line in lines):
+            sharing = node.rykte.api("status")["sharing"]
+            if sharing["children"]:
+                return node
+    return None
 
 
 def _knows_idle(node: Node, image: Image) -> bool:
@@ -425,6 +446,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: S
             for node in lab.nodes.values():
                 node.rykte.stop()
                 node.rykte.options = (*case.options, *options)
+                node.rykte.launcher = (sys.executable, "-P", tiny_cells.__file__) if case.has_cells else ()
             show("off" if options else "herd", case, mirrors=True)
     return sum(failed)
 

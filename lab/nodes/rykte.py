@@ -59,6 +59,8 @@ class Rykte:
         self._command = [str(word) for word in command]
         #: additional options for the next start
         self.options: tuple[str, ...] = ()
+        #: A program that runs the script `rykte` at the next start, with its arguments.
+        self.launcher: tuple[str, ...] = ()
         #: If not None, the next start uses `gunicorn -k gevent wsgi:app` with these flags, instead of `rykte serve`.
         self.gunicorn_flags: tuple[str, ...] | None = None
         self.process = Process([*command, "--key-file", key_file], namespace, hosts, home / "rykte.log")
@@ -90,7 +92,7 @@ class Rykte:
             variables = [f"{OPTIONS[flag].variable}={value}" for flag, value in pairs]
             home = f"XDG_RUNTIME_DIR={self.process.log.parent}"  # for gunicorn's control socket
             self.process.command = ["env", home, *variables, *GUNICORN, *self.gunicorn_flags]
-        self.process.start()
+        self.process.start(*self.launcher)
 
     def stop(self) -> None:
         """Stop the mirror, and then the agent."""
