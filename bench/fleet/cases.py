@@ -47,12 +47,12 @@ def fleet_rows(results: Results) -> Iterator[list[str]]:
     yield ["---"] * 8
     for case, (title, fleet) in CASES.items():
         for row, (nodes, runs) in enumerate(sorted(results.get(case, {}).items(), key=lambda each: int(each[0]))):
-            crossed = _range(runs, "crossed", 2) if fleet.zones > 1 else ""
-            figures = _range(runs, "copies", 2), crossed, _range(runs, "last_s", 1), f"{fleet.alone_s:.1f}"
+            crossed = range_of(runs, "crossed", 2) if fleet.zones > 1 else ""
+            figures = range_of(runs, "copies", 2), crossed, range_of(runs, "last_s", 1), f"{fleet.alone_s:.1f}"
             without_s = replace(fleet, nodes=int(nodes)).without_s
             yield ["" if row else title, f"{int(nodes):,}", str(len(runs)), *figures, f"{without_s:,.0f}"]
 
 
-def _range(runs: Sequence[Mapping[str, float]], figure: str, digits: int) -> str:
+def range_of(runs: Sequence[Mapping[str, float]], figure: str, digits: int) -> str:
     values = [each[figure] for each in runs]
     return " to ".join(dict.fromkeys(f"{value:.{digits}f}" for value in (min(values), max(values))))

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from bench.fleet.cases import fleet_rows, with_table
 from bench.fleet.clouds import cloud_rows
+from bench.fleet.large import large_rows
 
 ROOT = Path(__file__).parents[2]
 
@@ -12,6 +13,11 @@ ROOT = Path(__file__).parents[2]
 def test_the_tables_show_the_saved_results() -> None:
     """Nobody has edited the tables by hand; `make bench NAME=fleet ARGS=--draw` writes them."""
     page = (ROOT / "docs/explanation/fleets.md").read_text()
-    for name, rows_of, file in ("fleets", fleet_rows, "results.json"), ("clouds", cloud_rows, "clouds.json"):
+    tables = (
+        ("fleets", fleet_rows, "results.json"),
+        ("large", large_rows, "large.json"),
+        ("clouds", cloud_rows, "clouds.json"),
+    )
+    for name, rows_of, file in tables:
         results = json.loads((ROOT / "bench/fleet" / file).read_text())
         assert with_table(page, name, rows_of(results)) == page != with_table(page, name, ())
