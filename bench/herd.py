@@ -169,7 +169,7 @@ CASES = {
     "discarded": Case(4, [_IMAGE], start_s=lambda node, _: 5 * (node % 2), discards=True),
     "base-unpacked": Case(4, [_IMAGE], start_s=_in_turn, unpacked=6),
     "root-is-new": Case(4, [[*_IMAGE, 2, 2]], links=100, start_s=_in_turn, warm=12, is_lost=True),
-    "private": Case(4, [_IMAGE], options=("--private-registry", NAME)),
+    "strict": Case(4, [_IMAGE], options=("--strict-registry", NAME)),
     "root-occupied": Case(4, [[50] * 12, _SMALL], start_s=_first_is_occupied, is_lost=True),
     "unauthorized": Case(4, [_IMAGE], start_s=_in_turn, refused=(401, "/blobs/"), is_lost=True),
     "rate-limited": Case(4, [_IMAGE], start_s=_in_turn, refused=(429, "/manifests/"), is_lost=True),

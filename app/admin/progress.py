@@ -12,7 +12,7 @@ _FALLBACK_TEXTS = {
     FallbackReason.PEERS_FAILED: "this node could not get it from its peers",
     FallbackReason.BUSY: "the nodes that had it were at their upload limit",
     FallbackReason.DEADLINE: "the pull had waited too long for its peers (--max-slowdown)",
-    FallbackReason.NOT_SHARED: "it is not shared (--private-registry, --mirrored-registry or --registry-filter)",
+    FallbackReason.NOT_SHARED: "it is not shared (--strict-registry, --mirrored-registry or --registry-filter)",
     FallbackReason.UNSEEN: "the mirror saw no request for it",
     FallbackReason.SNAPSHOTTER: "the snapshotter gets it without the mirror; a lazy one may read only a part of it",
 }

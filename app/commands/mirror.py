@@ -9,8 +9,9 @@ from typing import Any, NoReturn
 
 import click
 
+from app.commands.serve import refuse_removed_options
 from app.config.option import parse_all
-from app.config.values import duration, private_registry
+from app.config.values import duration, strict_registry
 from app.hosts import watch as watcher
 from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, HostsChange, HostsFiles
 from app.hosts.plan import (
@@ -74,11 +75,11 @@ _certs_dir_option = click.option(
     " deliver another registry's image of the same name.",
 )
 @click.option(
-    "--private-registry",
-    "private_registries",
+    "--strict-registry",
+    "strict_registries",
     multiple=True,
     metavar="REGISTRY",
-    help="A private registry of `rykte serve`, with its port as in the names of images, or * for all. containerd does"
+    help="A strict registry of `rykte serve`, with its port as in the names of images, or * for all. containerd does"
     " not ask the mirror for its tags. So a process that takes the mirror's port can't resolve them. May be given"
     " repeatedly.",
 )
@@ -125,11 +126,12 @@ _certs_dir_option = click.option(
 )
 @click.option("--replace", is_flag=True, help="Also restore the files of registries that only an earlier call named.")
 @click.option("--watch", is_flag=True, help="Keep running, and repeat this when hosts.toml files change.")
+@refuse_removed_options
 def add(
     certs_dir: Path,
     registries: Sequence[str],
     mirrors: Sequence[str],
-    private_registries: Sequence[str],
+    strict_registries: Sequence[str],
     containerd_config: Path | None,
     key_file: Path | None,
     header_file: Path | None,
@@ -159,7 +161,7 @@ def add(
     mistakes: list[str] = []
     parsed = _registries(registries, mistakes)
     options = dict(parse_all("--mirror", mirrors, parse_mirror, mistakes))
-    prefixes = parse_all("--private-registry", private_registries, private_registry, mistakes)
+    prefixes = parse_all("--strict-registry", strict_registries, strict_registry, mistakes)
     parse_all("--dial-timeout", [settings["dial_timeout"]], duration("1ms", "5m"), mistakes)
     if not settings["upstream"] and not settings["resolve_tags"]:
         mistakes.append("--no-upstream and --no-resolve-tags leave nobody to resolve a tag: drop one of them")
@@ -167,7 +169,7 @@ def add(
     token = _token(key_file, mistakes) if key_file else ""
     if mistakes:
         raise click.UsageError("\n  ".join(mistakes))
-    settings |= {"private": tuple(prefixes), "is_surely_2": is_surely_2}
+    settings |= {"strict": tuple(prefixes), "is_surely_2": is_surely_2}
     wanted = Mirrors(tuple(options), token=token, header=header, options=options, **settings)
     covers_all = any(each.host == DEFAULT for each in parsed)
     click.echo("".join(f"note: {note}\n" for note in _notes(wanted, covers_all=covers_all)), nl=False, err=True)
@@ -176,8 +178,8 @@ def add(
         parsed.append(Registry(DOCTOR_REGISTRY, wanted.urls[0]))
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
     files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
-    private = _private(private_registries, prefixes)
-    _report(certs_dir, lambda: files.add(parsed, wanted, replace=replace, private=private, with_checks=True))
+    strict = _strict(strict_registries, prefixes)
+    _report(certs_dir, lambda: files.add(parsed, wanted, replace=replace, strict=strict, with_checks=True))
     if hosts_marker:
         _create_marker(hosts_marker)
 
@@ -209,8 +211,8 @@ def _read_config(file: Path, certs_dir: Path) -> tuple[list[Path], bool]:
     return later_directories(config_path, certs_dir), isinstance(version, int) and version >= 3
 
 
-def _private(texts: Sequence[str], prefixes: Sequence[str]) -> list[Registry]:
-    """Return the registries that are private as a whole, as image names spell them. `prefixes` are the parsed texts."""
+def _strict(texts: Sequence[str], prefixes: Sequence[str]) -> list[Registry]:
+    """Return the registries that are strict as a whole, as image names spell them. `prefixes` are the parsed texts."""
     found = []
     for text, prefix in zip(texts, prefixes, strict=True):
         if prefix.count("/") == 1:
@@ -271,8 +273,8 @@ def _notes(wanted: Mirrors, *, covers_all: bool) -> Iterator[str]:
             )
         if not covers_all:
             yield f"containerd still asks all other registries: to change that, give --registry {DEFAULT}"
-    for host, _, repository in (prefix.rstrip("/").partition("/") for prefix in wanted.private):
-        if repository and f"{host}/" not in wanted.private and wanted.resolve_tags:
+    for host, _, repository in (prefix.rstrip("/").partition("/") for prefix in wanted.strict):
+        if repository and f"{host}/" not in wanted.strict and wanted.resolve_tags:
             yield f"containerd still asks the mirror for tags of {host}/{repository}: hosts.toml is for all of {host}"
     if wanted.containerd > 1 and any("[" in url for url in wanted.urls):
         yield "containerd 1.x would ignore these files for an IPv6 literal: give --containerd 1"

@@ -74,7 +74,7 @@ class Option:
     @property
     def variable(self) -> str:
         """The environment variable, such as `RYKTE_REGISTRY_ADDR`."""
-        return _PREFIX + self.name.upper()
+        return variable_of(self.flag)
 
     @property
     def shown_default(self) -> str:
@@ -155,6 +155,11 @@ def _texts(each: Option, given: Given, environ: Mapping[str, str]) -> tuple[Sequ
     if text := environ.get(each.variable):
         return (text.split() if each.repeatable else [text]), f" (from the variable {each.variable})"
     return [], ""
+
+
+def variable_of(flag: str) -> str:
+    """Return the environment variable of a flag."""
+    return _PREFIX + flag.removeprefix("--").replace("-", "_").upper()
 
 
 def unknown_variables(options: Mapping[str, Option], environ: Mapping[str, str]) -> list[str]:

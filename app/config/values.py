@@ -145,7 +145,7 @@ registry = _parser(
 )
 
 
-def _private_registry(text: str) -> str:
+def _strict_registry(text: str) -> str:
     if text == "*":
         return ""
     host, slash, repository = re.sub(r"^https?://|(/v1)?/$", "", text).partition("/")  # as in index.docker.io/v1/
@@ -159,8 +159,8 @@ def _private_registry(text: str) -> str:
 
 #: Returns the prefix of the repositories' names, such as `registry.example/team/`; for `*` an empty text. The
 #: registry's port is left out, since containerd's labels lack it.
-private_registry = _parser(
-    _private_registry,
+strict_registry = _parser(
+    _strict_registry,
     "is not a registry or repository: write one such as registry.example, registry.example/team or docker.io/team,"
     " or * for all",
 )

@@ -154,14 +154,10 @@ class Inventory:
         image name with the same host and repository.
         """
         content = self.contents.get(digest)
-        named = self.named_repositories(digest)
+        named = frozenset(each for tree in self._naming.get(digest, ()) for each in tree.repositories)
         hosts = {(host_of(registry), repository) for registry, repository in named}
         labelled = () if content is None else content.sources
         return named.union(each for each in labelled if (host_of(each[0]), each[1]) not in hosts)
-
-    def named_repositories(self, digest: Digest) -> frozenset[tuple[str, str]]:
-        """Like `repositories`, but only from image names. So each registry has its port."""
-        return frozenset(each for tree in self._naming.get(digest, ()) for each in tree.repositories)
 
     def missing(self, name: str) -> list[Descriptor]:
         """Return the known parts of this image that are missing."""

@@ -47,7 +47,7 @@ LOST_PARENT_TIMEOUT_S = 2 * PROGRESS_TTL_S
 #: of a known manifest. Case: `test_short_wait`. Case: `test_parent_refuses_a_layer`.
 SHORT_WAIT_TIMEOUT_S = 20.0
 #: A request stops waiting for a manifest after this many refusals by parents. Further tries would be refused too: the
-#: parent has the manifest from a different repository, or from a private one.
+#: parent has the manifest from a different repository, or from a strict one.
 #: Case: `test_the_same_image_in_two_repositories`.
 MAX_MANIFEST_REFUSALS = 4
 #: After this many refusals, the request stops asking the coordinator about a busy holder. Case: `test_one_upload_slot`.

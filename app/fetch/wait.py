@@ -263,7 +263,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         # Give up if the parent's response is malformed, or announces another size than containerd expects. A retry
         # would get the same response.
         EndRule("parent_response_invalid", WaitEnd.GIVEN_UP, lambda it: it.failure is SourceFailure.WRONG),
-        # Give up if a manifest is refused several times. The parent has it from a different or a private repository,
+        # Give up if a manifest is refused several times. The parent has it from a different or a strict repository,
         # and will never serve it; see `MAX_MANIFEST_REFUSALS`.
         EndRule(
             "manifest_refused",

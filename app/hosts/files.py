@@ -264,13 +264,13 @@ class HostsFiles:
         mirrors: Mirrors,
         *,
         replace: bool = False,
-        private: Iterable[Registry] = (),
+        strict: Iterable[Registry] = (),
         with_checks: bool = False,
     ) -> list[HostsChange]:
         """Put the mirrors first for these registries. With `replace`, remove them from all others.
 
         `_default` means every registry. If a registry has a directory of its own, containerd ignores `_default` for it,
-        so the mirrors are written there too. The `private` registries then get a directory, since their files differ
+        so the mirrors are written there too. The `strict` registries then get a directory, since their files differ
         from `_default`. An error with one file does not stop the others. Raises if all failed.
 
         `with_checks`: also write the files that `routes.py` describes.
@@ -279,7 +279,7 @@ class HostsFiles:
             wanted = {self._name(registry): registry for registry in registries}
             named = frozenset(wanted)
             if DEFAULT in named:  # directories that it must not cover are written before it
-                first = {self._name(registry): registry for registry in (*private, *self._hidden_by_default())}
+                first = {self._name(registry): registry for registry in (*strict, *self._hidden_by_default())}
                 wanted = first | wanted | self._unnamed(first.keys() | named, replace=replace)
             directories = self._by_directory(wanted)
             outcomes = []

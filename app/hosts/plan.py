@@ -161,7 +161,7 @@ class Mirrors:
     `upstream`, only the mirrors are asked. `containerd` is the major version of the node's containerd. `options` are
     for single mirrors, by URL. `is_surely_2`: the node's configuration proves that its containerd is 2.x.
 
-    `private`: see `Admission`. The first mirror is not asked for the tags of a registry that is private as a whole,
+    `strict`: see `Admission`. The first mirror is not asked for the tags of a registry that is strict as a whole,
     because any process may take its port while it is stopped.
     """
 
@@ -174,7 +174,7 @@ class Mirrors:
     header: Mapping[str, str] = field(default_factory=dict)
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     is_surely_2: bool = False
-    private: tuple[str, ...] = ()
+    strict: tuple[str, ...] = ()
 
     def table(self, url: str) -> dict[str, Any]:
         is_first = url == self.urls[0]
@@ -193,8 +193,8 @@ class Mirrors:
 
     def for_registries(self, registries: Iterable[Registry]) -> "Mirrors":
         """Return the mirrors for a directory that these registries use."""
-        is_private = any(f"{host_of(each.host)}/".startswith(self.private) for each in registries)
-        return replace(self, resolve_tags=False) if is_private else self
+        is_strict = any(f"{host_of(each.host)}/".startswith(self.strict) for each in registries)
+        return replace(self, resolve_tags=False) if is_strict else self
 
     @property
     def has_secrets(self) -> bool:

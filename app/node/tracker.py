@@ -2,7 +2,7 @@
 
 A node advertises only keys that it could serve: the digests of its content, and the tags that the cluster may resolve
 and whose manifest is present. With `--mirrored-registry` or `--registry-filter`, a digest must be known to belong to an
-admitted repository. With private registries, a manifest must be known to belong to none of them. Names and labels
+admitted repository. With strict registries, a manifest must be known to belong to none of them. Names and labels
 arrive after the content, so each digest is looked at again when its repositories change.
 """
 
@@ -79,17 +79,17 @@ class Tracker:
 
     def _may_advertise(self, digest: Digest) -> bool:
         admission = self.admission
-        if not (admission.restricted or admission.private):
+        if not (admission.restricted or admission.strict):
             return True
         repositories = self.store.inventory.repositories(digest)
         if not admission.admits_any(repositories):
             return False
-        if not admission.private or (repositories and not admission.has_private(repositories)):
+        if not admission.strict or (repositories and not admission.has_strict(repositories)):
             return True
         try:
             is_manifest = self.store.stat(digest).media_type in MANIFEST_TYPES
         except StoreError:
-            return False  # the content may be a manifest of a private registry
+            return False  # the content may be a manifest of a strict registry
         # `stat` lets other greenlets run, which may have changed the repositories
         if self.store.inventory.repositories(digest) != repositories:
             return self._may_advertise(digest)

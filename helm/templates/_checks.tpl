@@ -5,6 +5,15 @@
 {{- if not $v.image.repository -}}
   {{- fail "image.repository is empty, and no image of Rykte is published yet: build one (docs/how-to/build-image.md) and set its name, such as --set image.repository=registry.example/rykte" -}}
 {{- end -}}
+{{- /* If these were ignored, the mirrors would serve the manifests that they were meant to protect. */ -}}
+{{- range $name, $remedy := dict
+  "privateRegistries" "has been renamed: call it strictRegistries"
+  "policyRegistries" "has been removed: move its entries to strictRegistries, with which pulls fail while the registry is down"
+-}}
+  {{- if not (kindIs "invalid" (index $v $name)) -}}
+    {{- fail (printf "%s %s" $name $remedy) -}}
+  {{- end -}}
+{{- end -}}
 {{- include "rykte.formChecks" . -}}
 {{- include "rykte.updateChecks" . -}}
 {{- if eq $v.access.kind "nodePort" -}}
@@ -77,8 +86,7 @@
 {{- $host := "(localhost|[A-Za-z0-9-]+(\\.[A-Za-z0-9-]+)+|[A-Za-z0-9-]+:[0-9]+)(:[0-9]+)?" -}}
 {{- range list
   (list "mirroredRegistries" $v.mirroredRegistries (printf "^(_default|(https?://)?%s)$" $host) "write a host such as registry.example:5000, without a path. An empty list means all registries")
-  (list "privateRegistries" $v.privateRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
-  (list "policyRegistries" $v.policyRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
+  (list "strictRegistries" $v.strictRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
   (list "registryFilters" $v.registryFilters "^[^*+?\\s]\\S*$" "write a regular expression, such as .* instead of *")
   (list "immutableTags" (list ($v.immutableTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")

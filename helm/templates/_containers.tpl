@@ -30,8 +30,8 @@ Kubernetes stops these last: it could write the files again after the uninstall 
     {{- range $v.mirroredRegistries | default (list "_default") }}
     - --registry={{ . }}
     {{- end }}
-    {{- range $v.privateRegistries }}
-    - {{ printf "--private-registry=%s" . | quote }}
+    {{- range $v.strictRegistries }}
+    - {{ printf "--strict-registry=%s" . | quote }}
     {{- end }}
     - --replace
     - --mirror={{ include "rykte.mirrorURL" . }}

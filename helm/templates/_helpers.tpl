@@ -112,9 +112,9 @@ same when a tag changes or another entry is removed.
 {{- $hub := "^((index|registry|registry-1)\\.docker\\.io|registry\\.hub\\.docker\\.com)" -}}
 {{- $image = regexReplaceAll $hub $image "docker.io" -}}
 {{- /* Ports are ignored. */ -}}
-{{- range concat (.Values.privateRegistries | default list) (.Values.policyRegistries | default list) -}}
-{{- $private := regexReplaceAll $hub (regexReplaceAll "^https?://|:[0-9]+|(/v1)?/$" . "") "docker.io" -}}
-{{- if or (eq . "*") (regexMatch (printf "^%s[/:@]" (regexQuoteMeta $private)) (regexReplaceAll ":[0-9]+/" $image "/")) }}yes{{ end -}}
+{{- range .Values.strictRegistries -}}
+{{- $strict := regexReplaceAll $hub (regexReplaceAll "^https?://|:[0-9]+|(/v1)?/$" . "") "docker.io" -}}
+{{- if or (eq . "*") (regexMatch (printf "^%s[/:@]" (regexQuoteMeta $strict)) (regexReplaceAll ":[0-9]+/" $image "/")) }}yes{{ end -}}
 {{- end -}}
 {{- $mirrored := list -}}
 {{- range .Values.mirroredRegistries -}}
@@ -273,8 +273,7 @@ list of kinds, as it does in `helm install`, Flux and Argo CD.
 {{- /* A NodePort or a proxy can lead from loopback to another node, and the mirror could not tell. */}}
 {{- include "rykte.variable" (list "RYKTE_CHECK_WITH_SECRET" (and $v.checkWithSecret (ne $v.access.kind "nodePort") (not $v.containerd.hosts.mirrorURL))) }}
 {{- include "rykte.variable" (list "RYKTE_MIRRORED_REGISTRY" (ternary "" (join " " $v.mirroredRegistries) (has "_default" $v.mirroredRegistries))) }}
-{{- include "rykte.variable" (list "RYKTE_PRIVATE_REGISTRY" (join " " $v.privateRegistries)) }}
-{{- include "rykte.variable" (list "RYKTE_POLICY_REGISTRY" (join " " $v.policyRegistries)) }}
+{{- include "rykte.variable" (list "RYKTE_STRICT_REGISTRY" (join " " $v.strictRegistries)) }}
 {{- include "rykte.variable" (list "RYKTE_REGISTRY_FILTER" (join " " $v.registryFilters)) }}
 {{- /* YAML reads `off` as false. */}}
 {{- include "rykte.variable" (list "RYKTE_MAX_SLOWDOWN" ($v.maxSlowdown | default "off" | toString)) }}

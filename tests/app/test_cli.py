@@ -32,6 +32,15 @@ def _refused(result: Result, code: int) -> str:
     return result.stderr
 
 
+@pytest.mark.parametrize("command", [("serve", "--open"), ("mirror", "add")])
+@pytest.mark.parametrize("flag", ["--private-registry", "--policy-registry"])
+def test_a_removed_option(command: tuple[str, ...], flag: str) -> None:
+    """It is an error that names the remedy."""
+    error = _refused(_run(*command, flag, "a.test", flag, "b.test"), 2)
+    assert f"{flag} has been" in error
+    assert "use --strict-registry" in error
+
+
 def test_the_version() -> None:
     """`--version` prints one line."""
     assert _run("--version").stdout == f"rykte {__version__}\n"
@@ -156,7 +165,7 @@ def test_mirror_add_and_remove(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("private", "without_resolve"),
+    ("strict", "without_resolve"),
     [
         ("*", {"_default", "a.test", "b.test_5000_"}),
         ("b.test", {"b.test", "b.test_5000_"}),
@@ -165,12 +174,12 @@ def test_mirror_add_and_remove(tmp_path: Path) -> None:
         ("a.test/team", set()),
     ],
 )
-def test_mirror_add_for_private_registries(tmp_path: Path, private: str, without_resolve: set[str]) -> None:
-    """The mirror resolves no tags of a private registry. For a private repository, a note says that it still does."""
+def test_mirror_add_for_strict_registries(tmp_path: Path, strict: str, without_resolve: set[str]) -> None:
+    """The mirror resolves no tags of a strict registry. For a strict repository, a note says that it still does."""
     for name in ("a.test", "b.test_5000_"):
         (tmp_path / name).mkdir()
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:1", "--registry", "_default"]
-    result = _run(*add, "--replace", "--private-registry", private)
+    result = _run(*add, "--replace", "--strict-registry", strict)
     files = tmp_path.glob("*/hosts.toml")
     found = {file.parent.name for file in files if '"resolve"' not in file.read_text()}
     assert found - {*CHECKS} == without_resolve

@@ -71,9 +71,9 @@ def test_default_hosts(render, tmp_path):
     assert "server" not in found
 
 
-def test_private_registries(render, tmp_path):
-    """A private registry gets a directory in which the mirror resolves no tags. It still does for all others."""
-    run(render, {"privateRegistries": ["reg.test:5000"]}, tmp_path / "certs.d")
+def test_strict_registries(render, tmp_path):
+    """A strict registry gets a directory in which the mirror resolves no tags. It still does for all others."""
+    run(render, {"strictRegistries": ["reg.test:5000"]}, tmp_path / "certs.d")
     for registry, capabilities in (("reg.test:5000", [["pull"]]), ("_default", [["pull", "resolve"]] * 2)):
         tables = hosts_toml(tmp_path / "certs.d", registry)["host"].values()
         assert [table["capabilities"] for table in tables] == capabilities

@@ -148,7 +148,7 @@ def test_the_test_stops_at_a_failure(render, tmp_path, commands, status, said):
 
 
 @pytest.mark.parametrize(
-    ("image", "private", "pulls"),
+    ("image", "strict", "pulls"),
     [
         ("reg.test:5000/team/rykte", ["other.test", "reg.test/team"], False),
         ("team/rykte", ["docker.io/tea"], True),
@@ -156,13 +156,12 @@ def test_the_test_stops_at_a_failure(render, tmp_path, commands, status, said):
         ("registry-1.docker.io/team/rykte", ["https://index.docker.io/v1/"], False),
     ],
 )
-@pytest.mark.parametrize("value", ["privateRegistries", "policyRegistries"])
-def test_the_test_pulls_no_private_image(render, image, private, pulls, value):
-    """`helm test` pulls no private image, because the mirrors don't serve it.
+def test_the_test_pulls_no_strict_image(render, image, strict, pulls):
+    """`helm test` pulls no strict image, because the mirrors don't serve it.
 
     Docker Hub's other names are recognized, too.
     """
-    objects = render({"image.repository": image, value: private})
+    objects = render({"image.repository": image, "strictRegistries": strict})
     assert len(commands_of_the_test(objects)) == 1 + pulls
 
 
@@ -224,19 +223,19 @@ def test_notes(notes):
         r"config_path. It must be the directory\n +/etc/containerd/certs.d",
         r"kubectl -n mirrors exec daemonset/rykte -- rykte status --cluster\n",
         "Secret rykte-gossip",
-        "--set privateRegistries=",
+        "--set strictRegistries=",
     ):
         assert re.search(wanted, found)
     assert "does not write hosts.toml files" not in found
 
 
 @pytest.mark.helm
-@pytest.mark.parametrize("value", ["privateRegistries", "policyRegistries"])
-def test_notes_on_who_decides(notes, value):
+def test_notes_on_who_decides(notes):
     """The notes name the default's consequence until a registry is listed. They warn if containerd never asks that."""
-    assert f"--set {value}=" in notes()
-    assert "Registries" not in notes({value: ["reg.test"]})
-    assert f"images of {value} can't be pulled" in notes({value: ["reg.test"], "containerd.hosts.upstream": False})
+    assert "--set strictRegistries=" in notes()
+    listed = {"strictRegistries": ["reg.test"]}
+    assert "Registries" not in notes(listed)
+    assert "images of strictRegistries can't be pulled" in notes({**listed, "containerd.hosts.upstream": False})
 
 
 @pytest.mark.helm

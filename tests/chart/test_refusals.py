@@ -69,15 +69,23 @@ REFUSED = {
         "gossip.key and gossip.existingSecret are both set",
     ),
     "two keys on one line": ({"gossip.key": "BBBBBBBBBBBBBBBBBBBBBB==AAAAAAAAAAAAAAAAAAAAAA=="}, "gossip[./]key"),
-    "an invalid name of a private registry": (
-        {"privateRegistries": ["reg.test", "reg.test/*"]},
-        "privateRegistries has the invalid entry reg.test/\\*: write a registry or repository",
+    "an invalid name of a strict registry": (
+        {"strictRegistries": ["reg.test", "reg.test/*"]},
+        "strictRegistries has the invalid entry reg.test/\\*: write a registry or repository",
     ),
-    "a policy registry with a tag": (
-        {"policyRegistries": ["reg.test/app:1"]},
-        "policyRegistries has the invalid entry",
+    "a strict registry with a tag": (
+        {"strictRegistries": ["reg.test/app:1"]},
+        "strictRegistries has the invalid entry",
     ),
-    "a private repository without its registry": ({"privateRegistries": ["acme/app"]}, "privateRegistries"),
+    "a strict repository without its registry": ({"strictRegistries": ["acme/app"]}, "strictRegistries"),
+    "the old name of strictRegistries": (
+        {"privateRegistries": ["reg.test"]},
+        "privateRegistries has been renamed: call it strictRegistries",
+    ),
+    "a removed value": (
+        {"policyRegistries": ["reg.test"], "strictRegistries": ["other.test"]},
+        "policyRegistries has been removed: move its entries to strictRegistries",
+    ),
     "a repository among the mirrored registries": (
         {"mirroredRegistries": ["reg.test/team"]},
         "mirroredRegistries has the invalid entry reg.test/team: write a host",

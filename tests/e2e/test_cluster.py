@@ -602,7 +602,7 @@ def test_a_node_is_locked_out(cluster: Cluster, mirrors: Release) -> None:
 
 def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster, mirrors: Release) -> None:
     """A pod without the secret can't use a private image on its node, neither by digest nor by an immutable tag."""
-    mirrors.install(privateRegistries=[REGISTRY])
+    mirrors.install(strictRegistries=[REGISTRY])
     content = pause_image(b"private")
     image = cluster.push(content, "test/private")
     create_pull_secret(cluster, "login", REGISTRY)

@@ -34,8 +34,6 @@ HOST = NAME.partition(":")[0]
 TRUSTED, UNTRUSTED = "trusted", "untrusted"
 #: The tags of repositories with this word in their name are in `--stale-tags`.
 STALE = "fallback"
-#: This repository is in `--policy-registry`.
-POLICY = "private-policy"
 #: The token service accepts this in place of `LOGIN`.
 IDENTITY_TOKEN = "identity"
 #: The `Authorization` of a client that has received its token with a right secret, and without any.
@@ -184,7 +182,7 @@ def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
             run(*words, "-out", f"{lab.directory}/{name}.crt", "-keyout", f"{lab.directory}/{name}.key")
         for node in lab.nodes.values():
             node.containerd.process.command[:0] = ["env", f"SSL_CERT_FILE={lab.directory}/{TRUSTED}.crt"]
-            node.rykte.options = "--stale-tags", STALE, "--policy-registry", f"{HOST}/{POLICY}"
+            node.rykte.options = "--stale-tags", STALE
         yield lab
 
 

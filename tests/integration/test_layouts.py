@@ -260,10 +260,10 @@ def test_an_impostor_can_not_resolve_private_tags(shared_lab: Lab, tmp_path: Pat
     with ExitStack() as stack:
         scene.listen(stack, "-m", "tests.integration.impostor", str(REGISTRY_PORT), notes)
         for tag, words in {
-            "private": ["--registry=_default", f"--private-registry={TLS}"],
-            "all": ["--registry=_default", "--private-registry=*"],
-            "named": [f"--registry={TLS}", "--private-registry=registry.test"],
-            "public": ["--registry=_default", "--private-registry=other.test"],
+            "private": ["--registry=_default", f"--strict-registry={TLS}"],
+            "all": ["--registry=_default", "--strict-registry=*"],
+            "named": [f"--registry={TLS}", "--strict-registry=registry.test"],
+            "public": ["--registry=_default", "--strict-registry=other.test"],
         }.items():
             shared_lab.upstream.push(image := Image.of(tag, 1000), "app", tag)
             scene.mirror("add", *words)

@@ -22,7 +22,6 @@ from tests.integration.scripted import (
     HOST,
     IDENTITY_TOKEN,
     MEMBER,
-    POLICY,
     STALE,
     TRUSTED,
     UNTRUSTED,
@@ -88,7 +87,6 @@ INCIDENTS = {
     "identity token": Incident("private", {MEMBER: 503}, [IDENTITY_TOKEN], "old"),
     "second secret": Incident("private", {MEMBER: 502}, [WRONG, LOGIN], "old"),
     "dead cache": Incident("private", {MEMBER: 503}, [LOGIN], "old", hosts=_DEAD_CACHE),
-    "policy registry": Incident(POLICY, {MEMBER: 503}, [LOGIN], "error error"),
     # no outage
     "deleted tag": Incident("private", {MEMBER: 404}, [LOGIN], "error error"),
     "rate limit": Incident("private", {MEMBER: 429}, [LOGIN], "error error"),

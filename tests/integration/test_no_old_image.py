@@ -2,17 +2,21 @@
 
 import time
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
+from lab.nodes.image import Image
 from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
 from tests.integration.scripted import (
     HOST,
-    POLICY,
+    MEMBER,
     STALE,
     ScriptedRegistry,
     at_once,
@@ -22,12 +26,15 @@ from tests.integration.scripted import (
     install,
     listed,
 )
+from tests.integration.test_tags import wait_until_known
 
 #: A public repository gives every check a digest, and a private one only a check with the right secret.
 REPOSITORIES = "public", "private", f"public-{STALE}", f"private-{STALE}"
 #: After this pause, an earlier failure counts for `--stale-tags`.
 _PAUSE_S = MIN_RETRY_DELAY_S + 1
 _PROXY_PORT = 5999
+#: This repository is in `--strict-registry`, with all below it. The registry demands a login for it.
+_STRICT = "private-strict"
 #: containerd reaches these registries only by their hosts.toml: Docker Hub through a proxy, and the other without TLS.
 _SERVERS = {"docker.io": f"https://{HOST}:{_PROXY_PORT}", HOST: f"http://{HOST}"}
 
@@ -36,7 +43,7 @@ _SERVERS = {"docker.io": f"https://{HOST}:{_PROXY_PORT}", HOST: f"http://{HOST}"
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
         for node in lab.nodes.values():
-            node.rykte.options = *node.rykte.options, "--policy-registry", "docker.io"
+            node.rykte.options = *node.rykte.options, *(f"--strict-registry={each}/{_STRICT}" for each in _SERVERS)
             for name, server in _SERVERS.items():
                 directory = node.containerd.certs / name
                 directory.mkdir()
@@ -46,9 +53,9 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 
 def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
-    """A pod with several secrets, a single 503 and a closed port of a policy registry give no peer's image."""
+    """Several secrets, a single 503, and a strict registry's closed port or failing login give no peer's image."""
     scenarios = [(each, repository) for each in (several_secrets, a_single_503) for repository in REPOSITORIES]
-    scenarios.append((a_closed_port, POLICY))
+    scenarios += [(a_closed_port, _STRICT), (an_outage_behind_the_login, _STRICT)]
 
     def play(number: int) -> None:
         scenario, repository = scenarios[number]
@@ -58,7 +65,7 @@ def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
     at_once(play, range(len(scenarios)))
 
 
-def test_other_spellings_of_a_policy_registry(shared_lab: Lab) -> None:
+def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
     """A spelling without a hosts.toml reaches nothing, but that outage opens no image to a tenant without a secret."""
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab, port=_PROXY_PORT) as proxy, ScriptedRegistry(shared_lab, None, 80) as plain:
@@ -67,9 +74,9 @@ def test_other_spellings_of_a_policy_registry(shared_lab: Lab) -> None:
 
         def play(number: int) -> None:
             registry, own, spelling = cases[number]
-            repository = f"{POLICY}/private-{number}"
+            repository = f"{_STRICT}/private-{number}"
             _, image = registry.push(repository)
-            hold(holder, f"{own}/{repository}:main", image, node)
+            hold_layers(holder, f"{own}/{repository}:main", image, node)
             for pause_s in 0, MIN_OUTAGE_S + 2:
                 time.sleep(pause_s)
                 for reference in f"@{image.digest}", ":main":
@@ -78,6 +85,54 @@ def test_other_spellings_of_a_policy_registry(shared_lab: Lab) -> None:
             assert attempt(node, f"{own}/{repository}@{image.digest}").image_id == image.config.digest
 
         at_once(play, range(len(cases)))
+
+
+def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
+    """Under each name, by tag and by digest, the registry can block a pull. Otherwise a peer sends the layers."""
+    holder, node = shared_lab.nodes.values()
+    behind_mirror = f"127.0.0.1:{REGISTRY_PORT}/{HOST}"
+    with ScriptedRegistry(shared_lab, port=443) as registry:
+        cases = list(product((registry.name, HOST.upper(), behind_mirror), (True, False)))
+
+        def play(number: int) -> None:
+            spelling, is_by_tag = cases[number]
+            repository = f"{_STRICT}/seen-{number}"
+            own_name, image = registry.push(repository)
+            hold_layers(holder, own_name, image, node)
+            name = f"{spelling}/{repository}" + (":main" if is_by_tag else f"@{image.digest}")
+
+            def pull() -> tuple[bool, set[tuple[str, str]]]:
+                """Return whether the pull works, and the method and kind of its requests to the registry."""
+                before = len(registry.received)
+                is_ok = attempt(node, name).ok
+                requests = (each for each in registry.received[before:] if f"/v2/{repository}/" in each.path)
+                return is_ok, {(each.method, each.path.split("/")[-2]) for each in requests}
+
+            registry.faults[f"/{repository}/manifests/"] = 412
+            is_ok, blocked = pull()
+            assert not is_ok, name
+            assert not node.has_file(image.digest), name
+            del registry.faults[f"/{repository}/manifests/"]
+            is_ok, allowed = pull()
+            if spelling != behind_mirror:  # there, the mirror is containerd's only host, so the pull may fail
+                assert ("HEAD", "manifests") in blocked, name
+                assert is_ok, name
+            assert not is_ok or ("GET", "manifests") in allowed, name
+            assert ("GET", "blobs") not in allowed, name
+
+        at_once(play, range(len(cases)))
+
+        # Without the option, the mirror's own address does lead past the registry.
+        name, image = registry.push("private-lenient")
+        hold(holder, name, image, node)
+        registry.faults["/manifests/"] = 412
+        assert attempt(node, f"{behind_mirror}/private-lenient@{image.digest}").image_id == image.config.digest
+
+
+def hold_layers(holder: Node, name: str, image: Image, node: Node) -> None:
+    """Pull a strict registry's image, and wait until the other node knows who has its config and layers."""
+    assert attempt(holder, name).image_id == image.config.digest
+    wait_until_known(node, holder, *(digest for digest in image.digests if digest != image.digest))
 
 
 def several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
@@ -108,9 +163,20 @@ def a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None
     """A tenant without a secret names a port at which the registry's host refuses connections, as in an outage."""
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
-    hold(holder, name, image, node)
+    hold_layers(holder, name, image, node)
     for pause_s in 0, MIN_OUTAGE_S + 2:
         time.sleep(pause_s)
         for reference in f"@{image.digest}", ":main":
             assert not attempt(node, f"{HOST}:1/{repository}{reference}", "").ok
     assert not node.has_file(image.digest)
+
+
+def an_outage_behind_the_login(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+    """The registry responds 503 to a right secret, which may be its way to block an image."""
+    holder, node = lab.nodes.values()
+    name, image = registry.push(repository)
+    hold_layers(holder, name, image, node)
+    registry.login_faults[MEMBER] = 503
+    for pause_s in 0, MIN_OUTAGE_S + 2:
+        time.sleep(pause_s)
+        assert not attempt(node, name).ok

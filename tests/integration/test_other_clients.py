@@ -27,7 +27,7 @@ class Mirrors:
     def __init__(self, net: Net) -> None:
         self.net = net
         keys = net.keys("keys")
-        rules = ("--immutable-tags", ":1$", "--private-registry", "private.example", "--registry-filter", "^excluded")
+        rules = ("--immutable-tags", ":1$", "--strict-registry", "private.example", "--registry-filter", "^excluded")
         self.holder, self.other = (
             Machine(net, "holder", IMAGES, *rules, keys=keys),
             Machine(net, "other", {}, *rules, keys=keys),
@@ -102,8 +102,8 @@ def test_a_wrong_password(mirrors: Mirrors, tmp_path: Path) -> None:
     ("name", "reason"),
     [
         (MOVING, "--immutable-tags"),
-        (PRIVATE, "--private-registry"),
-        (by_digest(PRIVATE), "--private-registry"),
+        (PRIVATE, "--strict-registry"),
+        (by_digest(PRIVATE), "--strict-registry"),
         (by_digest(EXCLUDED), "--registry-filter"),
         (by_digest(FIXED, PRIVATE), "MANIFEST_UNKNOWN"),
         (by_digest(FIXED, EXCLUDED), "MANIFEST_UNKNOWN"),
@@ -112,7 +112,7 @@ def test_a_wrong_password(mirrors: Mirrors, tmp_path: Path) -> None:
     ids=["moving tag", "private tag", "private digest", "excluded", "private renamed", "excluded renamed", "nested"],
 )
 def test_the_path_opens_no_other_way(mirrors: Mirrors, name: str, reason: str) -> None:
-    """A registry in the path is subject to the tag rule, `--private-registry` and `--registry-filter`."""
+    """A registry in the path is subject to the tag rule, `--strict-registry` and `--registry-filter`."""
     repository, _, reference = name.partition("@" if "@" in name else ":")
     answer = mirrors.holder.get(f"/v2/{repository}/manifests/{reference}", f"Bearer {mirrors.password}")
     assert answer.status == 404

@@ -253,7 +253,7 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
     """In an outage, the first attempt works. After a 429, only a stale tag works, and at the second attempt."""
     holder, puller, lenient, _ = nodes
     lenient.rykte.stop()
-    lenient.rykte.options = "--stale-tags", ".", "--private-registry", f"{NAME.partition(':')[0]}/team/secret"
+    lenient.rykte.options = "--stale-tags", ".", "--strict-registry", f"{NAME.partition(':')[0]}/team/secret"
     shared_lab.start_mirrors("n3")
     lenient.rykte.options = ()
     images = {name: push(shared_lab, f"team/{name}", "1", "latest") for name in ("token", "limited", "secret")}

@@ -177,13 +177,13 @@ def test_a_broken_repository(simulator: Simulator) -> None:
 
 @pytest.mark.parametrize("status", [401, 404, 429])
 @pytest.mark.parametrize(
-    ("is_private", "layout"), [(False, Layout.REDIRECT), (False, Layout.WRAP), (True, Layout.REDIRECT)]
+    ("is_strict", "layout"), [(False, Layout.REDIRECT), (False, Layout.WRAP), (True, Layout.REDIRECT)]
 )
-def test_stale_tags(simulator: Simulator, status: int, is_private: bool, layout: Layout) -> None:
-    """Without a secret, the second attempt of a stale tag works after any refusal, unless it is private."""
-    options = {"stale_tags": "."} | ({"private_registry": ["*"]} if is_private else {})
+def test_stale_tags(simulator: Simulator, status: int, is_strict: bool, layout: Layout) -> None:
+    """Without a secret, the second attempt of a stale tag works after any refusal, unless it is strict."""
+    options = {"stale_tags": "."} | ({"strict_registry": ["*"]} if is_strict else {})
     pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout, secret=Secret.NONE)
-    assert attempts(pulls) == [(4, "registry") if is_private else (2, "cluster")]
+    assert attempts(pulls) == [(4, "registry") if is_strict else (2, "cluster")]
 
 
 @pytest.mark.parametrize("status", [404, 429, 503])

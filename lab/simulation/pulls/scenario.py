@@ -510,7 +510,7 @@ def _with_registry_trouble(scenario: Scenario, at_s: float, rng: Random) -> Scen
 def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     """Let one to three hosts pull first. The faults hit these holders, or the other hosts' way to the registry."""
     holders = range(rng.randint(1, min(3, len(scenario.hosts) - 1)))
-    options = rng.choice([{}, {}, ONE_SLOT, {"private_registry": ["*"]}, {"herd": "false"}])
+    options = rng.choice([{}, {}, ONE_SLOT, {"strict_registry": ["*"]}, {"herd": "false"}])
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
     first = [Pull(host, image.name) for host in holders for image in scenario.images]
     at_s = round(replace(scenario, pulls=first).slowest_s + 5)

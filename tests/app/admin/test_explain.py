@@ -130,13 +130,13 @@ def test_resolver(bench: Bench, immutable: str, registry: str, name: str, resolv
 
 def test_private_image(bench: Bench) -> None:
     """If peers hide an image, the reason is given: for its tag and its manifest, but not for its layers."""
-    bench.configure(private_registry="docker.io/library")
+    bench.configure(strict_registry="docker.io/library")
     for text in (NAME, f"nginx@{IMAGE.digest}"):
-        assert "--private-registry" in bench.explain(text).summary
+        assert "--strict-registry" in bench.explain(text).summary
     assert bench.explain("quay.io/app:1").hidden is None
     bench.blobs.clear()
     bench.scene.store.put_image(NAME, IMAGE)
-    assert "--private-registry" in (bench.explain(str(IMAGE.digest)).hidden or "")
+    assert "--strict-registry" in (bench.explain(str(IMAGE.digest)).hidden or "")
     assert bench.explain(str(OWN.layers[0].digest)).hidden is None
 
 
@@ -154,7 +154,7 @@ def test_peers_are_not_asked_for_excluded_images(bench: Bench, what: str) -> Non
 @pytest.mark.parametrize("what", [NAME, f"nginx@{OWN.digest}"])
 def test_digests_of_parts_are_cut(bench: Bench, what: str) -> None:
     """A node that has only the manifests of a private image does not tell the digests that would get its layers."""
-    bench.configure(private_registry="docker.io/library")
+    bench.configure(strict_registry="docker.io/library")
     bench.scene.store.put_image(NAME, IMAGE)
     hidden = [each.digest for each in (OWN.config, *OWN.layers)]
     for digest in hidden:
@@ -209,7 +209,7 @@ def test_an_image_over_its_budget(bench: Bench, options: dict[str, str]) -> None
     assert bench.scene.status.status().store.over_budget == (() if options else (NAME,))
 
 
-@pytest.mark.parametrize("options", [{}, {"private_registry": "docker.io/library"}], ids=["shared", "private"])
+@pytest.mark.parametrize("options", [{}, {"strict_registry": "docker.io/library"}], ids=["shared", "private"])
 @pytest.mark.parametrize("what", [NAME, f"nginx@{IMAGE.digest}"])
 def test_the_answer_for_a_new_node(bench: Bench, options: dict[str, str], what: str) -> None:
     """It is the same whether the only holder is a peer, or the mirror that is asked."""

@@ -212,9 +212,9 @@ def test_invalid_registry(text: str) -> None:
         ("https://index.docker.io/v1/", "docker.io/"),
     ],
 )
-def test_private_repository(text: str, prefix: str) -> None:
-    """A private registry becomes a prefix with a final slash, so that `team` does not cover `teams`."""
-    assert values.private_registry(text) == prefix
+def test_strict_repository(text: str, prefix: str) -> None:
+    """A strict registry becomes a prefix with a final slash, so that `team` does not cover `teams`."""
+    assert values.strict_registry(text) == prefix
 
 
 @pytest.mark.parametrize(
@@ -224,10 +224,10 @@ def test_private_repository(text: str, prefix: str) -> None:
         *("registry.example/app:1.0", "*.example", "hub.docker.io"),
     ],
 )
-def test_invalid_private_registry(text: str) -> None:
+def test_invalid_strict_registry(text: str) -> None:
     """Values that can't match any image are refused."""
     with pytest.raises(ValueError, match=r"is not a registry or repository: write one such as .* docker\.io/team"):
-        values.private_registry(text)
+        values.strict_registry(text)
 
 
 def test_invalid_expression() -> None:

@@ -88,26 +88,21 @@ def _past_the_default(scene: Scene) -> None:
     scene.write_hosts("_default", '[host."https://a.test"]\n')
 
 
-def _closed(images_of: str, *private: str) -> Plant:
+def _closed(images_of: str, *strict: str) -> Plant:
     """Make containerd ask only the mirror."""
 
     def plant(scene: Scene) -> None:
         scene.write_hosts("_default", f'server = "{MIRROR}"\n[host."{MIRROR}"]\n')
         scene.containerd.images_of = (images_of,)
-        scene.more["private"] = private
+        scene.more["strict"] = strict
 
     return plant
 
 
 def _closed_at_a_port(scene: Scene) -> None:
-    """Make containerd ask only the mirror, for one private registry. `--private-registry` ignores the port."""
+    """Make containerd ask only the mirror, for one strict registry. `--strict-registry` ignores the port."""
     scene.write_hosts("reg.test:5000", f'server = "{MIRROR}"\n[host."{MIRROR}"]\n')
-    scene.more["private"] = ("reg.test/",)
-
-
-def _closed_with_a_policy(scene: Scene) -> None:
-    _closed_at_a_port(scene)
-    scene.more["policy"], scene.more["private"] = scene.more["private"], ()
+    scene.more["strict"] = ("reg.test/",)
 
 
 def _closed_with_own_registry(scene: Scene) -> None:
@@ -116,7 +111,7 @@ def _closed_with_own_registry(scene: Scene) -> None:
 
 
 def _closed_with_a_cache(scene: Scene) -> None:
-    """Make containerd ask only the mirror and a cache. This is no fault: the cache may have private images."""
+    """Make containerd ask only the mirror and a cache. This is no fault: the cache may have strict images."""
     _closed("docker.io", "docker.io/")(scene)
     hosts = f'[host."{MIRROR}"]\ncapabilities = ["pull"]\n[host."https://cache.test"]\n'
     scene.write_hosts("_default", f'server = "https://cache.test"\n{hosts}')
@@ -149,9 +144,15 @@ def _behind_harbor(text: str, **options: tuple[str, ...]) -> Plant:
 
 _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
+_NO_TAGS = 'capabilities = ["pull"]\n'
 _FIRST = f'[host."{MIRROR}/second/v2"]\n[host."{MIRROR}/first/v2"]\n'
 _WRONG_REDIRECT = "hosts-wrong-redirect", "a.test/hosts.toml: its first entry", ()
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
+
+
+def _all_strict_behind_harbor(scene: Scene) -> None:
+    _behind_harbor(_AS_SERVER + _NO_TAGS, strict=("",))(scene)
+    scene.write_hosts("_default", f'[host."{MIRROR}"]\n{_NO_TAGS}')
 
 
 def _no_hosts(scene: Scene) -> None:
@@ -308,8 +309,8 @@ def _without_file(scene: Scene) -> None:
     scene.config.unlink()
 
 
-def _private(prefix: str) -> Plant:
-    return lambda scene: scene.more.update(private=(prefix,))
+def _strict(prefix: str) -> Plant:
+    return lambda scene: scene.more.update(strict=(prefix,))
 
 
 def _link(name: str) -> Plant:
@@ -384,7 +385,7 @@ def _impatient_1x(scene: Scene) -> None:
 _MIRRORS = '[plugins."io.containerd.grpc.v1.cri".registry.mirrors."docker.io"]\n  endpoint = ["https://a.test"]\n'
 _LIST = _OLD.format("/etc/containerd/certs.d:/etc/docker/certs.d")
 _SYMPTOM = "mirror-not-asked"
-_EXPOSED = "private-tags-exposed"
+_EXPOSED = "strict-tags-exposed"
 
 
 #: For each case: how to plant the fault, its name, a part of the finding's text, and the other faults that follow.
@@ -476,17 +477,16 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "empty directory": (_own_directory("docker.io", None), "registry-not-mirrored", "docker.io (", ()),
     "named ones only": (_past_the_default, "registry-not-mirrored", "reg.test:5000 (", ()),
     "own registry": (_closed("localhost:5000"), "registry-cut-off", "localhost:5000 (", ()),
-    "policy registry": (_closed_with_a_policy, "registry-cut-off", "reg.test:5000 (", ()),
-    "private registry": (_closed("docker.io", "reg.test/team/"), "registry-cut-off", "reg.test (", ()),
-    "private at a port": (_closed_at_a_port, "registry-cut-off", "reg.test:5000 (", (_EXPOSED,)),
-    "all private": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),
-    "private tags": (_private("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
-    "policy registry as the server": (_behind_harbor(_AS_SERVER, policy=("harbor.test/",)), *_BEHIND),
-    "policy registry behind a private name": (
-        _behind_harbor(_AS_HOST, policy=("harbor.test/hub/",), private=("docker.io/team/",)),
+    "strict registry": (_closed("docker.io", "reg.test/team/"), "registry-cut-off", "reg.test (", ()),
+    "strict at a port": (_closed_at_a_port, "registry-cut-off", "reg.test:5000 (", (_EXPOSED,)),
+    "all strict": (_closed("docker.io", ""), "registry-cut-off", "all (", (_EXPOSED,)),
+    "strict tags": (_strict("reg.test/"), _EXPOSED, "reg.test:5000 (", ()),
+    "strict registry as the server": (_behind_harbor(_AS_SERVER, strict=("harbor.test/",)), *_BEHIND),
+    "strict registry behind a name that is not listed": (
+        _behind_harbor(_AS_HOST, strict=("harbor.test/hub/", "ghcr.io/team/")),
         *_BEHIND,
     ),
-    "private registry as a host": (_behind_harbor(_AS_HOST, private=("harbor.test/hub/",)), *_BEHIND),
+    "strict registry as a host": (_behind_harbor(_AS_HOST, strict=("harbor.test/hub/",)), *_BEHIND),
     "first entry with a CA": (_own_directory("a.test", f'{_FIRST}ca = "a.crt"\n'), *_WRONG_REDIRECT),
     "first entry before a cache": (_own_directory("a.test", f'{_FIRST}[host."https://b.test"]\n'), *_WRONG_REDIRECT),
     "single entry": (_single_entry, "hosts-single-entry", "_default/hosts.toml", ()),
@@ -682,11 +682,11 @@ def _not_to_be_mirrored(scene: Scene) -> None:
         _own_directory("unused.test", None),
         _own_with_mirror,
         _redirecting,
-        _behind_harbor(_AS_SERVER, policy=("harbor.test/", "docker.io/")),
-        _behind_harbor(_AS_SERVER, policy=("",)),
+        _behind_harbor(_AS_SERVER + _NO_TAGS, strict=("harbor.test/", "docker.io/")),
+        _all_strict_behind_harbor,
         _check_file(HEAD + check_settings(MIRROR, 2)),
         _needs_no_check,
-        _private("reg.test/team/"),
+        _strict("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
         _after_add("_default/unused.crt", INCLUDES),
         _not_to_be_mirrored,

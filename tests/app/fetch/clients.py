@@ -102,7 +102,7 @@ class RelayBench(PullScene):
         herd = Herd(*parts, self.clock, self.metrics, is_on=False)
         self.bodies = Bodies(self.recent, **({"max_parallel": MAX_PARALLEL, "buffering_s": LONG} | options))
         self.source = PeerSource(
-            services, self.monitor, self.deadlines, herd, self.bodies, make_admission(private=("private.test/",))
+            services, self.monitor, self.deadlines, herd, self.bodies, make_admission(strict=("strict.test/",))
         )
 
     def open(self, content: bytes, span: Span | None = None, **changes: Any) -> Body:

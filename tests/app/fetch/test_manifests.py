@@ -75,9 +75,9 @@ def test_right_bytes_are_not_enough(media_type: str, body: bytes) -> None:
         assert bench.source.find(query_for(body, Kind.MANIFEST)) is None
 
 
-def test_private_manifest() -> None:
-    """A private manifest that is requested as a blob is not relayed."""
-    query = replace(query_for(RIGHT), key=Key("private.test", "app", MANIFEST.digest), start=0)
+def test_strict_manifest() -> None:
+    """A strict manifest that is requested as a blob is not relayed."""
+    query = replace(query_for(RIGHT), key=Key("strict.test", "app", MANIFEST.digest), start=0)
     with relay(HONEST) as bench:
         assert bench.source.find(query) is None
 

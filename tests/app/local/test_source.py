@@ -141,8 +141,8 @@ def test_repositories_of_a_manifest(kind: Kind) -> None:
         ("docker.io", "DOCKER.IO", "docker.io:443", "index.docker.io", "registry-1.docker.io"),
     ],
 )
-def test_other_names_of_a_policy_registry(kind: Kind, names: tuple[str, ...]) -> None:
-    """Another port or spelling may seem down, so a tag, an index and its manifests are found only under their own."""
+def test_other_names_of_a_strict_registry(kind: Kind, names: tuple[str, ...]) -> None:
+    """A tag, an index and its manifests are found under no port or spelling, whichever one they came from."""
     image = build_index({"linux/amd64": build_image()})
     manifests = image.top, *image.manifests
     for own in names:
@@ -150,13 +150,14 @@ def test_other_names_of_a_policy_registry(kind: Kind, names: tuple[str, ...]) ->
         store.put_image(f"{own}/team/app:1", image)
         for manifest in manifests:
             store.put_blob(manifest.content, [(own.partition(":")[0], "team/app")])
-        source = source_of(store, admission=make_admission(policy=(f"{names[0]}/",)))
+        source = source_of(store, admission=make_admission(strict=(f"{names[0]}/",)))
         for reference in "1", *(str(each.digest) for each in manifests):
             for peer in None, "n2":
                 found = [
                     name for name in names if source.find(Query(kind, Key.parse(name, "team/app", reference), peer))
                 ]
-                assert found == [own]
+                assert found == []
+        assert source.find(Query(Kind.BLOB, Key.parse(own, "team/app", str(image.config.digest)))) is not None
 
 
 def test_a_manifest_is_found_during_its_pull() -> None:
@@ -182,7 +183,7 @@ def test_an_index_gives_no_access_to_private_manifests(kind: Kind, listed_as: st
     store.put_blob(index.content)
     store.put_name("docker.io/library/nginx:1", index.descriptor)
     store.put_image("private.test/app:1", secret)
-    source = source_of(store, admission=make_admission(private=("private.test/",)))
+    source = source_of(store, admission=make_admission(strict=("private.test/",)))
     assert source.find(query(kind, str(index.digest))) is not None
     assert source.find(query(kind, str(secret.digest))) is None
     store.drop_image("private.test/app:1")

@@ -292,14 +292,14 @@ class NamedMeanwhile(FakeStore):
 def test_the_latest_repositories_count() -> None:
     """A manifest is advertised if it gets the name of a public image while the tracker checks it."""
     image = build_image()
-    bench = Bench(make_admission(private=("docker.io/library/",)), NamedMeanwhile(image)).start()
+    bench = Bench(make_admission(strict=("docker.io/library/",)), NamedMeanwhile(image)).start()
     bench.store.put_blob(image.manifest.content)
     assert bench.told.keys == {image.digest.fingerprint, fingerprint("quay.io/app:1")}
 
 
-def test_private_manifests_and_tags_are_not_advertised() -> None:
-    """Manifests and tags of private images are never advertised. Layers and configs are."""
-    bench = Bench(make_admission(private=("docker.io/library/",))).start()
+def test_strict_manifests_and_tags_are_not_advertised() -> None:
+    """Manifests and tags of strict images are never advertised. Layers and configs are."""
+    bench = Bench(make_admission(strict=("docker.io/library/",))).start()
     image, public = build_image([b"secret"]), build_image([b"public"])
     for blob in (*image.blobs.values(), *public.blobs.values()):
         bench.store.put_blob(blob.content)
@@ -311,4 +311,4 @@ def test_private_manifests_and_tags_are_not_advertised() -> None:
     assert bench.told.keys == content | {public.digest.fingerprint, fingerprint("quay.io/app:1")}
 
     bench.store.put_name("docker.io/library/copy:1", public.target)
-    assert bench.told.keys == content, "the manifest is private now, so its tag can't be served either"
+    assert bench.told.keys == content, "the manifest is strict now, so its tag can't be served either"

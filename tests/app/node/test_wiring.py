@@ -107,20 +107,20 @@ def test_excluded_layer_under_another_name(scene: Scene, pattern: str, status: i
     assert ask(node, LAYER.replace("team/app", "public/app")).status == status
 
 
-def test_private_manifest_is_not_advertised(scene: Scene) -> None:
-    """A node announces the layers and the config of a private image, but neither its tag nor its manifest."""
+def test_strict_manifest_is_not_advertised(scene: Scene) -> None:
+    """A node announces the layers and the config of a strict image, but neither its tag nor its manifest."""
     public = scene.start({})
-    private = scene.start({"private_registry": ["registry.example"]}, scene.other)
-    wait(lambda: (metric(public, "advertised_keys"), metric(private, "advertised_keys")) == (5, 3))
+    strict = scene.start({"strict_registry": ["registry.example"]}, scene.other)
+    wait(lambda: (metric(public, "advertised_keys"), metric(strict, "advertised_keys")) == (5, 3))
 
 
-def test_private_manifest_under_another_name(scene: Scene) -> None:
-    """A node does not serve a private manifest at the path of a blob, neither its own nor that of a peer."""
+def test_strict_manifest_under_another_name(scene: Scene) -> None:
+    """A node does not serve a strict manifest at the path of a blob, neither its own nor that of a peer."""
     as_blob = MANIFEST.replace("manifests", "blobs")
-    private = {"private_registry": ["registry.example"]}
-    holder, empty = start_pair(scene, {}, private)
+    strict = {"strict_registry": ["registry.example"]}
+    holder, empty = start_pair(scene, {}, strict)
     assert [ask(node, as_blob).status for node in (holder, empty)] == [200, 404]
-    assert ask(scene.start(private, fresh_host()), as_blob).status == 404
+    assert ask(scene.start(strict, fresh_host()), as_blob).status == 404
 
 
 def test_closed_nodes(scene: Scene) -> None:

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from app.config.values import private_registry
+from app.config.values import strict_registry
 from app.oci.admission import Admission
 from app.oci.key import Key, Tag
 from lab.fakes.permissive import make_admission
@@ -129,7 +129,7 @@ def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("named", "repository", "private"),
+    ("named", "repository", "strict"),
     [
         ("registry.test", "registry.test/team/app", True),
         ("registry.test", "other.registry.test/team/app", False),
@@ -150,15 +150,15 @@ def test_tags_of_a_local_registry(registry: str, answered: bool) -> None:
         ("*", "docker.io/library/nginx", True),
     ],
 )
-def test_private_registry(named: str, repository: str, private: bool) -> None:
-    """Tags and manifests of a private registry are refused. Its port does not matter."""
-    admission = make_admission(private=(private_registry("other.test"), private_registry(named)))
+def test_strict_registry(named: str, repository: str, strict: bool) -> None:
+    """Tags and manifests of a strict registry are refused. Its port does not matter."""
+    admission = make_admission(strict=(strict_registry("other.test"), strict_registry(named)))
     registry, _, name = repository.partition("/")
     tag, digest = Key.parse(registry, name, "1.27"), Key.parse(registry, name, _DIGEST)
     for reason in (admission.exclusion(tag, is_manifest=False), admission.exclusion(digest, True)):
-        assert ("--private-registry" in (reason or "")) is private
+        assert ("--strict-registry" in (reason or "")) is strict
     assert admission.exclusion(digest, is_manifest=False) is None, "layers still come from peers"
-    assert admission.gives_manifest(digest, [(registry, name)]) is not private
+    assert admission.gives_manifest(digest, [(registry, name)]) is not strict
 
 
 @pytest.mark.parametrize(
@@ -169,19 +169,19 @@ def test_private_registry(named: str, repository: str, private: bool) -> None:
         ([("quay.io", "library/nginx")], False),
         ([("docker.io", "library/nginx")], True),
         ([("docker.io", "library/redis"), ("docker.io", "library/nginx")], True),
-        ([("docker.io", "library/nginx"), ("private.test", "app")], False),
+        ([("docker.io", "library/nginx"), ("strict.test", "app")], False),
         ([("docker.io", "library/nginx"), ("docker.io", "team/app")], False),
     ],
 )
 def test_repositories_of_a_manifest(has_it_from: list[tuple[str, str]], served: bool) -> None:
-    """A manifest is served only under its own repositories, and not at all if one of them is private."""
-    admission = make_admission(private=("private.test/", "docker.io/team/"))
+    """A manifest is served only under its own repositories, and not at all if one of them is strict."""
+    admission = make_admission(strict=("strict.test/", "docker.io/team/"))
     key = Key.parse("docker.io", "library/nginx", _DIGEST)
     assert admission.gives_manifest(key, has_it_from) is served
 
 
 @pytest.mark.parametrize(("asked", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")])
-def test_private_manifest_during_its_pull(asked: str, label: str) -> None:
+def test_strict_manifest_during_its_pull(asked: str, label: str) -> None:
     """A repository is recognised without the registry's port, which containerd's labels lack."""
     assert make_admission().gives_manifest(Key.parse(asked, "team/app", _DIGEST), [(label, "team/app")])
 
@@ -189,10 +189,10 @@ def test_private_manifest_during_its_pull(asked: str, label: str) -> None:
 @pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
 @pytest.mark.parametrize("registry", ["myteam.test:443", "MyTeam.test:443", "MYTEAM.TEST:443"])
 def test_exclusions_match_every_spelling(pattern: str, registry: str) -> None:
-    """Neither a filter nor a private registry depends on the case of the host."""
+    """Neither a filter nor a strict registry depends on the case of the host."""
     key = Key.parse(registry, "app", "v1")
     assert make_admission(filters=[re.compile(pattern)]).exclusion(key, is_manifest=False)
-    assert make_admission(private=("myteam.test/",)).exclusion(key, is_manifest=False)
+    assert make_admission(strict=("myteam.test/",)).exclusion(key, is_manifest=False)
 
 
 def test_a_filter_for_tags_keeps_its_case() -> None:

@@ -32,7 +32,7 @@ def wide_image(number: int, layers: int = 999) -> TestImage:
 class PullScene:
     def __init__(self, store: FakeStore | None = None) -> None:
         self.store, self.clock, self.metrics = store or FakeStore(), FakeClock(), Metrics()
-        admission = make_admission(private=("private.test/",))
+        admission = make_admission(strict=("private.test/",))
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, Random(1), self.clock)
 
     def record_request(self, request: Query) -> None:

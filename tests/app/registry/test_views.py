@@ -525,9 +525,9 @@ def test_excluded_image(registry: Registry) -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize("headers", [{}, FORWARDED], ids=["containerd", "mirror"])
-def test_private_registry(registry: Registry, method: str, headers: dict[str, str]) -> None:
-    """Manifests of a private registry get a 404 under any path and name. Its layers and configs are served."""
-    registry.admission = make_admission(private=("docker.io/library/",))
+def test_strict_registry(registry: Registry, method: str, headers: dict[str, str]) -> None:
+    """Manifests of a strict registry get a 404 under any path and name. Its layers and configs are served."""
+    registry.admission = make_admission(strict=("docker.io/library/",))
     client = registry.client(exclusion=registry.admission.exclusion)
     digest, config = registry.image.digest, registry.image.config.digest
 

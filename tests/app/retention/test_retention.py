@@ -283,7 +283,7 @@ def test_config_that_is_never_linked(scene: Scene) -> None:
     ("admission", "is_on", "is_kept"),
     [
         (make_admission(registries={"registry.test"}), True, True),
-        (make_admission(private=("registry.test/",)), True, True),
+        (make_admission(strict=("registry.test/",)), True, True),
         (make_admission(registries={"other.test"}), True, False),
         (make_admission(filters=[re.compile("/team/")]), True, False),
         (make_admission(), False, False),

@@ -10,7 +10,7 @@ from app.oci.entry import Entry
 from app.upstream.decision import Facts, SecretState, TagAction, TagRequest, TagSetting, decide
 from app.upstream.result import CheckReport, CheckResult
 
-IMMUTABLE, STALE, POLICY = ({"setting": TagSetting[name]} for name in ("IMMUTABLE", "STALE", "POLICY"))
+IMMUTABLE, STALE = ({"setting": TagSetting[name]} for name in ("IMMUTABLE", "STALE"))
 HANGS = {"registry_is_suspect": True, "registry_hangs": True}
 RETRY = {"earlier_failure_age_s": 8.0}
 BOTH = (False, True)
@@ -40,10 +40,9 @@ def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = 
         ("SECOND", {"begins_pull": False}, Facts(), "DECLINE"),
         ("SECOND", STALE, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
         ("SECOND", {}, checked("FAILS", "PRESENT", is_outage=True), "RESOLVE_OUTAGE"),
-        ("PLAIN", POLICY, checked("SILENT", is_outage=True), "RESOLVE_OUTAGE"),
+        ("PLAIN", {}, checked("SILENT", is_outage=True), "RESOLVE_OUTAGE"),
         ("SECOND", STALE, checked("FAILS", **RETRY), "REPEAT_CHECK"),
         ("SECOND", STALE | HANGS, checked("DENIES", **RETRY), "DECLINE"),
-        ("SECOND", POLICY, checked("DENIES"), "DECLINE"),
         ("SECOND", {}, checked("DENIES"), "ASK_FOR_SECRET"),
         ("LAST", {}, checked("LACKS"), "ASK_FOR_SECRET"),
         ("SECOND", STALE, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
@@ -96,7 +95,6 @@ def test_who_is_asked_for_a_secret() -> None:
     """Only a pull that has failed is asked, only once, and only after a check without a secret was refused."""
     for entry, request, facts in inputs_for(TagAction.ASK_FOR_SECRET):
         assert all((entry.is_after_registry, request.begins_pull, request.has_holder))
-        assert request.setting is not TagSetting.POLICY
         assert facts.secret is SecretState.NOT_ASKED
         assert facts.check.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS)
 

@@ -13,18 +13,17 @@ from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
 from app.oci.key import DOCTOR_REGISTRY, Key, parse_image_name
 from app.source import Client, Kind, Query
-from app.upstream.decision import MAX_WAIT_S, TagAction
+from app.upstream.decision import MAX_WAIT_S
 from app.upstream.result import CheckResult
 from app.upstream.rule import RESOLVERS
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
-from lab.images import TestImage, build_image, build_index
+from lab.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:main"
 TAG, UNHELD = parse_image_name(NAME), parse_image_name("docker.io/library/nginx:new")
 OLD, NEW = build_image([b"one"]), build_image([b"two"])
 BY_DIGEST = replace(TAG, reference=OLD.digest)
-POLICY = ("docker.io/library/",)
 
 
 @dataclass
@@ -249,7 +248,6 @@ def test_an_outage_behind_the_login(make: Make, refusal: CheckResult) -> None:
     ("options", "address", "entry", "tag"),
     [
         ({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.SECOND, TAG),
-        ({"policy": POLICY}, MIRROR_ADDRESS, Entry.SECOND, TAG),
         ({}, "10.0.0.2:7950", Entry.SECOND, TAG),
         ({}, "", Entry.SECOND, TAG),
         ({}, MIRROR_ADDRESS, Entry.PLAIN, TAG),
@@ -449,57 +447,16 @@ def test_registries_without_a_redirect(make: Make, registry: str) -> None:
     assert not make().rule.redirects(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))
 
 
-@pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
-@pytest.mark.parametrize("name", [TAG, BY_DIGEST])
-def test_a_policy_registry_that_is_up(make: Make, name: Key, result: CheckResult) -> None:
-    """Whatever it responds, it gets each name and manifest, also if the tag is immutable or may fall back."""
-    bench = make(".", ".", policy=POLICY)
-    bench.upstream.result = result
-    for _ in range(3):
-        assert bench.rule.is_name(Query(Kind.MANIFEST, name, begins_pull=True))
-        assert bench.attempt(name) == "registry"
-        assert bench.rule.withholds(Query(Kind.MANIFEST, BY_DIGEST, start=0))
-        assert bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, begins_pull=True))
-        assert not bench.rule.withholds(Query(Kind.BLOB, BY_DIGEST, start=0))
-        bench.wait()
-    assert not bench.rule.withholds(Query(Kind.MANIFEST, replace(BY_DIGEST, repository="team/other"), start=0))
-
-
-@pytest.mark.parametrize("name", [TAG, BY_DIGEST])
-def test_a_policy_registry_that_is_down(make: Make, name: Key) -> None:
-    """A pull that the cluster resolves gets its manifests there for a minute. Other images stay with the registry."""
-    bench = make(policy=POLICY)
-    own, other = (Query(Kind.MANIFEST, replace(TAG, reference=each.digest), start=0) for each in (OLD, NEW))
-    bench.upstream.go_down(UNHELD)
-    assert bench.rule.withholds(own)
-    assert bench.attempt(name) == "outage"
-    assert [bench.rule.withholds(each) for each in (own, other)] == [False, True]
-    assert bench.upstream.registries.summary() == {"docker.io": "down"}
-    bench.upstream.result = CheckResult.DENIES
-    bench.rule.record_redirect(name)
-    assert not bench.rule.withholds(own)
-    assert bench.attempt(name) == "registry"
-    bench.wait(60)
-    assert bench.rule.withholds(own)
-
-
-def test_an_index_of_a_policy_registry(make: Make) -> None:
-    """Its manifests are served with it, but only under its own repository."""
-    bench, index = make(policy=POLICY), build_index({"linux/amd64": NEW})
-    bench.store.put_image(NAME, index)
-    bench.rule.record_resolution(TAG, TagAction.RESOLVE_OUTAGE, index.digest, 50.0)
-    child = replace(TAG, reference=NEW.digest)
-    keys = (child, BY_DIGEST, replace(child, repository="library/other"))
-    assert [bench.rule.withholds(Query(Kind.MANIFEST, key, start=0)) for key in keys] == [False, True, True]
-
-
-def test_a_pull_by_digest_that_needs_no_manifest(make: Make) -> None:
-    """If the node has the image, only containerd's record shows that the policy registry has resolved the digest."""
-    bench = make(policy=POLICY)
-    bench.redirect(BY_DIGEST, "own")
-    bench.pulls.record_image(BY_DIGEST, Image(BY_DIGEST.image_name, OLD.target, bench.clock.now))
+@pytest.mark.parametrize(("image", "is_checked"), [(OLD, False), (NEW, True)])
+def test_a_pull_by_digest_that_needs_no_manifest(make: Make, image: TestImage, is_checked: bool) -> None:
+    """A pull of a manifest that the node has is declined only for a strict registry, so it causes no check."""
+    bench = make()
+    query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
+    bench.store.pulls["own"] = bench.clock.now, set()
+    bench.pulls.record_request(query)
+    bench.rule.record_decline(query)
     bench.wait()
-    assert bench.upstream.checked == []
+    assert bool(bench.upstream.checked) is is_checked
 
 
 @pytest.mark.parametrize("waits_for", ["layers", "manifest"])

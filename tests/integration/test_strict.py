@@ -1,4 +1,4 @@
-"""Private and policy registries with real containerds: the registry decides each pull, and peers send the layers."""
+"""Strict registries with real containerds: the registry decides each pull, and peers send the layers."""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -21,17 +21,17 @@ from tests.integration.test_tags import (
     wait_until_served,
 )
 
-PRIVATE, PUBLIC = "team/private", "team/public"
-POLICY = "team/policy-private"  # the front door demands a login for this name
+STRICT = "team/private"  # the front door demands a login for this name
+PUBLIC = "team/public"
 LOGINS = ("", "puller:wrong")
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A lab in which all tags are immutable, so only the two options prevent the mirrors from resolving them."""
+    """A lab in which all tags are immutable, so only the option prevents the mirrors from resolving them."""
     with Lab(release, ("n1", "n2", "n3")) as lab:
         for node in lab.nodes.values():
-            node.rykte.options = ("--private-registry", f"{NAME}/{PRIVATE}", "--policy-registry", f"{NAME}/{POLICY}")
+            node.rykte.options = ("--strict-registry", f"{NAME}/{STRICT}")
         lab.start_upstream()
         lab.start_containerds()
         lab.start_mirrors()
@@ -47,7 +47,7 @@ def nodes(shared_lab: Lab) -> Sequence[Node]:
 
 def names_of(image: Image, tag: str) -> tuple[str, ...]:
     """Return three names of the private image: by tag, by digest, and by digest in a public repository."""
-    return f"{PRIVATE}:{tag}", f"{PRIVATE}@{image.digest}", f"{PUBLIC}@{image.digest}"
+    return f"{STRICT}:{tag}", f"{STRICT}@{image.digest}", f"{PUBLIC}@{image.digest}"
 
 
 def all_fail(nodes: Sequence[Node], names: Sequence[str], logins: Sequence[str]) -> bool:
@@ -57,10 +57,10 @@ def all_fail(nodes: Sequence[Node], names: Sequence[str], logins: Sequence[str])
 
 def test_the_right_secret(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With the right secret, manifests come from the registry, and the config and layers from a peer."""
-    image = push(shared_lab, PRIVATE, "right", "right")
+    image = push(shared_lab, STRICT, "right", "right")
     blobs = [digest for digest in image.digests if digest != image.digest]
     with shared_lab.upstream.login_needed():
-        nodes[0].pull(f"{PRIVATE}:right", login=LOGIN)
+        nodes[0].pull(f"{STRICT}:right", login=LOGIN)
         for node, name in zip(nodes[1:], names_of(image, "right"), strict=False):
             wait_until_known(node, nodes[0], *blobs)
             asked = requests_during(shared_lab, lambda node=node, name=name: node.pull(name, login=LOGIN))
@@ -71,17 +71,17 @@ def test_the_right_secret(shared_lab: Lab, nodes: Sequence[Node]) -> None:
 
 def test_a_wrong_secret_or_none(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With a wrong secret or none, the pull fails, also on the node that has the image."""
-    image = push(shared_lab, PRIVATE, "wrong", "wrong")
+    image = push(shared_lab, STRICT, "wrong", "wrong")
     with shared_lab.upstream.login_needed():
-        nodes[0].pull(f"{PRIVATE}:wrong", login=LOGIN)
+        nodes[0].pull(f"{STRICT}:wrong", login=LOGIN)
         wait_until_known(nodes[1], nodes[0], image.layers[0].digest)
         assert all_fail(nodes[:2], names_of(image, "wrong"), LOGINS)
 
 
 def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """While the registry is down, private images can't be pulled. Public images can, but only under their own name."""
-    private, public = push(shared_lab, PRIVATE, "outage", "outage"), push(shared_lab, PUBLIC, "outage", "outage")
-    for name in (f"{PRIVATE}:outage", f"{PUBLIC}:outage"):
+    private, public = push(shared_lab, STRICT, "outage", "outage"), push(shared_lab, PUBLIC, "outage", "outage")
+    for name in (f"{STRICT}:outage", f"{PUBLIC}:outage"):
         nodes[0].pull(name)
     for node in nodes[1:]:
         wait_until_served(node, nodes[0], f"{PUBLIC}:outage", *public.digests, private.layers[0].digest)
@@ -92,11 +92,11 @@ def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     nodes[2].pull(f"{PUBLIC}:outage")
 
 
-def test_a_rollout_from_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+def test_a_rollout(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """The registry sees each node download the manifest, by tag and by digest, and sends one copy of the layers."""
     image = Image.of("rollout", 8 * MEBIBYTE, 9 * MEBIBYTE)
-    shared_lab.upstream.push(image, POLICY, "rollout")
-    names = f"{POLICY}:rollout", f"{POLICY}:rollout", f"{POLICY}@{image.digest}"
+    shared_lab.upstream.push(image, STRICT, "rollout")
+    names = f"{STRICT}:rollout", f"{STRICT}:rollout", f"{STRICT}@{image.digest}"
 
     def roll_out() -> None:
         calls = [node.start_pull(name) for node, name in zip(nodes, names, strict=True)]
@@ -109,31 +109,29 @@ def test_a_rollout_from_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]
     assert counts == [len(nodes), 1, 1]
 
 
-def test_a_policy_registry(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """Its refusals count, by tag and by digest. Only in an outage does the cluster serve the manifests."""
+def test_a_blocked_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The registry's refusals count, by tag and by digest, also if it refuses only the manifests below an index."""
     holder, first, second = nodes
-    image, blocked = (push_for_two_platforms(shared_lab, POLICY, tag, tag) for tag in ("fine", "blocked"))
-    names = f"{POLICY}:fine", f"{POLICY}@{image.digest}"
-    blocked_names = f"{POLICY}:blocked", f"{POLICY}@{blocked.digest}"
+    image, blocked = (push_for_two_platforms(shared_lab, STRICT, tag, tag) for tag in ("fine", "blocked"))
+    names = f"{STRICT}:fine", f"{STRICT}@{image.digest}"
+    blocked_names = f"{STRICT}:blocked", f"{STRICT}@{blocked.digest}"
     # Like Harbor, the registry lets the index pass, and refuses everything below it.
     block = {f"/manifests/{digest}": 412 for digest in blocked.blobs if digest != blocked.digest}
     with behind_front_door(shared_lab) as set_plan:
-        for name in names[0], blocked_names[0]:
+        for name, held in (names[0], image), (blocked_names[0], blocked):
             holder.pull(name, login=LOGIN)
             for node in first, second:
-                wait_until_served(node, holder, name)
+                wait_until_known(node, holder, str(held.config.digest))
         set_plan(block)
         assert all_fail([holder, first], names, LOGINS)
-        assert all_fail([first], blocked_names, [LOGIN])
+        assert all_fail([first, second], blocked_names, [LOGIN])
 
         set_plan({".": 503})
-        attempts = (first, names[0]), (second, names[1]), (holder, names[1])
-        calls = [node.start_pull(name, login=LOGIN) for node, name in attempts]
-        assert [call.outcome().message for call in calls] == [""] * len(calls)
+        assert all_fail(nodes, names, [LOGIN])
 
         set_plan(block)
-        assert all_fail([first, second], blocked_names, [LOGIN])
-        assert all_fail([first, second], names, LOGINS)
+        for node, name in zip((first, second), names, strict=True):
+            node.pull(name, login=LOGIN)
 
 
 def test_a_manifest_during_its_pull(shared_lab: Lab, nodes: Sequence[Node]) -> None:
