@@ -294,14 +294,15 @@ class CellAggregator:
     def report(self, report: RateReport, cluster: RegistryRate, cells: float) -> RegistryRate:
         """Record a node's report, and return the reply.
 
-        `cluster` is the latest reply of the cluster's aggregator. The cluster is `cells` times as large as this cell.
+        `cluster` is the latest reply of the cluster's aggregator. This cell's zone has `cells` such cells.
         """
         own = self._own.report(report)
         now = self._clock()
         is_sampled = report.sample > 0 and now >= self._forward_at
         if is_sampled:
             self._forward_at = now + _MIN_FORWARD_GAP_S
-        # A hash chooses the cells, so the other nodes that pull in this cell are a random sample of the cluster's.
+        # A hash divides the zone, so the other nodes that pull in this cell are a random sample of the zone's. Other
+        # zones don't count, since a rollout may be limited to one. Too low a number only makes the deadline earlier.
         nodes = 1 + round(max(0, own.nodes - 1) * cells)
         return RegistryRate(
             cluster.alone, cluster.shared, nodes, own.pause_ms, must_forward=own.is_canary or is_sampled

@@ -34,7 +34,7 @@ from app.peers.cells import cell_of
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.messages import MAX_BYTES, BadMessage, parse_message
-from app.peers.tags import started_at_ms
+from app.peers.tags import started_at_ms, zone
 from gossip.membership import Member, Membership, MemberState
 
 log = structlog.get_logger()
@@ -98,6 +98,7 @@ class RateExchange:
         self._members: Sequence[Member] = ()
         self._mirrors: list[Member] = []
         self._cell: list[Member] = []
+        self._cells = 1.0  # how many such cells this node's zone has
         self._greenlets = Group()
 
     def rate(self, registry: str) -> RegistryRate:
@@ -176,14 +177,14 @@ class RateExchange:
         if self._clock() >= learned.due_at:
             learned.due_at = inf
             self._greenlets.spawn(self._learn_for_cell, report.registry, learned)
-        cells = len(self._mirrors) / len(self._cell) if self._cell else 1.0
-        return self._cell_aggregator.report(report, learned.valid_rate(self._clock()), cells)
+        return self._cell_aggregator.report(report, learned.valid_rate(self._clock()), self._cells)
 
     def _learn_for_cell(self, registry: str, learned: _Learned) -> None:
         rate = None
         try:
             self._sort_members()
-            rate = self._ask_cluster(RateReport(self._membership.local().name, registry, is_over=True), learned)
+            # Under this node's own name, the report would end the node's own download.
+            rate = self._ask_cluster(RateReport("a cell", registry, is_over=True), learned)
         finally:
             learned.record_reply(rate, self._clock())
 
@@ -233,4 +234,6 @@ class RateExchange:
             self._members = members
             alive = (each for each in members if each.state is MemberState.ALIVE and started_at_ms(each) is not None)
             self._mirrors = sorted(alive, key=lambda member: (started_at_ms(member), member.name))
-            self._cell = cell_of(self._membership.local(), self._mirrors)
+            own = self._membership.local()
+            self._cell = cell_of(own, self._mirrors)
+            self._cells = sum(zone(each) == zone(own) for each in self._mirrors) / (len(self._cell) or inf)

@@ -46,6 +46,9 @@ LOST_PARENT_TIMEOUT_S = 2 * PROGRESS_TTL_S
 #: Time limit for a wait for a parent if a source has been dropped, if parents refuse, or if the content is not a layer
 #: of a known manifest. Case: `test_short_wait`. Case: `test_parent_refuses_a_layer`.
 SHORT_WAIT_TIMEOUT_S = 20.0
+#: The same limit for a HEAD request that waits in its cell. It is short, because the cell does not hear if the registry
+#: refuses its gate, and each pod would get that error late. Case: `test_a_lookup_waits_briefly_in_its_cell`.
+LOOKUP_WAIT_TIMEOUT_S = PROGRESS_TTL_S
 #: A request stops waiting for a manifest after this many refusals by parents. Further tries would be refused too: the
 #: parent has the manifest from a different repository, or from a strict one.
 #: Case: `test_the_same_image_in_two_repositories`.

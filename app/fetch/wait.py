@@ -157,6 +157,10 @@ class ParentWait:
         return self.context.now >= self.began_at + seconds
 
     @property
+    def metadata_timeout_s(self) -> float:
+        return settings.LOOKUP_WAIT_TIMEOUT_S if self.request.is_lookup else settings.SHORT_WAIT_TIMEOUT_S
+
+    @property
     def _delay_s(self) -> float:
         """The back-off after a parent's refusal."""
         return min(settings.MIN_REFUSAL_DELAY_S * 2.0 ** min(self.refusals, 16), MAX_LONG_POLL_S)
@@ -226,7 +230,7 @@ _ENDS: dict[WaitState, list[EndRule]] = {
         EndRule(
             "metadata_timeout",
             WaitEnd.GIVEN_UP,
-            lambda it: not it.request.is_layer and it.is_older(settings.SHORT_WAIT_TIMEOUT_S),
+            lambda it: not it.request.is_layer and it.is_older(it.metadata_timeout_s),
         ),
         # Give up after a short wait if this request has dropped a peer. The coordinator may still count on that peer as
         # a source, and would then neither assign another parent nor send this node to the registry.

@@ -33,7 +33,8 @@ class CoordinatorClient:
         self._peers = peers
         self._own = own
         self._clock = clock
-        self._alone_until = -inf
+        #: Until when this node asks nobody, by `in_cell`. If a cell's coordinators are lost, the cluster's may work.
+        self._alone_until = {True: -inf, False: -inf}
 
     def ask(self, request: ParentRequest) -> Advice | None:
         dead = tuple(name for name in request.avoid if self._peers.health.state(name) is PeerState.UNRESPONSIVE)
@@ -51,7 +52,7 @@ class CoordinatorClient:
     def _send(self, message: ToCoordinator, expected: Any) -> Any:
         """Send the message to the first coordinator of its digest that responds, and return the reply or None."""
         sharers = self._sharers
-        if self._clock() < self._alone_until:
+        if self._clock() < self._alone_until[message.in_cell]:
             return None
         coordinators = sharers.coordinators(message.digest, in_cell=message.in_cell)
         began_at = self._clock()
@@ -74,5 +75,5 @@ class CoordinatorClient:
                 return None
             except PeerError as error:
                 log.info("coordinator does not respond, asking the next", peer=member.name, reason=str(error))
-        self._alone_until = self._clock() + ISOLATION_TTL_S
+        self._alone_until[message.in_cell] = self._clock() + ISOLATION_TTL_S
         return None

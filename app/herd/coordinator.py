@@ -633,13 +633,17 @@ class Coordinator:
         return ""
 
     def is_far_behind(self, report: Report) -> bool:
-        """Return whether the node is too slow for the gate of a cell. Call `report` first."""
+        """Return whether the node is too slow for the gate of a cell. Call `report` first.
+
+        It is compared with its parent. A holder has no speed, so its children are compared with the node that leads.
+        """
         herd = self._herds.get(report.herd, _HerdTable())
         row = herd.rows.get(report.node)
-        parent = None if row is None else herd.rows.get(row.parent)
-        if row is None or parent is None:
+        if row is None or row.state is not _NodeState.COPYING:
             return False
-        return row.lags(parent, parent, settings.MIN_GATE_SHARE / settings.MIN_SPEED_RATIO)
+        others = filter(None, map(herd.rows.get, (row.parent, herd.front)))
+        other = next((each for each in others if each.speed), None)
+        return other is not None and row.lags(other, other, settings.MIN_GATE_SHARE / settings.MIN_SPEED_RATIO)
 
     def waiting(self, report: Report) -> tuple[str, ...]:
         """Return some nodes that wait for the first byte of this download from the registry. Call `report` first."""

@@ -218,7 +218,9 @@ class Share:
         its part. Case: `test_an_occupied_root`.
         """
         levels = self._levels
-        if self.is_in_cell:  # its pull is late, and the late gates of other cells should copy from it too
+        if (download := self._reporter.downloads.get(self._digest)) is not None and download.is_upstream:
+            levels = download.levels  # an earlier request for this content has given up
+        elif self.is_in_cell:  # its pull is late, and the late gates of other cells should copy from it too
             levels = GATE
         elif self.is_gate and not self._has_asked_cluster:
             # A whole cell may give up at once, and its nodes must not all turn to the cluster's coordinator then.

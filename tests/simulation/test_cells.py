@@ -54,11 +54,12 @@ def test_the_gate_of_a_cell_vanishes(run: Run) -> None:
     assert rollout.last_fast_s < 2.5 * rollout.alone_s
 
 
-def test_a_slow_gate_of_a_cell(run: Run) -> None:
+@pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
+def test_a_slow_gate_of_a_cell(run: Run, is_held: bool) -> None:
     """A gate with a tenth of the speed resigns. Its cell would otherwise need 30 s or more, or go to the registry."""
-    fleet = replace(_FLEET, first=[0, 1, 2, 3, 4])
+    fleet = replace(_FLEET, first=[0, 1, 2, 3, 4], is_held=is_held)
     rollout = measure(run, replace(fleet, faults=[Fault(Mishap.SLOW, 0, 60, host=4)]))
-    assert rollout.copies < 1.5  # the slow host itself becomes late
+    assert rollout.copies < (0.5 if is_held else 1.5)  # the slow host itself becomes late
     assert rollout.last_fast_s < 2 * rollout.alone_s
 
 

@@ -362,6 +362,16 @@ def test_a_wait_in_the_cell_counts() -> None:
     assert world.now == pytest.approx(settings.SHORT_WAIT_TIMEOUT_S, abs=MAX_LONG_POLL_S)
 
 
+def test_a_lookup_waits_briefly_in_its_cell() -> None:
+    """A HEAD request soon goes on in the whole cluster, where it asks no coordinator."""
+    world = World(last_byte_at=500)
+    assert world.request(ContentRequest(is_manifest=True, is_lookup=True, in_cell=True)) == Leave(
+        FallbackReason.NO_HOLDER
+    )
+    assert [type(action) for action in world.actions[-3:]] == [LeaveCell, Search, Leave]
+    assert world.now < 5
+
+
 def test_a_slow_holder_in_the_cell() -> None:
     """Once a holder has failed, a request looks for others in the whole cluster."""
     world = World({"n0": CRAWLS}, heals_at=5)

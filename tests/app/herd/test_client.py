@@ -35,6 +35,16 @@ def test_dead_coordinators() -> None:
     assert replies.count(None) >= len(others) - 2  # up to two are coordinators, and answer themselves
 
 
+def test_a_lost_cell_leaves_the_cluster() -> None:
+    """A node that has reached none of its cell's coordinators still asks those of the cluster."""
+    network = Network(*"abcdef")
+    network.down = set("abcdef")
+    name = next(each for each in "abcdef" if network.nodes[each].send(ask(each, in_cell=True)) is None)
+    network.down = set()
+    assert network.nodes[name].send(ask(name, in_cell=True)) is None
+    assert network.nodes[name].send(ask(name)) is not None
+
+
 def test_a_suspected_coordinator_is_not_asked_again() -> None:
     """A coordinator that did not respond is asked again after some seconds, but not while the gossip suspects it."""
     clock = FakeClock()

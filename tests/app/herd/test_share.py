@@ -147,6 +147,7 @@ def test_a_cell_gives_up(bench: Bench) -> None:
     share = bench.ask(IMAGE.config.digest)
     share.leave_cell()
     share.take_over()
+    bench.share(IMAGE.config.digest).take_over()  # containerd asks again if it had received the headers
     assert bench.reporter.downloads[IMAGE.config.digest].levels is Level.CELL
     gevent.idle()
     assert bench.coordinator.root == "n2"
