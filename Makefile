@@ -14,7 +14,7 @@ BIN := $(VENV)/bin
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
-VENDOR := $(CURDIR)/app/admin/web_ui/vendor
+VENDOR := $(CURDIR)/app/admin/http/web_ui/vendor
 PYTEST := $(BIN)/python -m pytest -q
 SUBMAKE := $(MAKE) --no-print-directory
 # How many test files run at once. Tests with real programs wait for about half of their time.

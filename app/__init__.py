@@ -6,5 +6,5 @@ import sys
 __version__ = "0.1.0-rc.1"
 
 # structlog imports rich if it can, which costs each process 3 MB and 90 ms. This entry makes the import fail.
-# Only `app/commands/terminal.py` needs rich, and removes the entry.
+# Only `app/plugin/terminal.py` needs rich, and removes the entry.
 sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # None is the documented way to block an import

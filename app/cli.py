@@ -1,4 +1,4 @@
-"""The command `rykte`. Exit codes: 0 for success, 1 for a failure, 2 for invalid arguments; see also `api.Exit`.
+"""The command `rykte`. Exit codes: 0 for success, 1 for a failure, 2 for invalid arguments; see also `plugin.api.Exit`.
 
 A command's module is imported when the command is used. So gunicorn's master, which is made by `rykte serve`, needs
 little memory, and `rykte mirror add` does not wait for Flask.
@@ -14,7 +14,7 @@ from app import __version__
 
 #: The name of the kubectl plugin.
 PLUGIN = "kubectl rykte"
-#: The commands with what `rykte --help` says of them. Each has a module of its name in `app/commands`.
+#: The commands with what `rykte --help` says of them. Each has a module of its name in `app/plugin`.
 _FOR_CLUSTERS = {
     "status": "Show whether the nodes are healthy, and how much traffic they save.",
     "pulls": "Show the running and the latest pulls, or why one of them was slow.",
@@ -24,6 +24,7 @@ _FOR_CLUSTERS = {
     "ui": "Open the web UI that shows the whole cluster.",
     "version": "Show the versions of this command and of the mirrors.",
 }
+#: These and the chart's commands have their modules in `app/commands`.
 _FOR_NODES = {
     "serve": "Run the mirror of this node.",
     "mirror": "Let containerd ask the mirror first, by its hosts.toml files.",
@@ -47,7 +48,8 @@ class _Commands(click.Group):
         if name in _FOR_LINUX and sys.platform != "linux":
             raise click.UsageError(f"`rykte {name}` runs only on Linux: run it on a node")
         module = name.replace("-", "_")
-        command: click.Command = getattr(import_module(f"app.commands.{module}"), module)
+        package = "app.plugin" if name in _FOR_CLUSTERS else "app.commands"
+        command: click.Command = getattr(import_module(f"{package}.{module}"), module)
         return command
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:

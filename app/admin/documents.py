@@ -2,7 +2,7 @@
 
 Sizes are in bytes, durations in seconds, and fields that end in `_at` are Unix times. Mirrors send each other these
 types too, so a new field needs a default value. Every text may come from another machine: escape it before you show it.
-`bounds.py` limits the size of all fields.
+`reporting/bounds.py` limits the size of all fields.
 """
 
 import json

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from app.admin.openapi import document
+from app.admin.http.openapi import document
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
 from app.telemetry.metrics import Metrics
@@ -22,7 +22,7 @@ _DISTRIBUTIONS = FOLDER.parent / "how-to/distributions.md"
 def commands() -> Iterator[str]:
     """Yield the paragraphs of the page about the commands."""
     yield "# Commands"
-    yield "<!-- Made by `make reference` from app/commands: edit there. -->"
+    yield "<!-- Made by `make reference` from app/plugin and app/commands: edit there. -->"
     yield (
         "For a Kubernetes cluster, [install the commands](../how-to/watch.md) on your machine, and run them as "
         "`kubectl rykte status`. They also work in a mirror's pod: `kubectl -n rykte exec POD -- rykte status`."

@@ -10,12 +10,12 @@ from flask import Flask
 from gevent.event import Event
 
 from app import __version__
-from app.admin.api import Api
+from app.admin.analysis.explain import Explainer
 from app.admin.documents import PartInfo, PullInfo, Sample, SegmentInfo, Traffic
-from app.admin.explain import Explainer
-from app.admin.reports import TRAFFIC_INTERVAL_S, HeldImage, ImagesReport, StateReport
-from app.admin.status import NodeStatus
-from app.admin.views import create_admin
+from app.admin.http.api import Api
+from app.admin.http.views import create_admin
+from app.admin.reporting.reports import TRAFFIC_INTERVAL_S, HeldImage, ImagesReport, StateReport
+from app.admin.reporting.status import NodeStatus
 from app.config.config import Config
 from app.directory.directory import FilterRow
 from app.doctor.diagnosis import Diagnosis

@@ -15,7 +15,7 @@ from typing import Any
 import gevent
 from gevent.monkey import get_original
 
-from app.admin.views import create_admin
+from app.admin.http.views import create_admin
 from app.local.verification import Verifier
 from app.oci.key import Digest
 from app.registry.content import ContentHandler

@@ -140,10 +140,10 @@ def test_server_does_not_import_rich() -> None:
 
 def test_commands_do_not_import_the_server() -> None:
     """The commands that ask a node import none of its parts. Others don't import rich."""
-    heavy = ("flask", "grpc", "structlog", "gunicorn", "prometheus_client", "gossip", "app.admin.api", "pygments")
+    heavy = ("flask", "grpc", "structlog", "gunicorn", "prometheus_client", "gossip", "app.admin.http.api", "pygments")
     script = (
         "import sys; from app.commands import pre_pull, serve; print('rich.console' in sys.modules);"
-        "from app.commands import explain, images, pulls, status;"
+        "from app.plugin import explain, images, pulls, status;"
         f"print([name for name in {heavy!r} if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)

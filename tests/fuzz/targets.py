@@ -18,10 +18,11 @@ import msgspec
 
 from app.access.access import PLATFORM, Access, AccessLayer, containerd_token, http_key, password
 from app.access.key_file import parse_keys
-from app.admin import overview, reports
-from app.admin.bounds import read_document
-from app.admin.collector import NodeReport, ReportRequest
+from app.admin.analysis import overview
 from app.admin.documents import Document, Sample, to_json
+from app.admin.reporting import reports
+from app.admin.reporting.bounds import read_document
+from app.admin.reporting.collector import NodeReport, ReportRequest
 from app.content.layout import parse_index
 from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, to_manifest, walk

@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from app.admin.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES
-from app.admin.collector import MAX_REPORT_BYTES
 from app.admin.documents import Document, FindingInfo, to_json
-from app.admin.reports import StateReport
+from app.admin.reporting.bounds import MAX_CHARACTERS, MAX_RESPONSE_BYTES
+from app.admin.reporting.collector import MAX_REPORT_BYTES
+from app.admin.reporting.reports import StateReport
 from app.content.walk import MAX_MANIFEST_BYTES, MalformedManifest, parse_manifest
 from app.deadline.aggregator import RateAggregator, RateReport
 from app.directory import DirectoryError, antientropy

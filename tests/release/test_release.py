@@ -33,7 +33,7 @@ pytestmark = pytest.mark.timeout(3600)  # the first build downloads and compiles
 
 REGISTRY, URL = f"{HOST}/team", "https://git.example/team/rykte"
 IMAGE, CHART = f"{REGISTRY}/rykte:{__version__}", f"{REGISTRY}/charts/rykte"
-WEB_UI = ROOT / "app/admin/web_ui"
+WEB_UI = ROOT / "app/admin/http/web_ui"
 SLOW_S = 600
 
 

@@ -29,12 +29,12 @@ from gunicorn.config import Config as GunicornConfig
 from werkzeug.test import Client
 
 from app.access.access import containerd_token, http_key
-from app.commands.pulls import pulls as pulls_command
 from app.config.config import Config
 from app.herd.messages import PREFIX as HERD_PREFIX
 from app.node.engines import ENGINES, local_node
 from app.node.node import Node
 from app.peers import cells
+from app.plugin.pulls import pulls as pulls_command
 from app.server.connection import PARSING
 from app.server.listener import Listener
 from lab.simulation.pulls import registry

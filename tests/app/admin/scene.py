@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
-from app.admin.status import NodeStatus
+from app.admin.reporting.status import NodeStatus
 from app.config.config import Config
 from app.content.store import ContentStore
 from app.directory.directory import FilterRow

@@ -2,7 +2,7 @@
 
 from openapi_schema_validator import OAS31Validator
 
-from app.admin import openapi
+from app.admin.http import openapi
 
 
 def check_response(path: str, status: int, body: object) -> None:

@@ -12,7 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app import __version__
-from app.admin.api import OPERATIONS
+from app.admin.http.api import OPERATIONS
 from app.config.config import Config
 from app.node.node import Node
 from app.peers.health import PeerState

@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 
 from app import __version__
 from app.access.access import FORWARDED_BY, Access, http_key
-from app.admin.collector import PREFIX as REPORTS_PREFIX
-from app.admin.pull_history import PREFIX as HISTORY_PREFIX
+from app.admin.reporting.collector import PREFIX as REPORTS_PREFIX
+from app.admin.reporting.pull_history import PREFIX as HISTORY_PREFIX
 from app.bootstrap.loop import PATIENCE_S
 from app.deadline.exchange import RATES_PREFIX
 from app.directory.service import DIRECTORY_PREFIX
