@@ -453,6 +453,7 @@ class PullInfo(Document, frozen=True):
     - `shares_slots`: the pull shares containerd's download slots with the node's other pulls, as from version 2.1 on.
     - `took_s` is the whole time. It is null if the mirror has seen only a part of the pull.
     - `cause` says why it failed, or where most of the time went. Lists of pulls don't have it.
+    - `rollout` is the `id` of the first known pull of its rollout. The pulls in a `RolloutInfo` don't have it.
     - `bytes_per_s` is the mean speed. `remaining_s` is null if the pull has ended, or has no speed yet.
     - `problem` says why containerd received no manifest for its platform. Such a pull has failed, and has no layers.
     - `parts` is also empty for the largest pulls of a report or pull history that would be too large.
@@ -484,6 +485,7 @@ class PullInfo(Document, frozen=True):
     unread_s: Amount = 0
     shares_slots: bool = False
     starved_s: Amount = 0
+    rollout: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_over(self) -> bool:

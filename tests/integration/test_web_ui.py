@@ -200,6 +200,22 @@ def test_a_rollout_shows_who_copies_from_whom(page: Page) -> None:
     assert page.browser.texts(":focus") == ["node-7 done"]
 
 
+def test_slow_and_restarted_nodes_stay_in_their_rollout(page: Page) -> None:
+    """The list has one rollout, although one mirror has missed the tag, and another node waited 30 s for it."""
+    fleet = fake_cluster(nodes=3)
+    changes = (
+        {"image": "registry.example/shop/web", "began_at": 99},
+        {"began_at": 100},
+        {"began_at": 135, "resolving_s": 30},
+    )
+    for mirror, change in zip(fleet.mirrors, changes, strict=True):
+        pull = replace(fake_pull(mirror.name, IMAGE, 1), seconds=5, **change)
+        mirror.state = replace(mirror.state, finished=[pull])
+    page.serve(fleet)
+    page.open("pulls", "Nodes done 3 of 3")
+    assert page.browser.texts("tbody .main") == [IMAGE]
+
+
 def test_nodes_that_copy_from_each_other(page: Page) -> None:
     """Two nodes that get different layers from each other are both in the graph, and each row names its source."""
     fleet = fake_cluster(nodes=2)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from app.admin.analysis.causes import cause, failure
-from app.admin.analysis.rollouts import describe_rollout, rollout_of, start_of
+from app.admin.analysis.rollouts import describe_rollout, group_rollouts, rollout_of, start_of
 from app.admin.documents import (
     MAX_NUMBER,
     DiagnosisInfo,
@@ -208,18 +208,34 @@ def diagnoses_of(collected: Sequence[NodeReport[DiagnosisInfo]]) -> DiagnosisLis
 
 
 def pulls_of(collected: Sequence[NodeReport[StateReport]], now: float, limit: int) -> PullList:
-    running = sorted((pull for pull in _pulls(collected) if not pull.is_over), key=lambda pull: pull.began_at)
-    finished = (pull for pull in _pulls(collected) if pull.is_over)
+    """Return the list of pulls, in which each names its rollout."""
+    pulls = list(_pulls(collected))
+    # Group the pulls beyond the limit too. Otherwise the list could split a rollout that `find_rollout` finds as one.
+    rollout_ids = _rollout_ids(pulls)
+
+    def listed(ordered: list[PullInfo]) -> list[PullInfo]:
+        return [replace(pull, rollout=rollout_ids[pull.node, pull.id]) for pull in ordered[:limit]]
+
+    running = sorted((pull for pull in pulls if not pull.is_over), key=lambda pull: pull.began_at)
+    finished = (pull for pull in pulls if pull.is_over)
     latest = sorted(finished, key=lambda pull: pull.began_at + pull.seconds, reverse=True)
     own = node_name(collected[0].member)
     unknown = unknown_states(collected)
-    return PullList(own, round(now, 3), running[:limit], len(running), latest[:limit], unknown.total(), dict(unknown))
+    return PullList(own, round(now, 3), listed(running), len(running), listed(latest), unknown.total(), dict(unknown))
 
 
 def find_pull(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> PullInfo | None:
-    """Return a pull with its cause."""
+    """Return a pull with its cause and its rollout."""
     pulls = list(_pulls(collected))
-    return next((replace(pull, cause=cause(pull, pulls)) for pull in pulls if pull.id == pull_id), None)
+    pull = next((each for each in pulls if each.id == pull_id), None)
+    if pull is None:
+        return None
+    return replace(pull, cause=cause(pull, pulls), rollout=_rollout_ids(pulls)[pull.node, pull.id])
+
+
+def _rollout_ids(pulls: Sequence[PullInfo]) -> dict[tuple[str, str], str]:
+    """Return the id of each pull's rollout, by the pull's node and id. An id alone could be forged by another node."""
+    return {(pull.node, pull.id): rollout[0].id for rollout in group_rollouts(pulls) for pull in rollout}
 
 
 def find_rollout(collected: Sequence[NodeReport[StateReport]], pull_id: str) -> RolloutInfo | None:

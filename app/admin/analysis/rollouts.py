@@ -1,7 +1,7 @@
-"""Finds the pulls of a rollout, and says how it went. Pure."""
+"""Groups pulls into rollouts, and says how a rollout went. Pure."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from app.admin.analysis.causes import cause
 from app.admin.documents import PullInfo, RolloutInfo
@@ -22,29 +22,61 @@ def end_of(pull: PullInfo) -> float:
     return pull.began_at + pull.seconds + (pull.unpacking_s or 0)
 
 
-def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
-    """Return the pulls of the same image at about the same time as this one, the slowest first. Empty if unknown.
+class _Rollout:
+    """A rollout to which pulls are added in the order of their start."""
 
-    A node that pulls the image again begins another rollout, unless its pull has failed. The web UI has this rule too.
+    def __init__(self, repository: str) -> None:
+        self.pulls: list[PullInfo] = []
+        self._repository = repository
+        self._image = repository  # until a pull names the tag or the digest
+        self._nodes: set[str] = set()  # those that have the image, or are getting it
+        self._ended_at = 0.0
+
+    def accepts(self, pull: PullInfo) -> bool:
+        """Return whether this pull of the same repository continues the rollout."""
+        # A mirror that started during a pull has missed the tag, and names the pull only by its repository.
+        # Such a name matches any tag, or that node would be missing from its rollout.
+        is_same_image = pull.image == self._image or self._repository in (pull.image, self._image)
+        is_in_time = start_of(pull) <= self._ended_at + _MAX_ROLLOUT_GAP_S
+        return is_same_image and is_in_time and pull.node not in self._nodes
+
+    def add(self, pull: PullInfo) -> None:
+        self.pulls.append(pull)
+        if pull.image != self._repository:
+            self._image = pull.image
+        if pull.state != "failed":
+            self._nodes.add(pull.node)
+        self._ended_at = max(self._ended_at, end_of(pull))
+
+
+def group_rollouts(pulls: Iterable[PullInfo]) -> list[list[PullInfo]]:
+    """Divide the pulls into rollouts: those of one image at about the same time, in the order of their start.
+
+    A node that pulls the image again begins another rollout, unless its pull has failed.
     """
-    images = {each.image for each in pulls if each.id == pull_id}
-    # A mirror that started during a pull has missed the tag, and names the pull only by its repository.
-    images |= {_REFERENCE.sub("", image) for image in images}
-    found: list[PullInfo] = []
-    pulled: set[str] = set()  # the nodes in `found` that have the image, or are getting it
-    ended_at = 0.0
-    for each in sorted((each for each in pulls if each.image in images), key=start_of):
-        if start_of(each) > ended_at + _MAX_ROLLOUT_GAP_S or each.node in pulled:
-            if any(it.id == pull_id for it in found):
+    rollouts: list[_Rollout] = []
+    latest: dict[str, _Rollout] = {}  # by the name of an image, and by that of its repository
+    for pull in sorted(pulls, key=start_of):
+        repository = _REFERENCE.sub("", pull.image)
+        for name in (pull.image, repository):
+            rollout = latest.get(name)
+            if rollout and rollout.accepts(pull):
                 break
-            found = []
-            pulled = set()
-            ended_at = 0.0
-        found.append(each)
-        if each.state != "failed":
-            pulled.add(each.node)
-        ended_at = max(ended_at, end_of(each))
-    return sorted(found, key=lambda each: start_of(each) - end_of(each))
+        else:
+            rollout = _Rollout(repository)
+            rollouts.append(rollout)
+        rollout.add(pull)
+        latest[pull.image] = rollout
+        latest[repository] = rollout
+    return [each.pulls for each in rollouts]
+
+
+def rollout_of(pull_id: str, pulls: Sequence[PullInfo]) -> list[PullInfo]:
+    """Return the pulls of the rollout that this pull belongs to, the slowest first. Empty if the pull is unknown."""
+    for rollout in group_rollouts(pulls):
+        if any(each.id == pull_id for each in rollout):
+            return sorted(rollout, key=lambda each: start_of(each) - end_of(each))
+    return []
 
 
 def describe_rollout(pulls: list[PullInfo], others: Sequence[PullInfo], unknown: Collection[str]) -> RolloutInfo:

@@ -2,7 +2,7 @@
 
 import { need, needOfCluster } from "./api.js";
 import { bytes, clock, count, duration, number, percent, rate, roughly, sentence, shortNode, some, sum } from "./format.js";
-import { REGISTRY, group, layOut, progress, summarize, suppliers } from "./rollouts.js";
+import { REGISTRY, layOut, progress, rolloutsOf, summarize, suppliers } from "./rollouts.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing, svg } from "./vendor/lit-html/lit-html.js";
 import { pullWaterfall, rolloutWaterfall } from "./waterfall.js";
@@ -67,7 +67,7 @@ const bar = (pull) => segments(layersOf(pull), `${bytes(pull.received)} of ${byt
  * `rest(total)` ends a list that has more than `most`. `dead` has the names of the nodes that don't respond.
  */
 export function pullSections(pulls, most, rest, dead) {
-  const all = group(pulls);
+  const all = rolloutsOf(pulls);
   const live = all.filter((each) => each.running.length || each.ended_at > pulls.now_at - LINGER_S);
   const finished = all.filter((each) => !each.running.length).sort((a, b) => b.ended_at - a.ended_at);
   const shown = live.length ? live.slice(0, most) : finished.slice(0, 1);

@@ -1,9 +1,7 @@
-// Groups pulls into rollouts, and finds out who copies from whom. Pure.
+// Sums up the pulls of a rollout, and finds out who copies from whom. Pure.
 
 import { byName, sum } from "./format.js";
 
-/** A pull belongs to a rollout if it begins at most this many seconds after the rollout's last pull has ended. */
-const GAP_S = 20;
 /** The graph leaves out further suppliers of a node that send less than this share of its bytes. */
 const MIN_SHARE = 0.05;
 /** Stands for the registry among the names of nodes, which are never empty. */
@@ -13,34 +11,26 @@ export const startOf = (pull) => pull.began_at - pull.resolving_s;
 export const endOf = (pull) => pull.began_at + pull.seconds + (pull.unpacking_s ?? 0);
 export const progress = (pull) => (pull.state === "done" ? 1 : Math.min(1, pull.received / pull.size || 0));
 
-/** Returns the rollouts, the oldest first. A rollout has the pulls of one image at about the same time, one for each node. */
-export function group({ running, finished, now_at }) {
-  const all = [];
-  const latest = new Map();
-  for (const pull of [...finished, ...running].sort((a, b) => a.began_at - b.began_at)) {
-    let rollout = latest.get(pull.image);
-    const earlier = rollout?.byNode.get(pull.node);
-    if (!rollout || pull.began_at > rollout.ended_at + GAP_S || (earlier && earlier.state !== "failed")) {
-      rollout = { attempts: [], ended_at: 0, byNode: new Map() };
-      latest.set(pull.image, rollout);
-      all.push(rollout);
-    }
-    rollout.attempts.push(pull);
-    rollout.byNode.set(pull.node, pull);
-    rollout.ended_at = Math.max(rollout.ended_at, pull.state === "running" ? now_at : endOf(pull));
+/** Returns the rollouts of a list of pulls, the oldest first. The API says which rollout each pull belongs to. */
+export function rolloutsOf({ running, finished }) {
+  const attempts = new Map();
+  for (const pull of [...finished, ...running]) {
+    if (!attempts.has(pull.rollout)) attempts.set(pull.rollout, []);
+    attempts.get(pull.rollout).push(pull);
   }
-  return all.map(({ attempts, ended_at }) => ({ ...summarize(attempts), ended_at }));
+  return [...attempts.values()].map(summarize).sort((a, b) => a.began_at - b.began_at);
 }
 
 /** Returns the rollout of these attempts. It shows the latest one of each node, and counts the bytes of all. */
 export function summarize(attempts) {
-  const inOrder = [...attempts].sort((a, b) => a.began_at - b.began_at);
+  const inOrder = [...attempts].sort((a, b) => startOf(a) - startOf(b));
   const pulls = [...new Map(inOrder.map((pull) => [pull.node, pull])).values()].sort((a, b) => byName(a.node, b.node));
   const inState = (...states) => pulls.filter((pull) => states.includes(pull.state));
   return {
     id: inOrder[0].id,
     ids: inOrder.map((pull) => pull.id),
-    image: inOrder[0].image,
+    // A mirror that has missed the tag names only the repository, so the longest name is the complete one.
+    image: attempts.map((pull) => pull.image).sort((a, b) => b.length - a.length)[0],
     began_at: startOf(inOrder[0]),
     ended_at: Math.max(...attempts.map(endOf)),
     pulls,
