@@ -33,7 +33,7 @@ files_in = $(wildcard $(1:%=tests/%/test_*.py))
 with = $(addsuffix @containerd-$(1),$(2))
 UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/chart
 # tests/app runs in three processes, divided by the first letters of its folders.
-APP := app-a-c app-d-h app-i-z
+APP := app-a-d app-e-o app-p-z
 UNIT_PARTS := $(UNIT:tests/app=$(APP))
 SIMULATION := $(call files_in,simulation)
 INTEGRATION := $(call files_in,integration)
