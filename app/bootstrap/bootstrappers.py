@@ -89,7 +89,7 @@ class ListBootstrapper(Bootstrapper):
 
 
 def _lease(config: Config, membership: Membership) -> Bootstrapper:
-    from app.bootstrap.lease import lease_bootstrapper  # imports requests, which takes 6 MB
+    from app.bootstrap.lease import lease_bootstrapper  # only now, since it loads lightkube
 
     return lease_bootstrapper(config, membership)
 

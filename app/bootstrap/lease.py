@@ -57,7 +57,6 @@ class LeaseBootstrapper(Bootstrapper):
         self._task.stop()
         if self.election.holds:
             self._release()
-        self.api.close()
 
     def addresses(self) -> Sequence[Address]:
         try:
@@ -119,7 +118,7 @@ def lease_bootstrapper(config: Config, membership: Membership, account: Path = A
         raise BootstrapError(f"--bootstrap lease can't be used here: {error}") from error
     return LeaseBootstrapper(
         api,
-        Resource("leases", config.bootstrap_lease_name or "", namespace, "coordination.k8s.io"),
+        Resource("leases", config.bootstrap_lease_name or "", namespace),
         Election(config.node_name, lambda: (membership.local().host, membership.local().port)),
         stands=lambda: is_candidate(membership.local(), membership.members()),
         clock=time.monotonic,

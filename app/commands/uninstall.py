@@ -74,7 +74,7 @@ def delete_test_pod(cluster: KubernetesApi, namespace: str, name: str) -> None:
 
 def is_installed(cluster: KubernetesApi, namespace: str, mirrors: str) -> bool:
     """Return whether the DaemonSet `mirrors` exists and is not being deleted, and say so. Raises `KubernetesError`."""
-    found = cluster.get(Resource("daemonsets", mirrors, namespace, "apps"))
+    found = cluster.get(Resource("daemonsets", mirrors, namespace))
     if found is None or "deletionTimestamp" in found["metadata"]:
         return False
     click.echo(f"nothing to clean: the DaemonSet {mirrors} is installed")
@@ -97,7 +97,7 @@ def wait_cleaned(
         try:
             if is_installed(cluster, namespace, mirrors):
                 return
-            progress = _progress(cluster.get(Resource("daemonsets", name, namespace, "apps")) or {})
+            progress = _progress(cluster.get(Resource("daemonsets", name, namespace)) or {})
             ready, wanted = progress or (0, 0)
             state = f"{ready} of {wanted} nodes cleaned"
         except KubernetesError as error:
@@ -124,7 +124,7 @@ def _progress(daemonset: Mapping[str, Any]) -> tuple[int, int] | None:
 def _not_cleaned(cluster: KubernetesApi, namespace: str, daemonset: str) -> str:
     """Return a text with the nodes whose pods never ran. A pod that ran has cleaned its node, even if it ended."""
     try:
-        pending = cluster.select(Resource("pods", "", namespace), fieldSelector="status.phase=Pending")
+        pending = cluster.select(Resource("pods", "", namespace), {"status.phase": "Pending"})
     except KubernetesError as error:
         return f"the nodes that are left are unknown: {error}"
     nodes = {

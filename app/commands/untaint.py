@@ -4,7 +4,6 @@ Several replicas run at once, and each does all the work. `app/kubernetes/taints
 """
 
 import asyncio
-import logging
 import random
 import signal
 import time
@@ -72,7 +71,6 @@ _OUTDATED = (404, 409, 422)
 def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
     """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
     configure("info")
-    logging.getLogger("httpx2").setLevel(logging.WARNING)  # it would log each request
     try:
         # A proxy from the pod's environment is meant for other servers.
         client = AsyncClient(KubeConfig.from_env(), trust_env=False)

@@ -1,27 +1,41 @@
-"""A client of the Kubernetes API server, for use in a pod.
+"""Single requests to the Kubernetes API server from a pod. lightkube sends them, and this module translates its errors.
 
-Source: Kubernetes, "Accessing the API from a Pod". The token is read for each request, since the kubelet replaces it.
+Import this module only where it is needed, since lightkube takes several MB (decision 1).
 """
 
-import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urlencode
 
-import requests
+import gevent
+import httpx2
+import msgspec
+from lightkube import ApiError, Client, KubeConfig
+from lightkube.config.models import Cluster, User
+from lightkube.core.resource import api_info
+from lightkube.generic_resource import create_global_resource, create_namespaced_resource
 
 from app.net.address import host_port
-from app.net.http_client import NoResponse, fetch
+from app.net.http_client import reason_of
 
 #: Where the kubelet puts the pod's token, and the CA certificate for the API server.
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-# A node's object has some 50 kB, most of it names of images.
-_MAX_OBJECT_BYTES = 4 * 1024 * 1024
+#: Time limit for a whole request.
+_REQUEST_TIMEOUT_S = 5.0
 _MAX_LISTED = 200
-#: The HTTP method for each verb of RBAC. Source: Kubernetes, "Authorization", request verbs.
-_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT", "delete": "DELETE"}
+_MAX_REASON_CHARACTERS = 500
+#: These classes keep an object as a dict. lightkube's typed ones would drop the fields that they don't know from an
+#: object that is written back, and would write a Lease's time without the microseconds if they are 0, which is refused.
+_KINDS: Mapping[str, Any] = {
+    "daemonsets": create_namespaced_resource("apps", "v1", "DaemonSet", "daemonsets"),
+    "leases": create_namespaced_resource("coordination.k8s.io", "v1", "Lease", "leases"),
+    "nodes": create_global_resource("", "v1", "Node", "nodes"),
+    "pods": create_namespaced_resource("", "v1", "Pod", "pods"),
+    "secrets": create_namespaced_resource("", "v1", "Secret", "secrets"),
+}
 
 
 class KubernetesError(Exception):
@@ -32,114 +46,114 @@ class Conflict(KubernetesError):
     """Another client wrote the object at the same time. Nothing was changed."""
 
 
+class _NotFound(KubernetesError):
+    """The object, or the namespace for a new one, does not exist."""
+
+
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A Kubernetes object with API version v1.
-
-    `namespace` is None for cluster-wide objects. `group` is the API group, and empty for the core group.
-    """
+    """A Kubernetes object. `namespace` is None for cluster-wide objects."""
 
     plural: str
     name: str
     namespace: str | None = None
-    group: str = ""
 
     @property
-    def collection(self) -> str:
-        """The path of all objects of this kind."""
-        root = f"/apis/{self.group}/v1" if self.group else "/api/v1"
-        return f"{root}{'' if self.namespace is None else f'/namespaces/{self.namespace}'}/{self.plural}"
-
-    @property
-    def path(self) -> str:
-        return f"{self.collection}/{self.name}"
+    def kind(self) -> Any:
+        """Lightkube's class for this object."""
+        return _KINDS[self.plural]
 
     def rule(self, verb: str) -> str:
         """The RBAC rule that allows this verb, with the kind of role that it belongs in."""
         role = "ClusterRole" if self.namespace is None else f"Role in the namespace {self.namespace}"
         # `create` and `list` requests have no name in their path, so a rule with `resourceNames` would refuse them.
         names = "" if verb in ("create", "list") else f"resourceNames: [{self.name}], "
-        return f'a {role} with {{apiGroups: ["{self.group}"], resources: [{self.plural}], {names}verbs: [{verb}]}}'
+        group = api_info(self.kind).resource.group
+        return f'a {role} with {{apiGroups: ["{group}"], resources: [{self.plural}], {names}verbs: [{verb}]}}'
 
     def __str__(self) -> str:
         inside = "" if self.namespace is None else f"{self.namespace}/"
         return f"{self.plural} {inside}{self.name}"
 
 
+@dataclass
 class KubernetesApi:
-    """Sends requests to the API server. Methods raise `KubernetesError`, and block for 5 s at most.
+    """Sends requests to the API server. Methods raise `KubernetesError`, and block for up to `timeout_s`.
 
     `account` is the directory with the files `token` and `ca.crt`.
     """
 
-    def __init__(self, server: str, account: Path = ACCOUNT) -> None:
-        self._server = server
-        self._account = account
-        self._session = requests.Session()
-        # A proxy or a bundle of certificates from the pod's environment is meant for other servers.
-        self._session.trust_env = False
+    server: str
+    account: Path = ACCOUNT
+    timeout_s: float = _REQUEST_TIMEOUT_S
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
         """Return the object, or None if there is none."""
-        return self._request("get", resource) or None
+        with suppress(_NotFound), self._client("get", resource) as client:
+            return dict(client.get(resource.kind, resource.name))
+        return None
 
-    def select(self, resource: Resource, **selectors: str) -> list[dict[str, Any]]:
-        """Return up to 200 objects of this kind. The selectors are `labelSelector` and `fieldSelector`."""
-        query = urlencode({**selectors, "limit": _MAX_LISTED})
-        return list(self._request("list", resource, query=f"?{query}").get("items", ()))
+    def select(self, resource: Resource, fields: dict[str, Any]) -> list[dict[str, Any]]:
+        """Return up to 200 objects of this kind whose fields have these values."""
+        with self._client("list", resource) as client:
+            return list(islice(client.list(resource.kind, fields=fields, chunk_size=_MAX_LISTED), _MAX_LISTED))
 
     def create(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Create the object, and return it as it was stored. Raises `Conflict` if it exists."""
-        return self._request("create", resource, document)
+        with self._client("create", resource) as client:
+            return dict(client.create(resource.kind(document)))
 
     def replace(self, resource: Resource, document: Mapping[str, Any]) -> dict[str, Any]:
         """Write an object that was read and changed, and return it as it was stored. Raises `Conflict`."""
-        return self._request("update", resource, document)
+        with self._client("update", resource) as client:
+            return dict(client.replace(resource.kind(document), resource.name))
 
     def delete(self, resource: Resource) -> None:
         """Delete the object if it exists, without waiting until it is gone."""
-        self._request("delete", resource)
+        with suppress(_NotFound), self._client("delete", resource) as client:
+            client.delete(resource.kind, resource.name)
 
-    def close(self) -> None:
-        self._session.close()
+    @contextmanager
+    def _client(self, verb: str, resource: Resource) -> Iterator[Client]:
+        """Yield a client for one request, and translate its errors. `verb` is the RBAC verb that the request needs.
 
-    def _request(self, verb: str, resource: Resource, body: Any = None, query: str = "") -> dict[str, Any]:
-        """Send a request. `verb` is the RBAC verb that it needs. The result of `get` is empty if there is no object."""
-        path = resource.collection if verb in ("create", "list") else resource.path
-        self._session.verify = str(self._account / "ca.crt")
-        headers = {
-            "Authorization": f"Bearer {account_file('token', self._account)}",
-            "Accept": "application/json",
-            "Content-Type": "application/json",
-        }
-        try:
-            status, received = fetch(
-                self._session,
-                _METHODS[verb],
-                self._server + quote(path) + query,
-                limit=_MAX_OBJECT_BYTES,
-                data=None if body is None else json.dumps(body).encode(),
-                headers=headers,
-            )
-        except NoResponse as error:
-            raise KubernetesError(f"the API server at {self._server} {error}") from error
-        try:
-            found = json.loads(received)
-        except (ValueError, RecursionError):
-            found = None
-        if status in (200, 201) and isinstance(found, dict):
-            return found
-        if status == 404 and verb in ("get", "delete"):
-            return {}
-        reason = str(found.get("message", ""))[:500] if isinstance(found, dict) else "no JSON"
-        fixes = {
-            401: ": does the pod's ServiceAccount still exist?",
-            403: f": bind the ServiceAccount to {resource.rule(verb)}",
-        }
-        raise (Conflict if status == 409 else KubernetesError)(
-            f"the API server responds to {_METHODS[verb]} of {resource} with HTTP {status} ({reason})"
-            f"{fixes.get(status, '')}"
+        Each request gets a new client, because the kubelet replaces both files. A client that is kept would never read
+        a new CA certificate, and would send an outdated token for as long as the API server tolerates it.
+        """
+        config = KubeConfig.from_one(
+            cluster=Cluster(server=self.server, certificate_auth=str(self.account.absolute() / "ca.crt")),
+            user=User(token=account_file("token", self.account)),
+            namespace=resource.namespace,
         )
+        server = f"the API server at {self.server}"
+        # The client's own limit applies to each piece of a response, so alone it would not end a slow one.
+        deadline = gevent.Timeout(self.timeout_s, KubernetesError(f"{server} did not respond in {self.timeout_s:g} s"))
+        try:
+            # A proxy from the pod's environment is meant for other servers.
+            with deadline, Client(config, timeout=httpx2.Timeout(self.timeout_s), trust_env=False) as client:
+                yield client
+        except ApiError as error:
+            raise _refusal(error, verb, resource) from error
+        except (httpx2.HTTPError, httpx2.InvalidURL) as error:
+            raise KubernetesError(f"{server} can't be reached ({reason_of(error)})") from error
+        except msgspec.DecodeError as error:
+            raise KubernetesError(f"{server} sends no usable JSON ({error}): is it another program?") from error
+        except OSError as error:  # httpx2 has translated those of the network
+            raise KubernetesError(f"{self.account / 'ca.crt'} can't be used ({reason_of(error)})") from error
+
+
+def _refusal(error: ApiError, verb: str, resource: Resource) -> KubernetesError:
+    """Return the error for a response whose status is not a success."""
+    status = error.response.status_code
+    reason = (error.status.message or "")[:_MAX_REASON_CHARACTERS]
+    fixes = {
+        401: ": does the pod's ServiceAccount still exist?",
+        403: f": bind the ServiceAccount to {resource.rule(verb)}",
+    }
+    return {404: _NotFound, 409: Conflict}.get(status, KubernetesError)(
+        f"the API server responds to {error.request.method} of {resource} with HTTP {status} ({reason})"
+        f"{fixes.get(status, '')}"
+    )
 
 
 def server_of(environ: Mapping[str, str]) -> str:

@@ -46,7 +46,6 @@ class ZoneWatcher:
 
     def stop(self) -> None:
         self._task.stop()
-        self.api.close()
 
     def step(self) -> None:
         """Read the zone once. Blocks. Raises `KubernetesError`."""

@@ -1,19 +1,12 @@
-"""HTTP requests to servers that are not mirrors. Each returns a whole response within a deadline, or a readable error.
-
-Import this module only where it is needed: `requests` takes 6 MB.
-"""
+"""Helps with HTTP requests to servers that are not mirrors: limits the size of a response, and words an error."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
-import gevent
-import requests
+if TYPE_CHECKING:
+    import requests  # it takes 6 MB, and a mirror does not need it
 
 _CHUNK_BYTES = 256 * 1024
-_HTTP_CONNECT_TIMEOUT_S = 1.0
-_HTTP_READ_TIMEOUT_S = 3.0
-#: Time limit for the whole response. `_HTTP_READ_TIMEOUT_S` is the limit for each piece of it.
-_HTTP_TIMEOUT_S = 5.0
 _REASON_CHARACTERS = 300
 
 
@@ -21,20 +14,7 @@ class NoResponse(Exception):
     """There was no usable response. The text says why, and continues a sentence that begins with the server's name."""
 
 
-def fetch(
-    session: requests.Session, method: str, url: str, *, limit: int, deadline_s: float = _HTTP_TIMEOUT_S, **more: Any
-) -> tuple[int, bytes]:
-    """Call `session.request`. Return the status and the body. Raises `NoResponse`, also for more than `limit` bytes."""
-    deadline = gevent.Timeout(deadline_s, NoResponse(f"did not respond within {deadline_s:g} s"))
-    timeout = _HTTP_CONNECT_TIMEOUT_S, _HTTP_READ_TIMEOUT_S
-    try:
-        with deadline, session.request(method, url, timeout=timeout, stream=True, **more) as response:
-            return response.status_code, b"".join(body_of(response, limit))
-    except (requests.exceptions.RequestException, OSError, ValueError) as error:
-        raise NoResponse(f"can't be reached ({reason_of(error)})") from error
-
-
-def body_of(response: requests.Response, limit: int) -> Iterator[bytes]:
+def body_of(response: "requests.Response", limit: int) -> Iterator[bytes]:
     """Yield the body in pieces. Raises `NoResponse` if it has more than `limit` bytes."""
     received = 0
     for chunk in response.iter_content(_CHUNK_BYTES):

@@ -8,7 +8,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,7 +23,6 @@ from app.commands.serve import serve_option
 from app.config.config import OPTIONS
 from app.config.values import peer
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, Topic, join_names
-from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
 from app.net.address import Address, host_port
 from app.plugin.api import EXIT_CODES, ApiClient, ApiError, Exit, asks_node, cluster_option, finish, is_listening
 from app.plugin.terminal import Block, Paragraph
@@ -179,9 +177,13 @@ def _has_started(seen: DiagnosisInfo) -> bool:
 
 def _node_count(daemonset: str) -> int:
     """Return the number of nodes that should have a mirror. Raises `ApiError`."""
+    if sys.platform != "linux":
+        raise click.UsageError("--daemonset works only in a pod: leave it out")
+    # only now, since lightkube is installed only on Linux
+    from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, account_file, server_of
+
     try:
-        with closing(KubernetesApi(server_of(os.environ))) as cluster:
-            found = cluster.get(Resource("daemonsets", daemonset, account_file("namespace"), "apps"))
+        found = KubernetesApi(server_of(os.environ)).get(Resource("daemonsets", daemonset, account_file("namespace")))
     except KubernetesError as error:
         raise ApiError(f"the number of nodes is unknown: {error}") from error
     if found is None:

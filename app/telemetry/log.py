@@ -22,7 +22,7 @@ Renderer = Callable[[Mapping[str, Any]], str]
 
 STDERR_FD = 2
 # At level info, these loggers write messages that only help to debug them.
-_QUIET = {"urllib3": logging.WARNING, "grpc": logging.WARNING, "asyncio": logging.WARNING}
+_QUIET = dict.fromkeys(("httpx2", "httpcore2", "grpc", "asyncio"), logging.WARNING)
 # `json.dumps` with these arguments would create an encoder for each line
 _encode = json.JSONEncoder(default=str, ensure_ascii=False).encode
 _FIRST = {"time": "", "level": "", "event": ""}

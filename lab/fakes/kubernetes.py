@@ -8,18 +8,40 @@ by verb. `tests/e2e/test_kubernetes.py` runs the same client against the real AP
 import json
 import re
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from pathlib import Path
 from typing import Any
 
-from app.kubernetes.api import Resource
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 _MICRO_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d\d:\d\d)", re.ASCII)
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "DELETE": "delete"}
 _MAX_BODY_BYTES = 1024 * 1024
 
 
-def lease(namespace: str, name: str) -> Resource:
+def lease_path(namespace: str, name: str) -> str:
     """Return the API path of a Lease."""
-    return Resource("leases", name, namespace, "coordination.k8s.io")
+    return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}"
+
+
+def write_account(folder: Path) -> None:
+    """Write the `token` that the fake accepts, and a new `ca.crt`. With `server.key`, 127.0.0.1 can serve TLS by it."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=kubernetes")
+    validity = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *validity)
+        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (folder / "token").write_text("good\n")
+    (folder / "ca.crt").write_bytes(certificate.public_bytes(pem))
+    (folder / "server.key").write_bytes(private)
 
 
 class FakeKubernetes:

@@ -20,7 +20,7 @@ from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource
 from app.kubernetes.node import ZoneWatcher
-from lab.fakes.kubernetes import lease
+from lab.fakes.kubernetes import lease_path
 from lab.loopback.engines import PORT, fresh_host, make_engine, wait
 from tests.contracts.membership import Recorder
 from tests.e2e.api_server import ApiServer
@@ -49,7 +49,6 @@ class _Line:
     def __init__(self, api: KubernetesApi) -> None:
         self._api = api
         self.is_cut = False
-        self.close = api.close
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
         self._check()
@@ -109,7 +108,7 @@ class _Node:
 
 def _nodes(stack: ExitStack, server: ApiServer, namespace: str, count: int) -> list[_Node]:
     account = server.account(namespace, "rykte", *_RULES)
-    place = lease(namespace, "rykte")
+    place = Resource("leases", "rykte", namespace)
     return [stack.enter_context(_Node(f"{namespace}-{number}", server, account, place)) for number in range(count)]
 
 
@@ -125,7 +124,7 @@ def test_nodes_find_each_other_by_the_lease(server: ApiServer) -> None:
         nodes = _nodes(stack, server, "found", 3)
         wait(lambda: all(each.sees(*nodes) for each in nodes))
         leader = _leader(nodes)
-        spec = server.admin("GET", lease("found", "rykte").path)["spec"]
+        spec = server.admin("GET", lease_path("found", "rykte"))["spec"]
         assert spec["holderIdentity"] == f"{leader.name}@{leader.host}:{PORT}"
         assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (10, 0)
 
@@ -143,7 +142,7 @@ def test_leader_crashes(server: ApiServer) -> None:
         # How long this takes: the Lease expires after 10 s, and the other nodes read it every 2 s.
         print(f"another led after {time.monotonic() - gone_at:.1f} s")
         account = server.account("lost", "late", *_RULES)
-        late = stack.enter_context(_Node("late", server, account, lease("lost", "rykte")))
+        late = stack.enter_context(_Node("late", server, account, Resource("leases", "rykte", "lost")))
         wait(lambda: late.sees(late, *rest))
         assert follower.leads()
 
@@ -155,12 +154,12 @@ def test_leader_leaves(server: ApiServer) -> None:
         wait(lambda: all(each.sees(*nodes) for each in nodes))
         leader = _leader(nodes)
         leader.leave()
-        spec = server.admin("GET", lease("left", "rykte").path)["spec"]
+        spec = server.admin("GET", lease_path("left", "rykte"))["spec"]
         assert spec.get("holderIdentity") != f"{leader.name}@{leader.host}:{PORT}"
         left_at = time.monotonic()
         _leader([each for each in nodes if each is not leader])
         print(f"another led after {time.monotonic() - left_at:.1f} s")
-        spec = server.admin("GET", lease("left", "rykte").path)["spec"]
+        spec = server.admin("GET", lease_path("left", "rykte"))["spec"]
         assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (10, 1)
 
 
@@ -183,13 +182,13 @@ def test_api_server_is_down(server: ApiServer) -> None:
             server.start()
         wait(leader.leads)
         assert all(each.sees(*nodes) for each in nodes)
-        assert server.admin("GET", lease("away", "rykte").path)["spec"]["leaseTransitions"] == 0
+        assert server.admin("GET", lease_path("away", "rykte"))["spec"]["leaseTransitions"] == 0
 
 
 def test_missing_rights(server: ApiServer) -> None:
     """If a right is missing, the log names the rule. When the rule exists, the node continues without a restart."""
     account = server.account("rights", "rykte")
-    with capture_logs() as lines, _Node("rights-0", server, account, lease("rights", "rykte")) as alone:
+    with capture_logs() as lines, _Node("rights-0", server, account, Resource("leases", "rykte", "rights")) as alone:
         wait(lambda: any(line["event"] == "bootstrap failed" for line in lines))
         (line,) = [line for line in lines if line["event"] == "bootstrap failed"]
         assert (
@@ -206,20 +205,19 @@ def test_missing_rights(server: ApiServer) -> None:
 def test_invalid_token(server: ApiServer) -> None:
     """With an invalid token, a request fails. The next one reads the file again, since the kubelet replaces it."""
     account = server.account("token", "rykte", *_RULES)
-    place, good = lease("token", "rykte"), (account / "token").read_text()
+    place, good = Resource("leases", "rykte", "token"), (account / "token").read_text()
     api = KubernetesApi(server.url, account)
     (account / "token").write_text("spoilt")
     with pytest.raises(KubernetesError, match=r"HTTP 401 \(Unauthorized\)"):
         api.get(place)
     (account / "token").write_text(good)
     assert api.get(place) is None
-    api.close()
 
 
 def test_fake_is_as_strict_as_the_server(server: ApiServer) -> None:
     """The real API server refuses the same requests as `lab/fakes/kubernetes.py`, with the same status."""
     account = server.account("strict", "rykte", *_RULES)
-    place = lease("strict", "rykte")
+    place = Resource("leases", "rykte", "strict")
     api = KubernetesApi(server.url, account)
     kind = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "rykte"}}
     for time_text in ("2026-11-24T10:00:00Z", "2026-11-24T10:00:00.123Z", "2026-11-24T10:00:00.123456"):
@@ -234,7 +232,6 @@ def test_fake_is_as_strict_as_the_server(server: ApiServer) -> None:
     api.replace(place, {**made, "spec": {"holderIdentity": "b"}})
     with pytest.raises(Conflict):
         api.replace(place, {**made, "spec": {"holderIdentity": "c"}})
-    api.close()
 
 
 def test_node_labels(server: ApiServer) -> None:

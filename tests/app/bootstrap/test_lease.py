@@ -13,14 +13,15 @@ from app.bootstrap.contract import BootstrapError, Bootstrapper
 from app.bootstrap.election import Election
 from app.bootstrap.lease import CANDIDATES, LeaseBootstrapper, is_candidate, lease_bootstrapper
 from app.config.config import Config
-from app.kubernetes.api import KubernetesApi
+from app.kubernetes.api import KubernetesApi, Resource
 from app.net.address import Address
 from gossip.membership import Member, MemberState
-from lab.fakes.kubernetes import FakeKubernetes, lease
+from lab.fakes.kubernetes import FakeKubernetes, lease_path, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.bootstrapper import BootstrapperContract
 
-_PLACE = lease("mirrors", "rykte")
+_PLACE = Resource("leases", "rykte", "mirrors")
+_PATH = lease_path("mirrors", "rykte")
 
 
 class _World:
@@ -32,7 +33,7 @@ class _World:
         self.now = 0.0
         self._account = account
         self._made: list[LeaseBootstrapper] = []
-        (account / "token").write_text("good\n")
+        write_account(account)
 
     def node(self, number: int, *, stands: bool = True, retry_s: float = 2.0) -> LeaseBootstrapper:
         """Return a node's bootstrapper without starting it."""
@@ -118,13 +119,13 @@ def test_missing_rights(world: _World) -> None:
 
 def test_lease_of_another_program(world: _World) -> None:
     """A Lease that another program holds is an error, and is not changed."""
-    world.fake.answer("POST", _PLACE.collection, {"metadata": {"name": "rykte"}, "spec": {"holderIdentity": "x"}})
+    world.node(2).api.create(_PLACE, {"metadata": {"name": "rykte"}, "spec": {"holderIdentity": "x"}})
     with pytest.raises(BootstrapError, match="held by 'x', which is not a node of Rykte"):
         world.node(1).addresses()
     assert "PUT" not in world.fake.asked
 
 
-# `stop` ends a request at any point. If urllib3 holds its connection just then, only the garbage collector closes it.
+# `stop` ends a request at any point. If it is connecting just then, only the garbage collector closes the socket.
 @pytest.mark.filterwarnings("ignore:unclosed <socket object:ResourceWarning")
 def test_lease_is_renewed_until_stop(world: _World) -> None:
     """A candidate takes and renews the Lease in the background. Errors of the API server don't end that."""
@@ -148,7 +149,7 @@ def test_holder_stops(world: _World) -> None:
     assert one.addresses() == two.addresses() == [("10.0.0.1", 7946)]
     one.stop()
     assert two.addresses() == [("10.0.0.2", 7946)]
-    assert world.fake.objects[_PLACE.path]["spec"]["leaseTransitions"] == 1
+    assert world.fake.objects[_PATH]["spec"]["leaseTransitions"] == 1
 
 
 def test_only_the_holder_releases_the_lease(world: _World) -> None:
@@ -159,10 +160,10 @@ def test_only_the_holder_releases_the_lease(world: _World) -> None:
     asked = dict(world.fake.asked)
     two.stop()
     assert world.fake.asked == asked
-    world.fake.objects[_PLACE.path]["spec"]["holderIdentity"] = "n3@10.0.0.3:7946"
+    world.fake.objects[_PATH]["spec"]["holderIdentity"] = "n3@10.0.0.3:7946"
     one.stop()
     assert "PUT" not in world.fake.asked
-    assert world.fake.objects[_PLACE.path]["spec"]["holderIdentity"] == "n3@10.0.0.3:7946"
+    assert world.fake.objects[_PATH]["spec"]["holderIdentity"] == "n3@10.0.0.3:7946"
 
 
 @pytest.mark.parametrize("verbs", [set(), {"get"}])

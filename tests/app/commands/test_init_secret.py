@@ -10,7 +10,7 @@ from gevent.pywsgi import WSGIServer
 from app.access.key_file import parse_keys
 from app.commands.init_secret import add_key
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from lab.fakes.kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes, write_account
 
 SECRET = Resource("secrets", "keys", "mirrors")
 
@@ -20,10 +20,9 @@ def api(tmp_path: Path) -> Iterator[KubernetesApi]:
     """A client of an API server without objects."""
     server = WSGIServer(("127.0.0.1", 0), FakeKubernetes().wsgi, log=None)
     server.start()
-    (tmp_path / "token").write_text("good")
+    write_account(tmp_path)
     api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
     yield api
-    api.close()
     server.stop()
 
 

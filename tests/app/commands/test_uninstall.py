@@ -12,7 +12,7 @@ from gevent.pywsgi import WSGIServer
 from app.cli import cli
 from app.commands.uninstall import delete_test_pod, is_installed, wait_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
-from lab.fakes.kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes, write_account
 
 Answer = Mapping[str, Any] | KubernetesError | None
 
@@ -46,14 +46,14 @@ class Api:
         self.now = 0.0
 
     def get(self, resource: Resource) -> dict[str, Any] | None:
-        if resource == Resource("daemonsets", "rykte", "mirrors", "apps"):
+        if resource == Resource("daemonsets", "rykte", "mirrors"):
             return given(self._mirrors)
-        assert resource == Resource("daemonsets", "clean", "mirrors", "apps")
+        assert resource == Resource("daemonsets", "clean", "mirrors")
         return given(self._answers.pop(0) if len(self._answers) > 1 else self._answers[0])
 
-    def select(self, resource: Resource, **selectors: str) -> list[dict[str, Any]]:
-        assert resource.collection == "/api/v1/namespaces/mirrors/pods"
-        assert selectors == {"fieldSelector": "status.phase=Pending"}
+    def select(self, resource: Resource, fields: dict[str, str]) -> list[dict[str, Any]]:
+        assert resource == Resource("pods", "", "mirrors")
+        assert fields == {"status.phase": "Pending"}
         return given(self._pods)
 
     def sleep(self, seconds: float) -> None:
@@ -126,10 +126,9 @@ def client(fake: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
     """The real client, connected to the fake API server."""
     server = WSGIServer(("127.0.0.1", 0), fake.wsgi, log=None)
     server.start()
-    (tmp_path / "token").write_text("good")
+    write_account(tmp_path)
     api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
     yield api
-    api.close()
     server.stop()
 
 

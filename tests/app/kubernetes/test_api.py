@@ -1,15 +1,20 @@
-"""The client of the API server, with a fake server."""
+"""Requests to the API server, with a fake server."""
 
-from collections.abc import Iterator
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
+import gevent
 import pytest
+from gevent.event import Event
 from gevent.pywsgi import WSGIServer
 
 from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource, account_file, server_of
-from lab.fakes.kubernetes import FakeKubernetes, lease
+from lab.fakes.kubernetes import FakeKubernetes, write_account
 
-_LEASE = lease("mirrors", "rykte")
+_LEASE = Resource("leases", "rykte", "mirrors")
 _OBJECT = {"metadata": {"name": "rykte"}, "spec": {"holderIdentity": "x"}}
 
 
@@ -19,16 +24,31 @@ def fake() -> FakeKubernetes:
     return FakeKubernetes()
 
 
-@pytest.fixture
-def api(fake: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
-    """A client with a valid token."""
-    server = WSGIServer(("127.0.0.1", 0), fake.wsgi, log=None)
+@contextmanager
+def _serving(application: Callable[..., Any], account: Path) -> Iterator[KubernetesApi]:
+    """Serve TLS with the certificate that is in `account` now. Yield a client with a valid token."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(account / "ca.crt", account / "server.key")
+    server = WSGIServer(("127.0.0.1", 0), application, log=None, ssl_context=context)
     server.start()
-    (tmp_path / "token").write_text("good\n")
-    api = KubernetesApi(f"http://127.0.0.1:{server.server_port}", tmp_path)
-    yield api
-    api.close()
-    server.stop()
+    try:
+        yield KubernetesApi(f"https://127.0.0.1:{server.server_port}", account)
+    finally:
+        server.stop()
+
+
+@pytest.fixture
+def account(tmp_path: Path) -> Path:
+    """The files of a ServiceAccount."""
+    write_account(tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def api(fake: FakeKubernetes, account: Path) -> Iterator[KubernetesApi]:
+    """A client of the fake."""
+    with _serving(fake.wsgi, account) as api:
+        yield api
 
 
 def test_create_read_and_replace(api: KubernetesApi) -> None:
@@ -70,6 +90,89 @@ def test_token_is_read_for_each_request(api: KubernetesApi, fake: FakeKubernetes
     assert api.get(_LEASE) is None
 
 
+def test_outdated_token_is_not_sent(account: Path) -> None:
+    """A new token is used at once, although the API server would still accept the old one."""
+    tokens = []
+
+    def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
+        tokens.append(environ["HTTP_AUTHORIZATION"])
+        start_response("200 OK", [])
+        return [b"{}"]
+
+    with _serving(application, account) as api:
+        api.get(_LEASE)
+        (account / "token").write_text("newer")
+        api.get(_LEASE)
+    assert tokens == ["Bearer good", "Bearer newer"]
+
+
+def test_only_the_current_certificate_is_trusted(api: KubernetesApi, account: Path) -> None:
+    """The CA certificate is read for each request. A server that it does not vouch for gets no request."""
+    assert api.get(_LEASE) is None
+    before = (account / "ca.crt").read_bytes()
+    write_account(account)
+    with pytest.raises(KubernetesError, match=r"can't be reached .*certificate verify failed"):
+        api.get(_LEASE)
+    (account / "ca.crt").unlink()
+    with pytest.raises(KubernetesError, match=r"ca\.crt can't be used \(no such file"):
+        api.get(_LEASE)
+    (account / "ca.crt").write_bytes(before)
+    assert api.get(_LEASE) is None
+
+
+def test_proxy_variables_are_ignored(api: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy from the pod's environment does not get the requests."""
+    for name in ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    assert api.get(_LEASE) is None
+
+
+def test_other_greenlets_run_during_a_request(fake: FakeKubernetes, account: Path) -> None:
+    """A request does not block the hub: the server responds only after another greenlet has seen it wait."""
+    asked, may_respond = Event(), Event()
+
+    def application(*arguments: Any) -> Any:
+        asked.set()
+        may_respond.wait()
+        return fake.wsgi(*arguments)
+
+    with _serving(application, account) as api:
+        request = gevent.spawn(api.create, _LEASE, _OBJECT)
+        gevent.wait([asked, request], count=1)
+        assert not request.ready()
+        may_respond.set()
+        assert request.get()["spec"] == _OBJECT["spec"]
+
+
+def test_endless_response(account: Path) -> None:
+    """The time limit applies to the whole request, also if pieces of the response keep coming."""
+
+    def application(_environ: object, start_response: Callable[..., Any]) -> Iterator[bytes]:
+        start_response("200 OK", [])
+        while True:
+            yield b" "
+            gevent.sleep(0.001)
+
+    with _serving(application, account) as api, pytest.raises(KubernetesError, match=r"not respond in 0\.2 s"):
+        KubernetesApi(api.server, account, timeout_s=0.2).get(_LEASE)
+
+
+@pytest.mark.parametrize(
+    ("status", "text"), [("200 OK", "sends no usable JSON"), ("502 Bad Gateway", r"HTTP 502 \(<html>\)")]
+)
+def test_response_of_another_program(account: Path, status: str, text: str) -> None:
+    """A response that is not JSON, such as a load balancer's, is a `KubernetesError` too."""
+
+    def application(_environ: object, start_response: Callable[..., Any]) -> list[bytes]:
+        start_response(status, [])
+        return [b"<html>"]
+
+    with _serving(application, account) as api, pytest.raises(KubernetesError, match=text):
+        api.get(_LEASE)
+
+
 @pytest.mark.parametrize(
     ("method", "rule"),
     [
@@ -92,7 +195,7 @@ def test_missing_right(api: KubernetesApi, fake: FakeKubernetes, method: str, ru
 def test_missing_right_to_read_nodes() -> None:
     """The rule for an object without a namespace belongs in a ClusterRole."""
     one = Resource("nodes", "n1")
-    assert (one.path, str(one)) == ("/api/v1/nodes/n1", "nodes n1")
+    assert str(one) == "nodes n1"
     assert one.rule("get") == (
         'a ClusterRole with {apiGroups: [""], resources: [nodes], resourceNames: [n1], verbs: [get]}'
     )

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from app.config.config import Config
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from app.kubernetes.node import ZoneWatcher, add_tags, zone_tag, zone_watcher
-from lab.fakes.kubernetes import FakeKubernetes
+from lab.fakes.kubernetes import FakeKubernetes, write_account
 from lab.fakes.membership import FakeCluster
 from tests.contracts.membership import Recorder
 
@@ -28,7 +28,7 @@ class _World:
         self.fake.answer("POST", "/api/v1/nodes", _NODE)
         self.server = WSGIServer(("127.0.0.1", 0), self.fake.wsgi, log=None)
         self.server.start()
-        (folder / "token").write_text("good")
+        write_account(folder)
         self.api = KubernetesApi(f"http://127.0.0.1:{self.server.server_port}", folder)
         self.labels: list[Mapping[str, str]] = []
 
@@ -41,7 +41,6 @@ def world(tmp_path: Path) -> Iterator[_World]:
     """A running API server whose token has all rights."""
     world = _World(tmp_path)
     yield world
-    world.api.close()
     world.server.stop()
 
 

@@ -1,15 +1,14 @@
 """Whole nodes for tests of options and wiring: on loopback with a layout, or in the simulation with a containerd."""
 
-import io
 import json
+import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import httpx2
 import pytest
-import requests
-from requests.adapters import HTTPAdapter
 
 from app.access.access import containerd_token, http_key
 from app.config.config import Config
@@ -105,19 +104,16 @@ class Scene:
         def read(path: Path, *args: Any, **more: Any) -> str:
             return "ours" if path.parent == ACCOUNT else read_text(path, *args, **more)
 
-        def send(_adapter: HTTPAdapter, request: requests.PreparedRequest, **_: object) -> requests.Response:
-            response = requests.Response()
-            response.status_code, found = server.answer(
-                request.method, request.path_url, json.loads(request.body or "0")
-            )
-            response.raw = io.BytesIO(json.dumps(found).encode())
-            return response
+        def send(_transport: httpx2.HTTPTransport, request: httpx2.Request) -> httpx2.Response:
+            status, found = server.answer(request.method, request.url.path, json.loads(request.content or "0"))
+            return httpx2.Response(status, json=found)
 
         patch = self.cleanup.enter_context(pytest.MonkeyPatch.context())
         patch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
         patch.setenv("KUBERNETES_SERVICE_PORT", "1")
         patch.setattr(Path, "read_text", read)
-        patch.setattr(HTTPAdapter, "send", send)
+        patch.setattr(ssl, "create_default_context", lambda cafile: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        patch.setattr(httpx2.HTTPTransport, "handle_request", send)
         return server
 
 

@@ -73,8 +73,9 @@ def test_level(file: _File) -> None:
 def test_debug_lines_of_libraries(file: _File) -> None:
     """Debug messages of some libraries are never written."""
     configure("debug", fd=file.fd)
-    logging.getLogger("urllib3.connectionpool").debug("no")
-    logging.getLogger("urllib3.connectionpool").warning("yes")
+    logging.getLogger("httpcore2.connection").debug("no")
+    logging.getLogger("httpx2").info("no")
+    logging.getLogger("httpcore2.connection").warning("yes")
     assert [each["event"] for each in file.lines()] == ["yes"]
 
 
