@@ -47,3 +47,16 @@ def test_a_holder_may_have_had_it(why: FallbackReason, pause_s: float) -> None:
     assert (returns.deadline_of(scene.begin()).state is DeadlineState.WAIVED) == (
         why in (FallbackReason.DEADLINE, FallbackReason.PEERS_FAILED, FallbackReason.BUSY)
     )
+
+
+def test_the_waiver_outlasts_a_failed_retry() -> None:
+    """If the attempt without a deadline fails too, although nothing fell back, the third one has no deadline either."""
+    scene = PullScene()
+    returns = Returns(scene.pulls)
+    for reason in FallbackReason.DEADLINE, None:
+        attempt = scene.begin()
+        scene.request(FIRST)
+        attempt.parts[FIRST.digest].fallback_reason = reason
+        scene.cancel()
+        scene.wait(10)
+    assert returns.deadline_of(scene.begin()).state is DeadlineState.WAIVED
