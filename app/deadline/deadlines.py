@@ -161,6 +161,7 @@ class Deadlines:
             attempt.received += received[pull]
             # Keep the highest number of pulling nodes, on which the allowed lag depends. The current number would be
             # too low: nodes that have finished thanks to the peers would still be pulling without the mirror.
+            # Case: `test_the_last_node_of_a_fleet`.
             attempt.nodes = max(attempt.nodes, self.exchange.rate(pull.registry).nodes)
             self._measure_wait(pull, attempt, now, passed_s, received)
             self._measure_download(pull, attempt, passed_s, received)

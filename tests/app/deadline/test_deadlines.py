@@ -28,6 +28,7 @@ class Scene(RelayBench):
     """A pull whose only holder sends this many bytes of a layer, and then hangs. None: it sends no head."""
 
     sent: int | None = None
+    nodes = 1  # how many nodes are pulling, according to the aggregator
 
     def __init__(self, holders: Any) -> None:
         super().__init__(holders)
@@ -43,7 +44,7 @@ class Scene(RelayBench):
         return silent(peer, connection, request)
 
     def rate(self, _registry: str) -> RegistryRate:
-        return RegistryRate(EXPECTED_RATE)
+        return RegistryRate(EXPECTED_RATE, nodes=self.nodes)
 
     def expected_rate(self, _registry: str) -> float:
         return EXPECTED_RATE
@@ -114,6 +115,18 @@ def test_bytes_buy_time(scene: Scene) -> None:
     scene.wait(0.4)
     part = scene.pull.parts[FIRST.digest]
     assert (client.get(), part.from_peers) == ("FIN", pytest.approx(9 * MB, abs=MB))
+
+
+def test_the_last_node_of_a_fleet(scene: Scene) -> None:
+    """A pull keeps the longer time of a large rollout after the other nodes have finished."""
+    scene.nodes = 16  # doubles the 3 s that the pull may fall behind in addition to the slack
+    client = scene.get(scene.request(FIRST))
+    scene.wait(1)
+    scene.nodes = 1
+    scene.wait(10.8)
+    assert not client.ready()
+    scene.wait(0.6)
+    assert client.ready()
 
 
 def test_time_at_the_registry_does_not_count(scene: Scene) -> None:
