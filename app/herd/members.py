@@ -21,6 +21,11 @@ class Level(Flag):
 GATE = Level.CELL | Level.CLUSTER
 
 
+def coordinator_rank(digest: Digest, member_name: str) -> bytes:
+    """Return a member's place among the coordinators of a digest. The member with the lowest one is asked first."""
+    return hashlib.blake2b(f"{digest} {member_name}".encode()).digest()
+
+
 class SharingMembers:
     """Tables of the live members. They are updated only when the list changes, since that takes long."""
 
@@ -65,7 +70,7 @@ class SharingMembers:
         """Return the coordinators for a digest by rendezvous hashing, so that all nodes have the same order."""
         self._refresh()
         eligible = (in_cell and self._eligible_in_cell) or self._eligible
-        return sorted(eligible, key=lambda each: hashlib.blake2b(f"{digest} {each.name}".encode()).digest())
+        return sorted(eligible, key=lambda each: coordinator_rank(digest, each.name))
 
     def _refresh(self) -> None:
         now = self._clock()

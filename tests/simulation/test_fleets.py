@@ -74,7 +74,6 @@ def test_a_slow_node_becomes_a_leaf(run: Run) -> None:
     [
         pytest.param(_CHAIN, 1.1, id="healthy"),
         pytest.param(replace(_CHAIN, nodes=5, faults=[Fault(Mishap.SLOW, 2, 4, 2)]), 1.5, id="slow for a moment"),
-        pytest.param(replace(_CHAIN, faults=[Fault(Mishap.REBOOT, 3, 15, 2)]), 1.35, id="a node dies"),
         pytest.param(replace(_CHAIN, zones=3), 1.5, id="three zones"),
     ],
 )
@@ -82,6 +81,17 @@ def test_a_chain(run: Run, fleet: Fleet, downloads: float) -> None:
     """A large layer passes through a chain, in which no fork stays. A fork would take the time of two downloads."""
     (rollout,) = run(fleet)
     assert rollout.last_fast_s < downloads * rollout.alone_s
+
+
+@pytest.mark.parametrize("seed", range(3))  # the seed decides which node is the coordinator
+def test_a_node_of_a_chain_dies(simulator: Simulator, seed: int) -> None:
+    """The chain closes the gap. That takes longer if the dead node was also the coordinator, which knew the chain."""
+    fleet = replace(_CHAIN, faults=[Fault(Mishap.REBOOT, 3, 15, 2)], seed=seed)
+    outcome = simulator.run(fleet.scenario())
+    (rollout,) = fleet.measured(outcome)
+    was_coordinator = any("coordinator does not respond, asking the next peer=n2-" in line for line in outcome.log)
+    assert rollout.copies < 1.01
+    assert rollout.last_fast_s < (2 if was_coordinator else 1.35) * rollout.alone_s
 
 
 def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:

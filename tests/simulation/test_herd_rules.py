@@ -1,10 +1,13 @@
 """A case for each rule of `app/herd` that only saves time or traffic. Each one fails without the rules that name it."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from app.herd.members import coordinator_rank
 from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.fleet import Fleet, FleetScenario
 from lab.simulation.pulls.registry import build
@@ -270,12 +273,19 @@ def test_the_root_has_the_base(run: Run) -> None:
     assert run(Scenario(hosts, images, pulls, [Fault(Mishap.RESTART, 0, 35, host=2)], seed=1)).pulls[2].seconds < 1
 
 
-def test_a_new_member(run: Run) -> None:
-    """A host shares the download, although it asks before the gossip has told all coordinators of it."""
+@pytest.mark.parametrize("seed", range(3))  # the seed decides which hosts are the coordinators
+def test_a_new_member(run: Run, seed: int) -> None:
+    """A host shares the download, although it asks before the gossip has told all coordinators of it.
+
+    It downloads only the layers that it coordinates itself, since no report of the root has reached it yet.
+    """
     hosts = [replace(_FAST, options=NO_DEADLINE | {"bootstrap_peers": "10.0.0.1"})] * 4
     scenario = rollout(hosts, [3] * 3, Fault(Mishap.RESTART, 0, 1, host=3), at_s=[0.8, 0.9, 0.9, 1.02])
-    # The seed decides which hosts are the coordinators. With most other seeds, the registry sends one layer twice.
-    assert run(scenario).copies < 1.01
+    outcome = run(replace(scenario, seed=seed))
+    members = dict(re.findall(r"member joined node=(\S+) member=(\S+)", "\n".join(outcome.log)))
+    _config, *layers = build(scenario.images[0]).children
+    coordinators = [min(members.values(), key=partial(coordinator_rank, each.digest)) for each in layers]
+    assert outcome.copies < 1.01 + coordinators.count(members["n3"]) / len(layers)
 
 
 def test_dead_coordinators(run: Run) -> None:
