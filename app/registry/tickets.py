@@ -18,7 +18,6 @@ import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
@@ -75,11 +74,8 @@ class Tickets:
         #: The tickets whose client is to come back, each with its decision, and the timer that ends the wait.
         self._away: dict[str, tuple[Ticket, Greenlet[..., None], Greenlet[..., None]]] = {}
         self._greenlets = Group()
-
-    @cached_property
-    def _id_key(self) -> bytes:
-        """The key of `PullSecret.id`, which differs in each process."""
-        return secrets.token_bytes(32)
+        #: The key of `PullSecret.id`, which differs in each process.
+        self._id_key = secrets.token_bytes(32)
 
     def stop(self) -> None:
         """End all decisions. Idempotent."""
