@@ -10,6 +10,9 @@
 | `order.py` | which layers containerd should get first (pure) |
 | `settings.py` | the limits of these decisions, and of the bodies |
 | `fetch.py` | does what the plan says, from the request to the last byte |
+| `opener.py`, `transfer.py` | the parts of a `Fetch` that talk to a peer: one opens a source, one reads its body |
+| `position.py`, `recorder.py` | the parts that keep its place in the content (pure), and that record what happens |
+| `context.py`, `services.py` | the answers to the plan's questions, and what all requests share |
 | `source.py` | the interface to `app/registry`: turns a request into a `Fetch`, and its result into a response |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
 | `bodies.py` | moves and hashes bytes |

@@ -27,9 +27,10 @@ from gevent.socket import socket
 
 from app.content.walk import media_type_of
 from app.fetch import settings
-from app.fetch.fetch import Fetch, Take
+from app.fetch.fetch import Fetch
 from app.fetch.recent import RecentDownloads
 from app.fetch.steps import Leave
+from app.fetch.transfer import Take
 from app.peers.connection import PeerStream
 from app.peers.errors import PeerError
 from app.source import VERIFIED_BYTES, Body, Interrupted, SourceGone, Span
@@ -80,19 +81,19 @@ class Bodies:
         self.scheduler = FairScheduler()
 
     def manifest(self, fetch: Fetch) -> bytes | None:
-        """Return a whole, verified manifest, or None. Then `fetch.descriptor` has its size and type.
+        """Return a whole, verified manifest, or None. Then `fetch.opener.descriptor` has its size and type.
 
         The mirror must verify a manifest before it sends even the headers, because containerd trusts the size and the
         type in a response to HEAD. Version 1.x does not verify a manifest at all if the type is `text/plain` or
         Docker's schema 1, and it stops reading after 8 MB. So a check at the end of the body would come too late.
         """
-        if fetch.descriptor is None:
+        if fetch.opener.descriptor is None:
             return None
-        size = min(fetch.descriptor.size, VERIFIED_BYTES)
+        size = min(fetch.opener.descriptor.size, VERIFIED_BYTES)
         if not self.manifests.take(size):
             return None
         try:
-            fetch.select(Span(0, fetch.descriptor.size))
+            fetch.select(Span(0, fetch.opener.descriptor.size))
             content = _verified(fetch, keeps=True)
         finally:
             fetch.close()
@@ -110,8 +111,8 @@ class Bodies:
         fetch.select(span)
         if not fetch.advance():
             return None
-        assert fetch.descriptor is not None
-        digest, size = fetch.descriptor.digest, fetch.descriptor.size
+        assert fetch.opener.descriptor is not None
+        digest, size = fetch.opener.descriptor.digest, fetch.opener.descriptor.size
         if span != Span(0, size):
             return SplicedBody(fetch, self)
         if size <= VERIFIED_BYTES:
@@ -138,7 +139,7 @@ class Bodies:
 
         The caller has taken the blob's size from the budget `blobs`.
         """
-        size = fetch.left
+        size = fetch.position.left
         content = None
         try:
             content = _verified(fetch, keeps=True, within_s=self.buffering_s)
@@ -147,7 +148,7 @@ class Bodies:
                 self.blobs.give_back(size)
         if content is None:
             return None
-        if fetch.left:
+        if fetch.position.left:
             return CopiedBody(_hashed(fetch, bytes(content)), _ending(self.blobs, size))
         fetch.close()
         return _from_memory(memoryview(content), self.blobs, size)
@@ -157,21 +158,20 @@ def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray 
     """Download all content, and verify it before the client gets any. Return None if the plan has no source left.
 
     Without `keeps`, the bytes are discarded, so this only finds a source that has the right ones. After `within_s`, it
-    returns the unverified bytes so far; `fetch.left` is then not 0.
+    returns the unverified bytes so far; `fetch.position.left` is then not 0.
     """
-    assert fetch.descriptor is not None
+    assert fetch.opener.descriptor is not None
     ends = time.monotonic() + within_s
-    digest = fetch.descriptor.digest
+    digest = fetch.opener.descriptor.digest
     content = bytearray()
-    buffer = memoryview(bytearray(max(1, min(fetch.left, _HASHED_BYTES))))
+    buffer = memoryview(bytearray(max(1, min(fetch.position.left, _HASHED_BYTES))))
     state = hashlib.new(digest.algorithm)
-    fetch.restarts = True
-    try:
+    with fetch.position.restarting():
         while fetch.advance():
-            if not fetch.offset:  # each new source begins at the first byte
+            if not fetch.position.offset:  # each new source begins at the first byte
                 content = bytearray()
                 state = hashlib.new(digest.algorithm)
-            if not fetch.left:
+            if not fetch.position.left:
                 if (error := _check(fetch, state.hexdigest(), content)) is None:
                     break
                 fetch.reject(error)
@@ -181,24 +181,22 @@ def _verified(fetch: Fetch, *, keeps: bool, within_s: float = inf) -> bytearray 
                 state.update(buffer[:count])
                 if keeps:
                     content += buffer[:count]
-                if fetch.left:
+                if fetch.position.left:
                     gevent.sleep(0)  # let others run: a fast peer never makes this greenlet wait
         else:
             return None
-    finally:
-        fetch.restarts = False
     if keeps:
-        fetch.count(len(content))
+        fetch.record_sent(len(content))
     return content
 
 
 def _check(fetch: Fetch, hexdigest: str, content: bytearray) -> PeerError | None:
-    assert fetch.descriptor is not None
-    descriptor = fetch.descriptor
+    assert fetch.opener.descriptor is not None
+    descriptor = fetch.opener.descriptor
     fetch.services.metrics.verified_bytes.labels("peer").inc(descriptor.size)
     if hexdigest != descriptor.digest.hex:
         return PeerError("corrupt", fetch.peer, "sent bytes that don't match the digest")
-    if fetch.is_manifest and media_type_of(bytes(content)) != descriptor.media_type:
+    if fetch.opener.is_manifest and media_type_of(bytes(content)) != descriptor.media_type:
         return PeerError("protocol", fetch.peer, f"gave the wrong type {descriptor.media_type!r} for a manifest")
     return None
 
@@ -208,30 +206,30 @@ def _move(fetch: Fetch, take: Take) -> int:
     if (count := fetch.move(take)) is not None:
         return count
     if isinstance(fetch.plan.action, Leave):
-        raise _interrupted(fetch, f"no peer is left at byte {fetch.offset}")
+        raise _interrupted(fetch, f"no peer is left at byte {fetch.position.offset}")
     raise Interrupted("the client must ask again: it needs its download slot")
 
 
 def _interrupted(fetch: Fetch, problem: str) -> Interrupted:
     fetch.services.metrics.relay_interrupted.inc()
-    digest = str(fetch.query.key.reference)
-    peers = dict(fetch.bytes_by_peer)
-    log.warning("response truncated", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.total)
+    digest = str(fetch.opener.query.key.reference)
+    peers = dict(fetch.recorder.bytes_by_peer)
+    log.warning("response truncated", problem=problem, digest=digest, bytes_by_peer=peers, size=fetch.opener.total)
     return Interrupted(f"{digest}: {problem}")
 
 
 def _pieces(fetch: Fetch, piece_bytes: int) -> Iterator[bytes]:
     """Yield the remaining bytes, in pieces that are never empty. Raises `Interrupted`."""
-    view = memoryview(bytearray(min(piece_bytes, fetch.left)))
-    while fetch.left:
+    view = memoryview(bytearray(min(piece_bytes, fetch.position.left)))
+    while fetch.position.left:
         if count := _move(fetch, lambda stream: stream.read_into(view)):
             yield bytes(view[:count])
 
 
 def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
     """Yield the whole content, but the last piece only if the digest is right. Raises `Interrupted`."""
-    assert fetch.descriptor is not None
-    digest = fetch.descriptor.digest
+    assert fetch.opener.descriptor is not None
+    digest = fetch.opener.descriptor.digest
     verified = fetch.services.metrics.verified_bytes.labels("peer")
     state = hashlib.new(digest.algorithm, beginning)
     last_piece = b""
@@ -241,12 +239,12 @@ def _hashed(fetch: Fetch, beginning: bytes = b"") -> Iterator[bytes]:
     for piece in _pieces(fetch, _HASHED_BYTES):
         state.update(piece)
         verified.inc(len(piece))
-        if fetch.left:
+        if fetch.position.left:
             yield piece
         else:
             last_piece = piece
     if state.hexdigest() != digest.hex:
-        fetch.blame(fetch.bytes_by_peer)
+        fetch.recorder.record_wrong_bytes(digest, fetch.recorder.bytes_by_peer)
         raise _interrupted(fetch, "the peers sent wrong bytes")
     if last_piece:
         yield last_piece
@@ -298,9 +296,9 @@ class SplicedBody:
         fetch = self.fetch
         scheduler = self.bodies.scheduler
         rejections = fetch.services.rejections
-        assert fetch.descriptor is not None
-        digest = fetch.descriptor.digest
-        reaches_end = fetch.offset + fetch.left == fetch.descriptor.size
+        assert fetch.opener.descriptor is not None
+        digest = fetch.opener.descriptor.digest
+        reaches_end = fetch.position.offset + fetch.position.left == fetch.opener.descriptor.size
         was_downloading = rejections.is_downloading(digest)
         scheduler.bodies += 1
         try:
@@ -313,7 +311,7 @@ class SplicedBody:
         finally:
             scheduler.bodies -= 1
         if reaches_end:  # the client has all bytes, some perhaps from an earlier response
-            rejections.watch(digest, fetch.bytes_by_peer, was_downloading=was_downloading)
+            rejections.watch(digest, fetch.recorder.bytes_by_peer, was_downloading=was_downloading)
 
     def _splice(self, client: socket) -> Sequence[Member]:
         """Move the bytes through a pipe. It is empty during each wait for the peer, so a failure loses no bytes.
@@ -324,10 +322,11 @@ class SplicedBody:
         scheduler = self.bodies.scheduler
         began = time.monotonic()
         may_stripe = True
-        fetch.waited_s = 0.0
+        earlier_wait_s = fetch.recorder.waited_s
         with closing(Pipe(slice_bytes(scheduler.bodies))) as pipe:
-            while fetch.left:
-                if may_stripe and needs_stripes(self.sent, fetch.left, time.monotonic() - began, fetch.waited_s):
+            while fetch.position.left:
+                waited_s = fetch.recorder.waited_s - earlier_wait_s
+                if may_stripe and needs_stripes(self.sent, fetch.position.left, time.monotonic() - began, waited_s):
                     may_stripe = False
                     holders = fetch.plan.rounds.healthy_holders()[: self.bodies.max_parallel]
                     if len(holders) > 1 and self.bodies.stripes.take(_memory_for(holders)):
@@ -341,7 +340,7 @@ class SplicedBody:
                     # and the transfer would take twice as long (measured).
                     os.sched_yield()  # see `hit at a peer: layer` of `bench.dataplane`
                 self.sent += count
-                if fetch.left:
+                if fetch.position.left:
                     scheduler.wait()
         return ()
 
@@ -351,10 +350,10 @@ class SplicedBody:
         size = settings.STRIPE_BYTES
         fetch.services.metrics.relay_striped.inc()
         stripes = _Stripes(fetch, holders, fetch.plan.rounds.healthy_holders())
-        stop = fetch.offset + fetch.left
+        stop = fetch.position.offset + fetch.position.left
         fetch.close()
         # This must be a generator: a peer can claim any size, and a list of its stripes could fill the memory.
-        spans = (Span(first, min(first + size, stop)) for first in range(fetch.offset, stop, size))
+        spans = (Span(first, min(first + size, stop)) for first in range(fetch.position.offset, stop, size))
         downloads = Pool(len(holders))
         # Queue one stripe less than the budget allows, because the stripe that is being sent is in memory too.
         results = downloads.imap(stripes.download, spans, maxsize=len(holders) * settings.STRIPES_PER_HOLDER - 1)
@@ -362,7 +361,7 @@ class SplicedBody:
             for result in results:
                 if isinstance(result, Interrupted):
                     raise result
-                fetch.offset += len(result)
+                fetch.position.record_bytes(len(result))
                 self._copy(client, result)
         finally:
             # Give the memory back before the kills below. They block, and if the deadline interrupted this greenlet

@@ -76,8 +76,13 @@ class EmptyResponses:
 class FetchContext(Protocol):
     """The current state of the request and the node. Some values are costly, so the plan reads them only on demand."""
 
-    offset: int  # the position of the next byte
-    has_head: bool  # the client has received the response headers
+    @property
+    def offset(self) -> int:
+        """The position of the next byte."""
+
+    @property
+    def has_head(self) -> bool:
+        """Whether the client has received the response headers."""
 
     @property
     def now(self) -> float: ...

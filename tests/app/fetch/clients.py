@@ -15,11 +15,11 @@ from app.access.access import Access
 from app.deadline.deadlines import Deadlines
 from app.deadline.exchange import RateExchange
 from app.fetch.bodies import Bodies
-from app.fetch.fetch import FetchServices
 from app.fetch.race import RaceRules
 from app.fetch.recent import RecentDownloads
 from app.fetch.rejections import Rejections
 from app.fetch.resolver import Resolver
+from app.fetch.services import FetchServices
 from app.fetch.settings import MAX_PARALLEL
 from app.fetch.source import PeerSource
 from app.herd.herd import Herd
