@@ -94,6 +94,14 @@ class RegistryHealth:
             for scope in [each for each in self._streaks if each[0] in (name, None)]:
                 del self._streaks[scope]
 
+    def record_unresolved(self, at: float) -> None:
+        """Record that a pull that began at this time was found without a digest."""
+        self.failed_at = max(self.failed_at, at)
+
+    def record_delivery(self) -> None:
+        """Record that some node has an image of this registry."""
+        self.has_delivered = True
+
     def record_check(self, key: Key, secret_id: str, report: CheckReport, began_at: float, now: float) -> None:
         """Record the result of a check. Pass no timeout of a short one."""
         result = report.result
@@ -127,7 +135,7 @@ class RegistryHealth:
     def record_pull_outage(self, report: CheckReport, began_at: float, now: float) -> None:
         """Record an outage that no background check can see. It shows in `outage_report`, and resolves no tag."""
         if began_at >= self.pulled_at:
-            self.failed_at = max(self.failed_at, began_at)
+            self.record_unresolved(began_at)
             self._pull_outage = report, now
 
     def record_failure(self, name: Key, secret_id: str, now: float) -> None:

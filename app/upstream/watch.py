@@ -92,7 +92,7 @@ class PullWatcher:
         if request.resolution.resolver != "registry" or age_s > ABANDONED_TIMEOUT_S:
             return True
         if request.has_digest:
-            self._registries.track(request.key).record_pull(request.key, request.at)
+            self._registries.record_pull(request.key, request.at)
             return True
         if age_s < CHECK_DELAY_S:
             return False
@@ -105,7 +105,7 @@ class PullWatcher:
         # secret. Without this, the status would say "up" while the pull blocks the node.
         is_waiting = bool(request.leases) and all(each.is_alive and each.may_lack_digest for each in request.leases)
         if is_waiting and age_s > CHECK_TIMEOUT_S and self._registries.last_report(request.key) != WORKS:
-            self._registries.track(request.key).record_pull_outage(_HANGS, request.at, self._clock())
+            self._registries.record_pull_outage(request.key, _HANGS, request.at)
         return not any(each.is_alive for each in request.leases)
 
     def _check(self, request: ResolveRequest) -> None:

@@ -65,7 +65,7 @@ def test_an_earlier_digest_does_not_show_that_the_registry_is_up(
 ) -> None:
     """If checks can't tell, as during an upgrade, only the pull's own digest counts, and only for some minutes."""
     upstream.result = CheckResult.UNKNOWN
-    upstream.registries.track(TAG).record_pull(TAG, upstream.clock())
+    upstream.registries.record_pull(TAG, upstream.clock())
     resolved_at = upstream.clock() - FAILURE_TTL_S if is_own else -inf
     assert not delivery.check_delivery(MANIFEST, resolved_at)
     gevent.idle()
