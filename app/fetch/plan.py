@@ -186,5 +186,6 @@ class Plan:
     def _leave_cell(self, waits_since: float) -> Action:
         """Try the whole cluster before the registry. The time in the cell counts towards the limits of the new wait."""
         self.rounds.leave_cell()
-        self._wait = self._new_wait(waits_since)
+        if self._request.may_share:
+            self._wait = self._new_wait(waits_since)
         return steps.LeaveCell()

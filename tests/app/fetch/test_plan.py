@@ -372,6 +372,18 @@ def test_a_lookup_waits_briefly_in_its_cell() -> None:
     assert world.now < 5
 
 
+def test_a_lookup_retries_a_holder_outside_its_cell() -> None:
+    """Outside its cell, a HEAD request has no wait, and gives a busy holder further rounds."""
+    world = World(heals_at=1)
+
+    def become_gate() -> Iterator[Advice]:
+        world.holders = {"n0": SourceFailure.BUSY}
+        yield UseRegistry()
+
+    world.advice = become_gate()
+    assert world.request(ContentRequest(is_manifest=True, is_lookup=True, in_cell=True)) == "n0"
+
+
 def test_a_slow_holder_in_the_cell() -> None:
     """Once a holder has failed, a request looks for others in the whole cluster."""
     world = World({"n0": CRAWLS}, heals_at=5)
@@ -566,13 +578,14 @@ _ADVICE = (
     | st.builds(UseParent, _NODES, may_refuse=st.booleans())
     | st.builds(RootLost, _NODES)
 )
+_IN_CELL = [replace(each, in_cell=True) for each in (LAYER, MANIFEST, ContentRequest(is_manifest=True, is_lookup=True))]
 
 
 @given(
     st.lists(_PEERS, max_size=3),
     _PEERS,
     st.lists(_ADVICE, min_size=1, max_size=5),
-    st.sampled_from([LAYER, MANIFEST, UNKNOWN, ALONE]),
+    st.sampled_from([LAYER, MANIFEST, UNKNOWN, ALONE, *_IN_CELL]),
     st.tuples(_RANKS, st.booleans(), st.booleans()),
 )
 def test_each_request_ends(
