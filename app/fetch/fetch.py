@@ -1,8 +1,8 @@
 """Does what the plan of a request says, from the request to the last byte.
 
 The plan chooses the sources. `Fetch` runs its loop, and holds the one source that is open. If that source fails, the
-next one continues at the exact same byte. All other state belongs to the parts of a `Fetch`: others read their fields,
-but change them only through their methods.
+next one continues at the exact same byte. All other state belongs to the plan, or to the other parts of a `Fetch`,
+whose fields change only through their methods.
 """
 
 from collections.abc import Sequence
