@@ -27,7 +27,8 @@ LARGE = {
         replace(_AT_ONCE, first=[0, *_GATES], faults=_LOST),
         2,
     ),
-    "stand-ins": ("All begin within 1 s", Fleet(1000, zones=3, stand_ins=_STAND_INS), 1),
+    "undivided": ("All begin within 1 s, in the largest cluster without cells", replace(_AT_ONCE, nodes=512), 1),
+    "stand-ins": ("All begin within 1 s, and the image has five layers", Fleet(1000, zones=3, stand_ins=_STAND_INS), 1),
     "whole-nodes": ("The same with whole nodes", Fleet(1000, zones=3), 1),
 }
 
