@@ -53,7 +53,7 @@ PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.t
 PERIODIC := versions clusters serf stress release
 # The longest targets start first, so that they don't run alone at the end.
 LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/e2e/test_day_two.py tests/fuzz $(APP) \
-  $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules) \
+  $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules cells) \
   $(foreach name,tags faults image pull engines,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
 # The sizes of the job `stress`. A release needs larger ones: see docs/how-to/release.md.
 SEEDS ?= 200
