@@ -60,7 +60,7 @@ class Plan:
             self.action = self._react(event) or self._next_action()
         self._acted_at = self._context.now
         if isinstance(self.action, steps.Open | steps.SendEmpty | steps.Leave):
-            self.rounds.source = None
+            self.rounds.record_close()
 
     def _begin(self) -> Action:
         """Return the first action: a search for holders, unless containerd should request other layers first."""
@@ -69,10 +69,7 @@ class Plan:
         if rank is Rank.UNKNOWN:
             return steps.Pause(settings.QUEUE_INTERVAL_S)
         max_requeues = 1 if rank is Rank.EARLY else settings.MAX_EMPTY
-        if rank is not Rank.DUE and context.track_empty().take(max_requeues):
-            # Allow this layer one more empty response, which containerd tolerates at offset 0. Otherwise the requeuing
-            # could use up all of them, and the layer could not free its download slot when it later waits for a parent.
-            context.track_empty().maximum = settings.MAX_EMPTY + 1
+        if rank is not Rank.DUE and context.track_empty().take_requeue(max_requeues):
             return steps.SendEmpty(self._request.size)
         return self.rounds.search()
 
@@ -85,25 +82,23 @@ class Plan:
             case _, steps.Searched() as found:
                 rounds.record_search(found, self._acted_at)
                 if wait and not rounds.queue:
-                    # The search has found no holder, so cancel the time limit that a parent's refusal has started. No
-                    # node can serve the request yet, and that old refusal would otherwise end the wait.
-                    wait.refused_until = inf
+                    wait.record_no_holder()
             case steps.Open(opened), steps.Opened():
-                rounds.source = opened
+                rounds.record_open(opened)
                 self._wait = None
                 self._has_only_headers = False
                 return steps.Copy()
             case steps.Open(opened), steps.Failed() as failed:
                 return self._record_failure(opened, failed)
             case _, steps.Failed() as failed if source:
-                rounds.source = None
+                rounds.record_close()
                 return self._record_failure(source, failed)
             case _, steps.Slow(gained) if source:
                 return self._record_failure(source, steps.Failed(SourceFailure.SLOW, has_head=True, gained=gained))
             case _, steps.RangeChanged() if source:
                 return rounds.open(source)
             case _, steps.Advised(advice) if wait:
-                wait.advice = advice
+                wait.record_advice(advice)
                 return self._enter(wait, WaitState.ADVISED)
             case steps.Pause(), _ if wait:
                 return self._enter(wait, WaitState.PAUSED)
@@ -112,7 +107,7 @@ class Plan:
     def _record_failure(self, source: Candidate, event: steps.Failed) -> Action | None:
         """Record a source's failure. If a parent fails before its body begins, the same wait goes on."""
         if source.parent and self._wait and not event.has_head:
-            self._wait.failure = event.failure
+            self._wait.record_failure(event.failure)
             return self._enter(self._wait, WaitState.REFUSED)
         if source.parent:
             self._wait = None
@@ -172,9 +167,8 @@ class Plan:
         if end is WaitEnd.NOT_NEEDED:
             return None
         if end is WaitEnd.REQUEUED:
-            empty = self._context.track_empty()
             if not self._has_only_headers:  # a response whose headers were sent ahead is counted already
-                empty.count += 1
+                self._context.track_empty().add()
             return steps.SendEmpty(wait.size)
         self.rounds.record_wait(is_in_line=end is WaitEnd.IN_LINE)
         if self.rounds.queue and end is not WaitEnd.CANCELLED:

@@ -187,6 +187,14 @@ class HolderRounds:
         for member, failure in event.failed:
             self._put_back(Candidate(member.name, member, is_due=False), Failed(failure), began_at)
 
+    def record_open(self, source: Candidate) -> None:
+        """Record that this source has begun to send the body."""
+        self.source = source
+
+    def record_close(self) -> None:
+        """Record that no body is open."""
+        self.source = None
+
     def record_wait(self, *, is_in_line: bool) -> None:
         """Record that the wait has ended without a parent."""
         self.stage = RoundStage.IN_LINE if is_in_line else RoundStage.PAUSE

@@ -65,11 +65,24 @@ class EmptyResponses:
     #: Up to this count, the layer frees its download slot when containerd needs it.
     maximum: int = settings.MAX_EMPTY
 
+    def add(self) -> None:
+        """Count another empty response."""
+        self.count += 1
+
     def take(self, maximum: int) -> bool:
         """Count another empty response and return True, unless the count has reached `maximum`."""
         if self.count >= maximum:
             return False
-        self.count += 1
+        self.add()
+        return True
+
+    def take_requeue(self, maximum: int) -> bool:
+        """Like `take`, for a layer that was requested too early."""
+        if not self.take(maximum):
+            return False
+        # Allow this layer one more empty response, which containerd tolerates at offset 0. Otherwise the requeuing
+        # could use up all of them, and the layer could not free its download slot when it later waits for a parent.
+        self.maximum = settings.MAX_EMPTY + 1
         return True
 
 

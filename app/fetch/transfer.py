@@ -40,7 +40,7 @@ class PeerTransfer:
             buffer = memoryview(bytearray(PROOF_BYTES))
             if (count := self.read(lambda each: each.read_into(buffer))) is None:
                 raise PeerError("stalled", self.source.name, "sent a head, but no body")
-            stream.early = bytes(buffer[:count])
+            stream.put_back(bytes(buffer[:count]))
         self.renew()
 
     def renew(self) -> None:

@@ -108,6 +108,20 @@ class ParentWait:
                 return self.rounds.search()
         return None
 
+    def record_advice(self, advice: Advice | None) -> None:
+        """Record the coordinator's reply, before the wait enters `ADVISED`. None: no coordinator could be reached."""
+        self.advice = advice
+
+    def record_failure(self, failure: SourceFailure) -> None:
+        """Record how the assigned parent has failed, before the wait enters `REFUSED`."""
+        self.failure = failure
+
+    def record_no_holder(self) -> None:
+        """Record that a search has found no holder."""
+        # Cancel the time limit that a parent's refusal has started. No node can serve the request yet, and that old
+        # refusal would otherwise end the wait.
+        self.refused_until = inf
+
     def _begin_exchange(self, now: float) -> Ask:
         if not self.context.needs_slot:
             self.slot_until = inf

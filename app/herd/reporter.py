@@ -133,6 +133,16 @@ class Reporter:
             ingest = self._store.ingest(digest)
             download.pending_at = 0 if ingest is None else ingest.offset
 
+    def record_return(self, digest: Digest) -> None:
+        """Record that containerd asks the mirror for this content, and so does not download it from the registry."""
+        if download := self.downloads.get(digest):
+            download.is_upstream = False
+
+    def set_levels(self, digest: Digest, levels: Level) -> None:
+        """Send the further reports of this download to these coordinators, if it is tracked."""
+        if download := self.downloads.get(digest):
+            download.levels = levels
+
     def withdraw(self, digest: Digest, registry: str, levels: Level | None = None) -> None:
         """Tell the coordinators that this node neither awaits nor has the content, unless its download is running.
 

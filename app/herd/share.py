@@ -112,8 +112,7 @@ class Share:
     ) -> Advice | None:
         """Return the coordinator's advice; see `ParentRequest`. A root that is among the `failed` is replaced."""
         self._herd.waiting.setdefault(self, self._herd.clock())
-        if download := self._reporter.downloads.get(self._digest):
-            download.is_upstream = False
+        self._reporter.record_return(self._digest)
         request = ParentRequest(
             digest=self._digest,
             node=self._own,
@@ -133,8 +132,7 @@ class Share:
         """Go on in the whole cluster."""
         # The root does not become a gate, since its link would then have to serve two levels with each layer.
         self._levels = Level.CLUSTER if self._is_root else GATE
-        if download := self._reporter.downloads.get(self._digest):
-            download.levels = self._levels
+        self._reporter.set_levels(self._digest, self._levels)
 
     @property
     def _is_root(self) -> bool:

@@ -120,6 +120,10 @@ class PeerStream:
             return size
         return self._take(lambda number: os.readv(number, [buffer[: self.left]]))
 
+    def put_back(self, data: bytes) -> None:
+        """Let the next read begin with these bytes, which the last one has taken."""
+        self.early = data + self.early
+
     def splice_to(self, pipe: int, limit: int) -> int | None:
         """Move up to `limit` bytes into an empty pipe. Return their number, or None if there are none yet.
 
