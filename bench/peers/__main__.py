@@ -4,6 +4,7 @@ import argparse
 import json
 import os
 import platform
+import re
 import tempfile
 import time
 from collections.abc import Sequence
@@ -101,7 +102,9 @@ def _save(results: dict[str, Any]) -> None:
 def _conditions(containerd: str, candidates: Sequence[NoMirror]) -> str:
     versions = ", ".join(filter(None, (candidate.version() for candidate in candidates)))
     linux = ".".join(platform.release().split(".")[:2])
-    machine = f"{os.cpu_count()} cores ({platform.machine()}) and Linux {linux}"
+    # Hashing and unpacking take several times as long on an old processor, so the architecture alone says too little.
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    machine = f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}) and Linux {linux}"
     containerd = containerd.lstrip("v").partition("+")[0]
     return f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, containerd {containerd}, {versions}."
 
