@@ -134,6 +134,17 @@ def test_immutable_tags(make: Make, immutable: str, choice: str) -> None:
     assert bench.upstream.checked == []
 
 
+def test_an_unwatched_pull_counts(make: Make) -> None:
+    """Its image shows that the registry is up, although the watcher does not know the pull."""
+    bench = make()
+    bench.store.pulls["lease"] = bench.clock.now, {NEW.digest}
+    bench.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True, entry=Entry.FIRST))
+    bench.wait()
+    assert bench.upstream.registries.summary() == {}
+    bench.record(NEW)
+    assert bench.upstream.registries.summary() == {TAG.registry: "up"}
+
+
 def test_an_expired_certificate(make: Make) -> None:
     """It is an outage like a 5xx, and has a name. An unknown CA is none."""
     for result, route in (CheckResult.EXPIRED, "outage"), (CheckResult.UNTRUSTED, "registry"):
