@@ -20,7 +20,7 @@ from app.peers.client import Peers
 from app.peers.messages import MAX_BYTES
 from app.peers.tags import node_name
 from app.pulls.table import Pulls
-from app.source import Query
+from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from gossip.membership import Membership
 
@@ -73,7 +73,8 @@ class Herd:
         store = self._store
         # A pull by digest begins with a HEAD request for the manifest, which a cell shares too. Otherwise thousands of
         # nodes would send it to the first holder, and keep that root from its work. Case: `test_thousands_of_nodes`.
-        is_shared = query.start is not None or (query.begins_pull and bool(self._sharers.cell))
+        is_resolve = query.begins_pull and query.kind is Kind.MANIFEST
+        is_shared = query.start is not None or (is_resolve and bool(self._sharers.cell))
         if not (self._is_on and is_shared and isinstance(digest, Digest)):
             return None
         if store.files_problem or store.problem or store.is_unshared(digest):

@@ -1,4 +1,4 @@
-"""What a request logs when its wait for a parent ends."""
+"""Which requests wait for a parent, and what they log when that wait ends."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +9,9 @@ from structlog.testing import capture_logs
 
 from app.herd.herd import Herd
 from app.oci.key import Digest
+from app.peers.cells import MAX_CELL_NODES
+from app.source import Kind
+from gossip.membership import Member, MemberState
 from lab.fakes.peers import Behaviour, FakePeer, Request, good, query_for, status
 from tests.app.fetch.clients import RelayBench, receive, relay
 
@@ -44,3 +47,12 @@ def test_a_repeated_end_is_logged_once() -> None:
     with without_coordinator(behave) as bench, capture_logs() as lines:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)
     assert lines == [LINE | {"reason": "holder_available", "fell_back": False}]
+
+
+def test_a_cell_shares_only_the_head_of_a_manifest() -> None:
+    """The HEAD request for a blob opens no body. So nothing would end its wait, and the mirror would keep it."""
+    with without_coordinator() as bench:
+        names = (f"n{number}" for number in range(3 * MAX_CELL_NODES))
+        bench.directory.members = [Member(name, "127.0.0.1", 7946, MemberState.ALIVE, {"herd": "1"}) for name in names]
+        shares = {kind: bench.source.herd.share(replace(query_for(CONTENT, kind), begins_pull=True)) for kind in Kind}
+    assert [kind for kind, share in shares.items() if share] == [Kind.MANIFEST]
