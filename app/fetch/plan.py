@@ -16,7 +16,6 @@ In a divided cluster, all this happens within the node's cell first. `LeaveCell`
 """
 
 from collections.abc import Collection
-from math import inf
 from random import Random
 
 from app.fetch import settings, steps
