@@ -146,12 +146,14 @@ class Deadlines:
     # -- each tick --
 
     def _update(self, now: float, passed_s: float) -> None:
-        self._attempts = {pull: self._attempts.get(pull) or self._begin(pull) for pull in self._pulls.running}
+        previous = self._attempts
+        self._attempts = {pull: previous.get(pull) or self._begin(pull) for pull in self._pulls.running}
         for pull in self._attempts:
             # Half the time that the missing bytes would take from the registry, and less if --max-slowdown is below 2.
             pull.spare_s = min(1, self.max_slowdown - 1) * pull.missing / self._expected_rate(pull) / 2
         if self.max_slowdown < inf:
             self._judge_all(now, passed_s)
+            self._report_speeds(previous | self._attempts)
 
     def _judge_all(self, now: float, passed_s: float) -> None:
         received = {pull: pull.received - attempt.received for pull, attempt in self._attempts.items()}
@@ -166,10 +168,13 @@ class Deadlines:
             self._measure_wait(pull, attempt, now, passed_s, received)
             self._measure_download(pull, attempt, passed_s, received)
             self._judge(pull, attempt)
+
+    def _report_speeds(self, attempts: dict[Pull, Attempt]) -> None:
+        """Tell the aggregator about the registries of these pulls, which run or have ended since the last tick."""
         busy = [pull for pull in self._attempts if pull.waiting_requests or pull.is_at_registry]
         # Report only the registries for which a pull has asked the peers. Other nodes must learn nothing about one that
         # is excluded from sharing (--mirrored-registry, --registry-filter).
-        for registry in {pull.registry for pull, each in self._attempts.items() if each.waits or each.wait_ended_at}:
+        for registry in {pull.registry for pull, each in attempts.items() if each.waits or each.wait_ended_at}:
             is_pulling = any(pull.registry == registry and (pull.waiting_requests or pull.received) for pull in busy)
             self.exchange.send_report(
                 registry, self._samples.latest.get(registry), self._pulls.counter.received, is_pulling=is_pulling

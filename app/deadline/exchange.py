@@ -55,7 +55,7 @@ class _Learned:
 
     rate: RegistryRate
     aggregator: str = ""
-    #: When the next report may be sent. Infinite while one is on its way.
+    #: When the next regular report may be sent. Infinite while one is on its way.
     due_at: float = 0.0
     #: Until this time, all of `rate` is valid. Afterwards only `rate.alone` is: the other fields describe the nodes
     #: that were pulling then, and a later pull must not count these nodes.
@@ -131,7 +131,12 @@ class RateExchange:
         self._peak_rate.measure(self._clock(), received)
         if sample is not None:
             self._peak_rate.record_sample(registry, sample)
-        if self._clock() < learned.due_at or not (is_pulling or sample):
+        # Send the node's last report at once, since its pull may be over before the next one is due. Otherwise short
+        # downloads would never count. A registry that was slow once would go on looking slow, and pulls would stay with
+        # slow peers beyond their deadline. Case: `test_a_registry_is_fast_again`.
+        is_last = sample is not None and sample.is_over and not is_pulling
+        is_due = is_last or self._clock() >= learned.due_at
+        if not is_due or not (is_pulling or sample):
             return
         report = RateReport(self._membership.local().name, registry, is_over=not is_pulling)
         # Don't report a sample in its first moments. Its `unseen` bytes, divided by a few milliseconds, would give a

@@ -81,6 +81,18 @@ def test_a_queued_pull_with_a_fast_holder(simulator: Simulator, by_tag: bool) ->
     assert promised_s(1.2) < queued.seconds < promised_s(6)
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("root", [0, 1])
+def test_a_registry_is_fast_again(run: Run, root: int, seed: int) -> None:
+    """A download counts although its pull ends before the next report is due. So a slow period is forgotten."""
+    images = [Image("before", [2 * MB]), Image("app", [10 * MB] * 3)]
+    pulls = [Pull(root, "before"), Pull(root, "app", 15), Pull(2, "app", 20)]
+    crawl = Fault(Mishap.CRAWL, 19, 90, host=root)
+    scenario = Scenario([Host(link=100 * MB)] * 3, images, pulls, [crawl], MB / 4, seed=seed)
+    outcome = run(replace(scenario, later_uplink=100 * MB, rollout_at_s=14))
+    assert outcome.pulls[-1].seconds < promised_s(0.4)  # the holder would need 30 s
+
+
 def _with_slow_holder(release: str, wrong_secrets: int, *faults: Fault) -> Scenario:
     """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
     pulls = [Pull(0, "app"), Pull(1, "app", AT_S, wrong_secrets=wrong_secrets)]
