@@ -42,7 +42,7 @@ log = structlog.get_logger()
 RATES_PREFIX = "/_rykte/v1/rates"
 _REPORT_PATH = f"{RATES_PREFIX}/report"
 #: Time limit for the aggregator's response. After a failure, the report goes to the next member.
-_AGGREGATOR_TIMEOUT_S = 0.5
+AGGREGATOR_TIMEOUT_S = 0.5
 #: If this many members don't respond to a report, the cause is probably this node's network. It then decides alone.
 _MAX_TRIED_AGGREGATORS = 3
 _SUCCESSORS = 3  # an aggregator that leaves tells this many members, since they may be leaving too
@@ -162,13 +162,13 @@ class RateExchange:
         return self._handle(parse_message(body, RateReport)).to_json()
 
     def pass_on(self) -> None:
-        """Tell the next aggregators the known rates. Call it before leaving. Takes `_AGGREGATOR_TIMEOUT_S` at most."""
+        """Tell the next aggregators the known rates. Call it before leaving. Takes `AGGREGATOR_TIMEOUT_S` at most."""
         own = self._membership.local().name
         self._sort_members()
         heirs = [member for member in self._responding(self._mirrors, _SUCCESSORS + 1) if member.name != own]
         reports = [RateReport(own, name, is_over=True, known=it) for name, it in self._aggregator.known(_MAX_PASSED_ON)]
         calls = [self._greenlets.spawn(self._send, heir, report) for heir in heirs for report in reports]
-        gevent.joinall(calls, timeout=_AGGREGATOR_TIMEOUT_S)
+        gevent.joinall(calls, timeout=AGGREGATOR_TIMEOUT_S)
 
     def stop(self) -> None:
         """End the background work. May be called twice."""
@@ -222,7 +222,7 @@ class RateExchange:
         if member.name == self._membership.local().name:
             return self._handle(report)
         try:
-            reply = self._peers.post(member, _REPORT_PATH, report.to_json(), MAX_BYTES, _AGGREGATOR_TIMEOUT_S)
+            reply = self._peers.post(member, _REPORT_PATH, report.to_json(), MAX_BYTES, AGGREGATOR_TIMEOUT_S)
             rate: RegistryRate = parse_message(reply, RegistryRate)
         except (PeerError, BadMessage) as error:
             log.debug("aggregator does not respond", peer=member.name, reason=str(error))

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from app.access.access import CONTENT_DIGEST, FORWARDED_BY, content_digest
 from app.deadline.aggregator import RATE_INTERVAL_S, RateReport, RegistryRate
-from app.deadline.exchange import _AGGREGATOR_TIMEOUT_S, RATES_PREFIX
+from app.deadline.exchange import AGGREGATOR_TIMEOUT_S, RATES_PREFIX
 from app.fetch.settings import COMPARISON_RETRY_INTERVAL_S, COMPARISON_TIMEOUT_S, SHORT_WAIT_TIMEOUT_S
 from app.herd.messages import PREFIX, Advice, AskAgain, ParentRequest, Report
 from app.herd.settings import (
@@ -193,7 +193,7 @@ def report_rate(client: Client) -> Callable[[], None]:
     def run() -> None:
         end = time.monotonic() + _PULL_S
         while True:
-            rate: RegistryRate = parse_message(client.send(report, _AGGREGATOR_TIMEOUT_S), RegistryRate)
+            rate: RegistryRate = parse_message(client.send(report, AGGREGATOR_TIMEOUT_S), RegistryRate)
             pause_s = max(RATE_INTERVAL_S, rate.pause_ms / 1000)
             if time.monotonic() + pause_s > end:
                 return
