@@ -189,10 +189,9 @@ $(PROFILES): root
 faults: setup ## break something during each pull; ARGS selects rows of the matrix, --important the main ones
 	$(SECTION) "fault matrix" $(BIN)/python -m lab.faults $(ARGS)
 ifndef ARGS
-	@lab/setup/programs.sh containerd-2.4
-	$(SECTION) "faults in a herd" $(BIN)/python -m bench.herd coordinator-killed root-slow child-slow
-	$(SECTION) "cells" $(BIN)/python -m bench.herd cells gate-cut --scale 2 --containerd containerd-2.4
-	$(SECTION) "faults in a herd, with chunks" $(BIN)/python -m bench.herd cancelled root-cut --containerd containerd-2.4-chunks
+	$(SECTION) "faults in a herd" $(BIN)/python -m bench herd coordinator-killed root-slow child-slow
+	$(SECTION) "cells" $(BIN)/python -m bench herd cells gate-cut --scale 2 --containerd containerd-2.4
+	$(SECTION) "faults in a herd, with chunks" $(BIN)/python -m bench herd cancelled root-cut --containerd containerd-2.4-chunks
 endif
 
 soak: setup ## pull, kill and restart on five nodes; SOAK_MINUTES=60 ARGS='--seed 7'
