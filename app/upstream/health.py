@@ -20,7 +20,7 @@ MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which waits for a response for ever. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
 CHECK_TIMEOUT_S = 100.0
-#: The time limit while the registry is known to hang. Otherwise each pull in that outage would wait for 30 s or more.
+#: The time limit while the registry accepts no connections. Otherwise each pull in that outage would wait for 30 s.
 SHORT_CHECK_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
@@ -37,6 +37,7 @@ class _Streak:
     first_at: float
     last_at: float
     duration_s: float  # of the last one
+    last_report: CheckReport
 
     @property
     def is_outage(self) -> bool:
@@ -128,7 +129,7 @@ class RegistryHealth:
         for name in (key, None) if is_general else (key,):
             known = self._streak(name, secret_id, began_at)
             since = min(first_at, known.first_at) if known else first_at
-            self._streaks[name, secret_id] = _Streak(since, now, now - began_at)
+            self._streaks[name, secret_id] = _Streak(since, now, now - began_at, report)
         if secret_id != ANONYMOUS and self.is_down(key, secret_id, now):
             self.record_pull_outage(report, began_at, now)
 
@@ -176,6 +177,11 @@ class RegistryHealth:
         """Return whether the checks without a secret show an outage, and the latest one was slow."""
         streak = self._streak(name, ANONYMOUS, now) or self._streak(None, ANONYMOUS, now)
         return bool(streak and streak.duration_s > SHORT_CHECK_TIMEOUT_S) and self.is_down(name, ANONYMOUS, now)
+
+    def drops_packets(self, name: Key, now: float) -> bool:
+        """Return whether the registry `hangs`, and the latest check could not even connect to it."""
+        streak = self._streak(None, ANONYMOUS, now)
+        return bool(streak and streak.last_report.accepts_no_connection) and self.hangs(name, now)
 
     def outage_report(self, now: float) -> CheckReport | None:
         """Return the latest error if the whole registry is down, be it only behind its login."""

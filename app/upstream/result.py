@@ -53,6 +53,11 @@ class CheckReport:
         return self.result is not CheckResult.UNTRUSTED and self.error not in _NO_TLS_ERRORS
 
     @property
+    def accepts_no_connection(self) -> bool:
+        """Whether containerd has given up connecting to the host. After any other timeout, it may only be busy."""
+        return self.error == _DIAL_TIMEOUT
+
+    @property
     def may_serve(self) -> bool:
         """Whether the host might serve another pull: it demands a credential, or its error is not understood."""
         return self.has_vote and self.result in (CheckResult.DENIES, CheckResult.ERRS)
@@ -62,6 +67,7 @@ WORKS = CheckReport(CheckResult.WORKS)
 UNKNOWN = CheckReport(CheckResult.UNKNOWN)
 #: The error of a check that our own time limit has ended. It does not say which step has taken the time.
 OWN_TIMEOUT = "context deadline exceeded"
+_DIAL_TIMEOUT = "i/o timeout"
 _NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
 EXPIRED_ERROR = "x509: certificate has expired"
 #: Patterns for containerd's error; the first match counts. The error contains the image's name, but a tenant can't
@@ -95,7 +101,7 @@ _PHRASES = (
     "no basic auth credentials",
     "TLS handshake timeout",
     "timeout awaiting response headers",
-    "i/o timeout",
+    _DIAL_TIMEOUT,
     "no such host",
     "server misbehaving",
     "connection refused",
@@ -151,6 +157,7 @@ def combine(reports: Sequence[CheckReport]) -> CheckReport:
     2. Otherwise a host decides that `may_serve`.
     3. Otherwise the last host that responds decides. So the 404 of a cache does not hide a server error of the registry
        behind it, and a host that a firewall blocks on purpose does not count as an outage.
+    4. Otherwise a host that hangs comes before one that can't be reached, since it may be a cache that is only busy.
     """
     if WORKS in reports:
         return WORKS
@@ -160,4 +167,5 @@ def combine(reports: Sequence[CheckReport]) -> CheckReport:
         return UNKNOWN
     votes = [each for each in reports if each.has_vote]
     responses = [each for each in votes if each.result not in (CheckResult.UNREACHABLE, CheckResult.SILENT)]
-    return (responses or votes or reports)[-1]
+    hanging = [each for each in votes if each.result is CheckResult.SILENT and not each.accepts_no_connection]
+    return (responses or hanging or votes or reports)[-1]

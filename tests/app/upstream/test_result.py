@@ -120,3 +120,11 @@ def test_a_host_that_may_work(other: CheckReport) -> None:
 def test_a_refusal_beside_a_failing_host(other: str, is_failing: bool) -> None:
     """The result says that another host is down, since the secret may be meant for that one."""
     assert combine([_report("401 Unauthorized"), _report(other)]).has_failing_host is is_failing
+
+
+def test_a_busy_cache_before_a_blocked_registry() -> None:
+    """If one host accepts connections and hangs, dropped packets to another don't earn later pulls a short check."""
+    busy = report(CheckResult.SILENT, "net/http: timeout awaiting response headers")
+    blocked = report(CheckResult.SILENT, "dial tcp 192.0.2.1:443: i/o timeout")
+    assert combine([blocked, blocked]).accepts_no_connection
+    assert not combine([busy, blocked]).accepts_no_connection
