@@ -7,6 +7,9 @@ the queue; the other nodes get them by anti-entropy.
 A Bloom filter can't remove a key. After images were deleted the filter is rebuilt and gets a new epoch, and all nodes
 fetch the new filter. Until then requests for a deleted key are answered with 404.
 
+The key that shows a tag's digest can't wait for that, and tags move too often to fetch all filters each time. Such a
+key is *revoked* instead: the node adds a second key, its *tombstone*, and the next rebuild leaves both out.
+
 This module does no I/O. Callers pass the time and the random source.
 """
 
@@ -26,6 +29,11 @@ REBUILD_DELAY_S = 5.0
 REBUILD_INTERVAL_S = 60.0
 
 
+def tombstone_of(fingerprint: int) -> int:
+    """Return the key which says that this key is revoked."""
+    return fingerprint ^ 0x9E3779B97F4A7C15  # any number will do that changes many bits of both halves
+
+
 class OwnFilter:
     """The filter of this node.
 
@@ -41,6 +49,7 @@ class OwnFilter:
         self.filter = Bloom(bloom.MIN_LOG2)
         self._keys: dict[int, None] = {}
         self._removed: set[int] = set()  # removed keys whose bits are still in the filter
+        self._forgotten: set[int] = set()  # further such keys, which cause no rebuild
         self._first_removal = self._last_removal = 0.0
         self._rebuilt_at = -inf
 
@@ -57,8 +66,9 @@ class OwnFilter:
         if fingerprint in self._keys:
             return False
         self._keys[fingerprint] = None
-        if fingerprint in self._removed:
-            self._removed.discard(fingerprint)  # the filter still has the key's bits
+        if fingerprint in self._removed or fingerprint in self._forgotten:  # the filter still has the key's bits
+            self._removed.discard(fingerprint)
+            self._forgotten.discard(fingerprint)
             return False
         self.filter.add(fingerprint)
         self.revision += 1
@@ -73,6 +83,11 @@ class OwnFilter:
         self._removed.add(fingerprint)
         self._last_removal = now
 
+    def forget(self, fingerprint: int) -> None:
+        """Leave a key out at the next rebuild, but don't cause one."""
+        self._keys.pop(fingerprint, None)
+        self._forgotten.add(fingerprint)
+
     def rebuild_at(self) -> float:
         """Return when to rebuild the filter because keys were removed. Infinite if none was."""
         if not self._removed:
@@ -82,13 +97,14 @@ class OwnFilter:
 
     def is_too_small(self, members: int) -> bool:
         """Return whether the filter is too small for its keys in a cluster of this size."""
-        return bloom.log2_for(len(self._keys) + len(self._removed), members) > self.filter.log2
+        return bloom.log2_for(len(self._keys) + len(self._removed) + len(self._forgotten), members) > self.filter.log2
 
     def rebuild(self, members: int, now: float) -> Delta:
         """Rebuild the filter from the present keys, in the right size. Returns the delta that announces this."""
         if self._removed:
             self._rebuilt_at = now
         self._removed.clear()
+        self._forgotten.clear()
         self.filter = Bloom.of(self._keys, bloom.log2_for(len(self._keys), members))
         self.epoch += 1
         self.sequence = 0
@@ -135,6 +151,7 @@ class _QueuedKey(NamedTuple):
     revision: int
     fingerprint: int
     since: float
+    counted: int  # the key whose holders decide whether this one is broadcast
 
 
 class Announcer:
@@ -154,14 +171,14 @@ class Announcer:
         self._heard = 0.0  # deltas received per second, averaged over about the last second
         self._counted_at = now
 
-    def add_key(self, fingerprint: int, holders: int, members: int, now: float) -> None:
-        """Announce a new key of this node. `holders` is the number of other nodes that have the key."""
+    def add_key(self, fingerprint: int, holders: int, members: int, now: float, counted: int | None = None) -> None:
+        """Announce a new key of this node. `holders` is the number of other nodes with the key, or with `counted`."""
         if not self._own.add(fingerprint) or self._epoch_at < inf:
             return
         if self._own.is_too_small(members):
             self._epoch_at = now
         elif members > 1 and len(self._queue) < MAX_QUEUED_KEYS:
-            self._queue.append(_QueuedKey(self._own.revision, fingerprint, now))
+            self._queue.append(_QueuedKey(self._own.revision, fingerprint, now, counted or fingerprint))
             self._count(now)
             can_wait = holders >= ENOUGH_HOLDERS or self._heard >= BUSY_DELTAS_PER_S
             batch_at = max(now + (BATCH_DELAY_S if can_wait else 0.0), self._last_batch_at + batch_s(members))
@@ -219,7 +236,7 @@ class Announcer:
             keys: list[_QueuedKey] = []
             while self._queue and len(keys) < MAX_KEYS:
                 key = self._queue.popleft()
-                if holders(key.fingerprint) < SUPPRESS_HOLDERS:
+                if holders(key.counted) < SUPPRESS_HOLDERS:
                     keys.append(key)
             if keys:
                 self._tokens -= 1.0

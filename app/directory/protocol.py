@@ -13,7 +13,7 @@ from itertools import islice
 import structlog
 
 from app.directory import DirectoryError, antientropy
-from app.directory.announcer import Announcer, OwnFilter
+from app.directory.announcer import Announcer, OwnFilter, tombstone_of
 from app.directory.antientropy import COMPARE, FILTERS, KINDS, SyncReason, SyncSchedule
 from app.directory.directory import Directory
 from app.directory.versions import REFRESH_TOPIC, Delta, FilterSnapshot, Origin, Version, decode_delta, origin_of
@@ -68,9 +68,16 @@ class DirectoryProtocol:
 
     # -- own keys --
 
-    def add_key(self, fingerprint: int, now: float) -> None:
-        holders = self.directory.index.count(fingerprint)
-        self._announcer.add_key(fingerprint, holders, self.directory.members, now)
+    def add_key(self, fingerprint: int, now: float, counted: int | None = None) -> None:
+        """See `DirectoryService.announce`."""
+        holders = self.directory.index.count(counted or fingerprint)
+        self._announcer.add_key(fingerprint, holders, self.directory.members, now, counted)
+
+    def revoke_key(self, fingerprint: int, now: float) -> None:
+        """See `DirectoryService.revoke`."""
+        self.add_key(tombstone_of(fingerprint), now)
+        self.own.forget(tombstone_of(fingerprint))
+        self.own.forget(fingerprint)
 
     # -- membership --
 

@@ -17,6 +17,7 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask, in_turns
 from app.directory import DirectoryError
+from app.directory.announcer import tombstone_of
 from app.directory.antientropy import MAX_ANSWER_BYTES
 from app.directory.directory import Directory, FilterRow
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
@@ -91,9 +92,16 @@ class DirectoryService:
 
     # -- own keys --
 
-    def announce(self, fingerprint: int) -> None:
-        """Announce a key that this node can serve. Never blocks."""
-        self._handle(lambda protocol, now: protocol.add_key(fingerprint, now))
+    def announce(self, fingerprint: int, counted: int | None = None) -> None:
+        """Announce a key that this node can serve. Never blocks.
+
+        A key that many peers have is left to anti-entropy. With `counted`, the holders of that other key decide.
+        """
+        self._handle(lambda protocol, now: protocol.add_key(fingerprint, now, counted))
+
+    def revoke(self, fingerprint: int) -> None:
+        """Take this node out of the peers' `unrevoked` for a key, at once and until the next rebuild. Never blocks."""
+        self._handle(lambda protocol, now: protocol.revoke_key(fingerprint, now))
 
     def withdraw(self, fingerprint: int) -> None:
         """Withdraw a key that this node can no longer serve. Never blocks."""
@@ -101,9 +109,19 @@ class DirectoryService:
 
     # -- lookups --
 
+    @property
+    def cluster_size(self) -> int:
+        """The number of mirrors, including this one."""
+        return self._directory.members
+
     def candidates(self, fingerprint: int) -> list[Member]:
         """Return the alive and suspect members whose filters may contain the key, in no particular order."""
         return self._directory.candidates(fingerprint)
+
+    def unrevoked(self, fingerprint: int) -> set[str]:
+        """Return the names of the `candidates` that have not revoked the key."""
+        revoked = {each.name for each in self.candidates(tombstone_of(fingerprint))}
+        return {each.name for each in self.candidates(fingerprint)} - revoked
 
     def sample(self, fingerprint: int, maximum: int) -> list[Member]:
         """Return up to `maximum` random candidates. Those in this node's zone come first. Takes microseconds."""

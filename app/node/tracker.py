@@ -4,6 +4,8 @@ A node advertises only keys that it could serve: the digests of its content, and
 and whose manifest is present. With `--mirrored-registry` or `--registry-filter`, a digest must be known to belong to an
 admitted repository. With strict registries, a manifest must be known to belong to none of them. Names and labels
 arrive after the content, so each digest is looked at again when its repositories change.
+
+Each tag has a second key, which combines it with its digest. By that, peers see whether the holders of a tag agree.
 """
 
 from collections import Counter
@@ -32,10 +34,10 @@ class Tracker:
         self.blob_arrived: Signal[[Digest]] = Signal()  # for each blob that the store has or gets
         self.blob_renamed: Signal[[Digest]] = Signal()  # see `StoreWatcher.on_renamed`
         self.image_named: Signal[[Key, Image]] = Signal()  # for each name of an image
-        self._advertised: dict[Digest, tuple[int, ...]] = {}  # digest -> its own fingerprint, and those of its tags
+        self._advertised: dict[Digest, tuple[Key, ...]] = {}  # digest -> its tags
         self._uses: Counter[int] = Counter()  # fingerprint -> number of digests that it is advertised for
         self.metrics.advertised_keys.set_function(lambda: len(self._uses))
-        self.metrics.advertised_images.set_function(lambda: sum(len(keys) - 1 for keys in self._advertised.values()))
+        self.metrics.advertised_images.set_function(lambda: sum(map(len, self._advertised.values())))
 
     # -- StoreWatcher --
 
@@ -57,25 +59,37 @@ class Tracker:
 
     def _update(self, digest: Digest) -> None:
         """Advertise a digest and the tags that point to it, or withdraw them."""
-        keys: tuple[int, ...] = ()
         contents = self.store.contents
         # The digest may be removed during the call of `_may_advertise`, so check it again afterwards.
-        if digest in contents and self._may_advertise(digest) and digest in contents:
-            tags = self.store.inventory.tags(digest)
-            admitted = {tag.fingerprint for tag in tags if self.admission.exclusion(tag, is_manifest=True) is None}
-            keys = (digest.fingerprint, *admitted)
-        before = self._advertised.pop(digest, ())
-        if keys:
-            self._advertised[digest] = keys
-        for key in set(keys) - set(before):
-            self._uses[key] += 1
-            if self._uses[key] == 1:
-                self.directory.announce(key)
-        for key in set(before) - set(keys):
-            self._uses[key] -= 1
-            if not self._uses[key]:
-                del self._uses[key]
-                self.directory.withdraw(key)
+        is_advertised = digest in contents and self._may_advertise(digest) and digest in contents
+        was_advertised = digest in self._advertised
+        before = set(self._advertised.pop(digest, ()))
+        named = self.store.inventory.tags(digest) if is_advertised else ()
+        tags = {tag for tag in named if self.admission.exclusion(tag, is_manifest=True) is None}
+        if is_advertised:
+            self._advertised[digest] = tuple(tags)
+            self._add_use(digest.fingerprint)
+        if was_advertised:
+            self._remove_use(digest.fingerprint)
+        for tag in tags - before:
+            # However many nodes have the tag, it is news if few have this digest for it. Otherwise an outage that
+            # begins before the next anti-entropy would miss this node. Case: `test_a_moved_tag_among_many_holders`.
+            self._add_use(tag.fingerprint, counted=tag.fingerprint_with(digest))
+            self.directory.announce(tag.fingerprint_with(digest))
+        for tag in before - tags:
+            self._remove_use(tag.fingerprint)
+            self.directory.revoke(tag.fingerprint_with(digest))
+
+    def _add_use(self, fingerprint: int, counted: int | None = None) -> None:
+        self._uses[fingerprint] += 1
+        if self._uses[fingerprint] == 1:
+            self.directory.announce(fingerprint, counted)
+
+    def _remove_use(self, fingerprint: int) -> None:
+        self._uses[fingerprint] -= 1
+        if not self._uses[fingerprint]:
+            del self._uses[fingerprint]
+            self.directory.withdraw(fingerprint)
 
     def _may_advertise(self, digest: Digest) -> bool:
         admission = self.admission

@@ -138,6 +138,10 @@ class Key:
             return self.reference.fingerprint
         return Digest.of(self.image_name.encode()).fingerprint
 
+    def fingerprint_with(self, digest: Digest) -> int:
+        """Return the fingerprint by which a node advertises that it has this digest for this tag."""
+        return self.fingerprint ^ digest.fingerprint
+
 
 def parse_registry(text: str) -> str:
     """Return the text if it is a host with an optional port. Raises `InvalidName`."""

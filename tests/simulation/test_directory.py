@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from app.directory.announcer import SUPPRESS_HOLDERS
+from app.directory.announcer import SUPPRESS_HOLDERS, tombstone_of
 from app.directory.antientropy import FIRST_SYNC_DELAY_S
 from app.telemetry.metrics import total
 from lab.simulation.gossip.directory_cluster import DirectoryCluster
@@ -96,6 +96,26 @@ def test_a_pull_of_one_image_by_all_does_not_flood_the_gossip() -> None:
 
     assert SUPPRESS_HOLDERS <= told <= SUPPRESS_HOLDERS + 8
     assert cluster.differences() == []
+
+
+def test_a_revoked_key_needs_no_new_filter() -> None:
+    """The peers see a tombstone within a second. The filter keeps its epoch, and the next rebuild drops both keys."""
+    cluster = cluster_of(3, seed=9, loss=0.0)
+    revoked, removed = keys(random.Random(9), 2)
+    for key in (revoked, removed):
+        cluster.add_key("node-0", key)
+    cluster.run(20.0)
+    own, index = cluster.nodes["node-0"].protocol.own, cluster.nodes["node-1"].protocol.directory.index
+    epoch = own.epoch
+
+    cluster.revoke_key("node-0", revoked)
+    for seconds in (1.0, 120.0):
+        cluster.run(seconds)
+        assert (index.count(tombstone_of(revoked)), own.epoch) == (1, epoch)
+
+    cluster.remove_key("node-0", removed)
+    cluster.run(90.0)
+    assert (index.count(revoked), index.count(tombstone_of(revoked))) == (0, 0)
 
 
 def test_removed_content_is_out_of_all_filters_within_ninety_seconds() -> None:

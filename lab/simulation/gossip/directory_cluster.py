@@ -71,6 +71,9 @@ class DirectoryCluster:
     def add_key(self, name: str, fingerprint: int) -> None:
         self._input(self.nodes[name], lambda: self.nodes[name].protocol.add_key(fingerprint, self.now))()
 
+    def revoke_key(self, name: str, fingerprint: int) -> None:
+        self._input(self.nodes[name], lambda: self.nodes[name].protocol.revoke_key(fingerprint, self.now))()
+
     def remove_key(self, name: str, fingerprint: int) -> None:
         self._input(self.nodes[name], lambda: self.nodes[name].protocol.own.remove(fingerprint, self.now))()
 

@@ -24,14 +24,27 @@ class Told:
     """A directory that records announced keys. Fails if a known key is announced, or an unknown one is withdrawn."""
 
     def __init__(self) -> None:
-        self.keys: set[int] = set()
+        self.announced: set[int] = set()
+        self._with_digests: set[int] = set()
 
-    def announce(self, fingerprint: int) -> None:
-        assert fingerprint not in self.keys
-        self.keys.add(fingerprint)
+    @property
+    def keys(self) -> set[int]:
+        """The keys of digests and tags, without those that combine the two."""
+        return self.announced - self._with_digests
+
+    def announce(self, fingerprint: int, counted: int | None = None) -> None:
+        assert fingerprint not in self.announced
+        if any(fingerprint ^ each in self.announced for each in self.announced):
+            self._with_digests.add(fingerprint)
+        self.announced.add(fingerprint)
 
     def withdraw(self, fingerprint: int) -> None:
-        self.keys.remove(fingerprint)
+        assert fingerprint not in self._with_digests, "each moved tag would cause a rebuild"
+        self.announced.remove(fingerprint)
+
+    def revoke(self, fingerprint: int) -> None:
+        self._with_digests.remove(fingerprint)
+        self.announced.remove(fingerprint)
 
 
 class Bench:
@@ -83,6 +96,14 @@ def test_a_blob_is_advertised_while_it_is_present() -> None:
     bench.store.drop_blob(digest)
     assert bench.told.keys == set()
     assert bench.gauges() == (0.0, 0.0)
+
+
+def test_a_tag_is_advertised_with_its_present_digest() -> None:
+    """When a tag moves, the key for its old digest is revoked, although the node keeps that image."""
+    bench = Bench().start()
+    for image in build_image([b"old"]), build_image([b"new"]):
+        bench.store.put_image(NAME, image)
+        assert bench.told.announced - bench.told.keys == {parse_image_name(NAME).fingerprint_with(image.digest)}
 
 
 def test_removed_image() -> None:
