@@ -42,8 +42,6 @@ class Query:
     skips: int = 0  # the client has this many bytes, but gets the whole content instead of a range, and skips them
     client: Client = Client()
     begins_pull: bool = False  # a HEAD request with `ns`: containerd resolves a name, and has a next host
-    platform: str = ""  # the tag's image must have a manifest for this platform; empty if the request names none
-    latest: bool = False  # if holders have different digests for the tag, use the one that the registry confirmed last
     placed: bool = False  # a coordinator has told the requesting mirror to ask this node
     entry: Entry = Entry.PLAIN  # the host of hosts.toml that the client asks
     containerd_major: int | None = None  # the major version of containerd; None for any other client
@@ -140,3 +138,31 @@ class Source(Protocol):
 
     def find(self, query: Query) -> Content | None:
         """Return the content, or None if it is not here or can't be reached."""
+
+
+@dataclass(frozen=True, slots=True)
+class HolderCounts:
+    """How many peers took part in resolving a tag. One whose filter shows the chosen digest need not respond."""
+
+    holders: int = 0  # the peers that may have the tag
+    responded: int = 0
+    unheard: int = 0  # those without a response that may have another digest
+
+
+@dataclass(frozen=True, slots=True)
+class LatestTag:
+    """The manifest or index of a tag that the registry confirmed last, and how long ago. None if nobody knows."""
+
+    content: Content
+    age_s: float | None
+    counts: HolderCounts
+
+
+class TagSource(Source, Protocol):
+    """A source with several holders, which may have different digests for a tag."""
+
+    def resolve(self, query: Query, own: Content | None) -> LatestTag | None:
+        """Return the latest content of the query's tag, or None if nobody delivers it.
+
+        `own` is what this node has for the tag. It is the result unless another digest has a later confirmation.
+        """

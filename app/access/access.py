@@ -27,8 +27,6 @@ from app.telemetry.metrics import Metrics
 
 #: The node name of the mirror that sends the request. A request with this header is never forwarded.
 FORWARDED_BY = "Rykte-Forwarded-By"
-#: In the request of a mirror: the platform (`linux/arm64`) for which the tag's image must have a manifest.
-PLATFORM = "Rykte-Platform"
 #: In the response to a mirror: how many seconds ago the registry confirmed the tag. Absent if unknown.
 TAG_AGE = "Rykte-Tag-Age"
 #: In a mirror's request to its parent in a herd: the parent may also serve a download in progress.
@@ -46,7 +44,7 @@ PROOF = "Rykte-Proof"
 CLOCK_TOLERANCE_S = 300
 
 #: Header fields that signatures and proofs cover.
-_SIGNED = (PLATFORM, CONTENT_DIGEST)
+_SIGNED = (CONTENT_DIGEST,)
 _SIGNED_RESPONSE_HEADERS = (
     *("Docker-Content-Digest", "Content-Length", "Content-Type", "Content-Range"),
     *(CONTENT_DIGEST, TAG_AGE, LOAD),

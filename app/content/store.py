@@ -26,7 +26,7 @@ from app.content.values import (
     StoreError,
     StoreWatcher,
 )
-from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest, has_config
+from app.content.walk import MAX_IMAGE_WEIGHT, MAX_MANIFEST_BYTES, Manifest
 from app.oci.key import Digest, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.telemetry.metrics import Metrics
@@ -124,16 +124,9 @@ class ContentStore:
             self.lose(digest, str(error))
             raise
 
-    def resolve(self, key: Key, platform: str = "") -> Image:
-        """Return the image of a tag. Raises `NotFound`, also if its target is missing.
-
-        With a platform, its manifest and config must be present. Layers may be missing: other nodes may have them, or
-        the client may have them unpacked.
-        """
-        image = self.inventory.resolve(key)
-        if platform and not has_config(image.target.digest, platform, self.read_manifest, self._has):
-            raise NotFound(f"{key} has no manifest and config for {platform} here")
-        return image
+    def resolve(self, key: Key) -> Image:
+        """Return the image of a tag. Raises `NotFound`, also if its target is missing. Other parts may be missing."""
+        return self.inventory.resolve(key)
 
     def read_manifest(self, digest: Digest) -> Manifest | None:
         """Return a manifest or index, or None if it is missing. Raises `StoreUnavailable`. May switch greenlets."""

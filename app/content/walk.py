@@ -224,8 +224,3 @@ def manifests_for(target: Digest, platform: str, read: ReadManifest) -> Iterator
             waiting += [child.digest for child in reversed(fitting) if child.media_type in _WALKED]
         else:
             yield digest, manifest
-
-
-def has_config(target: Digest, platform: str, read: ReadManifest, has: Callable[[Digest], bool]) -> bool:
-    """Return whether one of `manifests_for` is present with its config."""
-    return any(has(manifest.children[0].digest) for _, manifest in manifests_for(target, platform, read))

@@ -15,6 +15,7 @@
 | `context.py`, `services.py` | the answers to the plan's questions, and what all requests share |
 | `source.py` | the interface to `app/registry`: turns a request into a `Fetch`, and its result into a response |
 | `resolver.py`, `race.py` | ask the directory's candidates whether they have the content |
+| `comparison.py` | which holders of a tag to ask, and whose digest is the latest (pure) |
 | `bodies.py` | moves and hashes bytes |
 | `recent.py`, `rejections.py` | find peers whose unverified bytes containerd has rejected |
 """

@@ -20,7 +20,7 @@ from app.oci.key import Digest
 from app.oci.media_types import IMAGE_TYPES, MANIFEST_TYPES
 from app.peers.errors import Declined, NoConnection, PeerError
 from app.peers.http_message import ResponseHead
-from app.peers.probe import Hit, ProbeFailure, check_announced, range_header, read_answer, request_of
+from app.peers.probe import Hit, ProbeFailure, check_announced, path_of, range_header, read_answer
 from app.peers.tags import zone
 from app.source import SMALL_BYTES, VERIFIED_BYTES, Kind, Query
 from gossip.membership import Member
@@ -39,9 +39,9 @@ class Opener:
         self._recorder = recorder
         #: What the peers are asked for. Once one has resolved a tag, it names the digest instead.
         self.query = query
-        #: Known as soon as a peer has the content. `age_s`: how long ago the registry confirmed the tag.
+        #: Known as soon as a peer has the content.
         self.descriptor: Descriptor | None = None
-        self.age_s: float | None = None
+        self._confirmed_at: float | None = None
         self.is_manifest = query.kind is Kind.MANIFEST
         digest = query.key.reference
         ingest = services.store.ingest(digest) if isinstance(digest, Digest) and not self.is_manifest else None
@@ -57,6 +57,11 @@ class Opener:
         """The size of the content according to containerd or a holder, or 0."""
         return self._expected if self.descriptor is None else self.descriptor.size
 
+    @property
+    def age_s(self) -> float | None:
+        """How long ago the registry confirmed the tag, according to the peer that has resolved it."""
+        return None if self._confirmed_at is None else time.monotonic() - self._confirmed_at
+
     def require(self, descriptor: Descriptor) -> None:
         """Let all sources match this descriptor, unless a peer has given one already."""
         self.descriptor = self.descriptor or descriptor
@@ -67,7 +72,7 @@ class Opener:
         among = self._share.cell if action.in_cell and self._share is not None else None
         searched, hit = self._services.resolver.search(self.query, action.known, self._recorder.last_holder(), among)
         if hit is not None and self.descriptor is None:
-            self._accept_hit(hit)
+            self.accept_hit(hit)
         return searched
 
     def locate(self, source: Candidate) -> Member:
@@ -124,7 +129,8 @@ class Opener:
 
     def _path_and_headers(self, action: steps.Open) -> tuple[str, dict[str, str]]:
         position = self._position
-        path, headers = request_of(self.query)
+        path = path_of(self.query.kind, self.query.key)
+        headers: dict[str, str] = {}
         if position.span is not None and self.descriptor is not None:
             headers |= range_header(position.offset, position.span.stop, self.descriptor.size)
         elif position.offset:
@@ -156,15 +162,16 @@ class Opener:
         if is_manifest and (media_type not in IMAGE_TYPES or size > VERIFIED_BYTES):
             problem = f"offers {size} bytes of the type {media_type!r}, not an OCI or schema 2 manifest up to 4 MiB"
             raise PeerError("protocol", source.name, problem)
-        return self._accept_hit(answer)
+        return self.accept_hit(answer)
 
-    def _accept_hit(self, hit: Hit) -> Descriptor:
+    def accept_hit(self, hit: Hit) -> Descriptor:
+        """Take the descriptor from a peer's response, and return it."""
         descriptor = hit.descriptor
         if self.descriptor is None:
             self._recorder.record_resolution("hit")
             self.is_manifest |= descriptor.media_type in MANIFEST_TYPES
             if not isinstance(self.query.key.reference, Digest):  # the tag may move, so ask for the digest from now on
-                self.age_s = hit.age_s
+                self._confirmed_at = None if hit.age_s is None else time.monotonic() - hit.age_s
                 self.query = replace(self.query, key=replace(self.query.key, reference=descriptor.digest))
         self.descriptor = replace(descriptor, size=self._expected) if self._expected else descriptor
         if self.is_manifest:

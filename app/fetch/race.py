@@ -7,13 +7,11 @@ This module does no I/O: callers pass the responses and the time.
   are added `retries` times at most. Case: `test_frozen_candidates`. Case: `test_the_number_of_peers_is_limited`.
 - The timeout only adds candidates. A late hit wins, too, since a slow peer may just be busy.
 - The search ends without a winner when all peers have responded without a hit, and at `deadline_s` in any case.
-- For a digest, the first hit wins. For a tag, hits can have different digests. So all hits of the first
-  `resolve_timeout_s` are compared, and the one that the registry confirmed last wins.
+- The first hit wins. For a tag, `comparison.py` then looks for a holder with a later digest.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import inf
 
 from app.fetch.settings import HOLDER_TIMEOUT_S
 from app.peers.probe import Answer, Full, Hit, Miss, ProbeFailure
@@ -37,7 +35,6 @@ class Won:
     winner: Member
     hit: Hit
     others: tuple[Member, ...]  # may have the content too
-    conflict: bool  # whether some peers have another digest for the tag
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,16 +47,14 @@ class Lost:
 class Race:
     """One search. Call `ask` after each event and at `wake_at`, until there is a `verdict`."""
 
-    def __init__(self, order: Sequence[Member], rules: RaceRules, *, compare: bool, now: float) -> None:
-        """Asks the candidates in this `order`. `compare` is true for tags. Times are the caller's monotonic clock."""
+    def __init__(self, order: Sequence[Member], rules: RaceRules, now: float) -> None:
+        """Asks the candidates in this `order`. Times are the caller's monotonic clock."""
         self._rules = rules
-        self._compare = compare
         self._order = list(order)
         self._unasked = list(order)
         self._batches_left = rules.retries + 1
         self._answers: dict[str, Answer] = {}  # by name, in the order of arrival
         self._awaited = 0  # number of members that were asked and have not responded yet
-        self._window_end = now + rules.resolve_timeout_s
         self._widen_at = now
         self._deadline = now + rules.deadline_s
 
@@ -84,8 +79,7 @@ class Race:
     def verdict(self, now: float) -> Won | Lost | None:
         """Return the outcome, or None as long as there is none."""
         if self._hits:
-            is_comparing = self._compare and now < min(self._window_end, self._deadline)
-            return None if is_comparing and self._awaited else self._won()
+            return self._won()
         if now >= self._deadline or not (self._awaited or self._can_widen):
             asked = ((each, self._answers.get(each.name)) for each in self._order if each not in self._unasked)
             return Lost(tuple((each, answer) for each, answer in asked if not isinstance(answer, Hit | Miss)))
@@ -93,8 +87,6 @@ class Race:
 
     def wake_at(self) -> float:
         """Return when to call `ask` and `verdict` next if no answer comes before."""
-        if self._hits:
-            return min(self._deadline, self._window_end)
         if self._can_widen:
             return min(self._deadline, self._widen_at)
         return self._deadline
@@ -108,11 +100,7 @@ class Race:
         return bool(self._unasked) and self._batches_left > 0
 
     def _won(self) -> Won:
-        hits = self._hits
-        ages_s = {name: inf if hit.age_s is None else hit.age_s for name, hit in hits.items()}
-        best = min(hits, key=ages_s.__getitem__) if self._compare else next(iter(hits))
-        conflicting = {name for name, hit in hits.items() if hit.descriptor.digest != hits[best].descriptor.digest}
-        winner = next(member for member in self._order if member.name == best)
-        rest = [member for member in self._order if member.name not in {best, *conflicting}]
-        others = [member for member in rest if not isinstance(self._answers.get(member.name), Miss)]
-        return Won(winner, hits[best], tuple(others), bool(conflicting))
+        name, hit = next(iter(self._hits.items()))
+        winner = next(member for member in self._order if member.name == name)
+        others = [it for it in self._order if it is not winner and not isinstance(self._answers.get(it.name), Miss)]
+        return Won(winner, hit, tuple(others))

@@ -1,26 +1,31 @@
 """Finds holders: asks the directory for candidates, ranks them, and probes them by HEAD until one has the content.
 
-`race.py` makes the decisions, and `app/peers/probe.py` creates the requests and evaluates the responses. This module
-runs the greenlets. A probe that loses the race continues to its end. So its connection can be reused, and the health of
-its peer is known. What happens with peers that don't respond in time is for the plan to decide.
+`race.py` and `comparison.py` make the decisions, and `app/peers/probe.py` creates the requests and evaluates the
+responses. This module runs the greenlets. A probe that loses the race continues to its end. So its connection can be
+reused, and the health of its peer is known. What happens with peers that don't respond in time is for the plan to
+decide.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from random import Random
+from typing import TypeAlias
 
 import gevent
 import structlog
-from gevent.pool import Pool
+from gevent.pool import Group, Pool
 from gevent.queue import Empty, Queue
 
 from app.directory.service import DirectoryService
+from app.fetch.comparison import Comparison
 from app.fetch.race import Lost, Race, RaceRules, Won
 from app.fetch.settings import (
+    COMPARISON_DELAY_S,
     COMPARISON_RETRY_INTERVAL_S,
     COMPARISON_TIMEOUT_S,
     HOLDER_TIMEOUT_S,
+    MAX_COMPARISON_PROBES,
     MAX_PROBES,
     MAX_RANKED,
 )
@@ -37,9 +42,9 @@ from app.peers.probe import (
     Miss,
     ProbeFailure,
     check_announced,
+    path_of,
     range_header,
     read_answer,
-    request_of,
 )
 from app.peers.tags import zone
 from app.source import Kind, Query
@@ -52,6 +57,8 @@ log = structlog.get_logger()
 #: holder that has not verified the blob yet would send nothing until it has hashed all of it.
 CONFIRM_BYTES = 160 * 1024
 
+#: The results of a comparison's probes, each with its holder's name and the time of its arrival.
+_TimedAnswers: TypeAlias = "Queue[tuple[str, Answer, float]]"
 _RESULTS: dict[type[Answer], str] = {Hit: "hit", Miss: "miss", Full: "full", ProbeFailure: "error"}
 
 
@@ -82,6 +89,8 @@ class Resolver:
     rng: Random
     clock: Callable[[], float]
     probes: Pool = field(default_factory=lambda: Pool(MAX_PROBES))
+    _comparisons: int = field(default=0, init=False)  # how many are running
+    _comparison_probes: Group = field(default_factory=Group, init=False)
 
     @property
     def zone(self) -> str:
@@ -112,28 +121,38 @@ class Resolver:
         skipped = [
             each for each in ranked if not health.responds(each) or health.state(each.name) is PeerState.UNRESPONSIVE
         ]
-        # A comparison asks them too, since one of them may be back, and be the only holder of the newer digest.
-        # Case: `test_the_holder_of_the_newer_image_is_late`.
-        if _compares_all(query):
-            skipped = []
         asked = [each for each in ranked if each not in skipped]
-        began = self.clock()
         verdict = self._race(query, asked)
         if isinstance(verdict, Lost):
             failed = [(member, _failure_in(answer)) for member, answer in verdict.rest]
             return Searched((), [*failed, *((each, SourceFailure.SLOW) for each in skipped)]), None
-        hit = verdict.hit
-        if verdict.conflict:
+        return Searched([verdict.winner, *verdict.others, *skipped]), verdict.hit
+
+    def compare(self, query: Query, first: Hit, senders: Collection[str] = ()) -> Comparison:
+        """Compare the `first` digest of a tag with those of the other holders, and return the finished comparison.
+
+        `senders` are the peers from which that digest is.
+        """
+        tag = query.key
+        comparison = self._begin_comparison(tag, first, senders)
+        if comparison.counts.unheard:
+            # The holders may disagree. If thousands of nodes then ask at the same moment, the few with the new image
+            # can't respond in time, and many pods get the old one. Case: `test_a_moved_tag_among_many_holders`.
+            gevent.sleep(self.rng.uniform(0, COMPARISON_DELAY_S * self.directory.cluster_size))
+            comparison = self._begin_comparison(tag, replace(first, age_s=comparison.age_s(self.clock())), senders)
+        self._comparisons += 1
+        try:
+            self._ask_holders(query, comparison)
+        finally:
+            self._comparisons -= 1
+        if comparison.has_conflict:
             self.metrics.tag_conflicts.inc()
             log.warning(
-                "peers have different digests for a tag: using the one that its registry confirmed last",
-                key=str(query.key),
-                peer=verdict.winner.name,
-                digest=str(hit.descriptor.digest),
+                "nodes have different digests for a tag: using the one that its registry confirmed last",
+                key=str(tag),
+                digest=str(comparison.leader.digest),
             )
-        if hit.age_s is not None:
-            hit = replace(hit, age_s=hit.age_s + self.clock() - began)
-        return Searched([verdict.winner, *verdict.others, *skipped]), hit
+        return comparison
 
     def judge(self, query: Query, member: Member, head: ResponseHead, offset: int = 0) -> Answer:
         """Evaluate and count a candidate's first response to a request for the bytes from `offset` on."""
@@ -155,6 +174,7 @@ class Resolver:
     def stop(self) -> None:
         """End the probes that still run. May be called twice."""
         self.probes.kill()
+        self._comparison_probes.kill()
 
     def _candidates(
         self, key: Key, known: Collection[str], last: Member | None, among: Collection[str] | None
@@ -174,11 +194,7 @@ class Resolver:
         return self.peers.health.rank((each for each in matching if each.name not in known), self.zone, self.rng)
 
     def _race(self, query: Query, order: Sequence[Member]) -> Won | Lost:
-        now = self.clock()
-        rules = self.rules
-        if _compares_all(query):
-            rules = RaceRules(width=len(order), resolve_timeout_s=COMPARISON_TIMEOUT_S, deadline_s=COMPARISON_TIMEOUT_S)
-        race = Race(order, rules, compare=isinstance(query.key.reference, Tag), now=now)
+        race = Race(order, self.rules, self.clock())
         answers: Queue[tuple[Member, Answer]] = Queue()
         while (verdict := race.verdict(self.clock())) is None:
             for member in race.ask(self.clock()):
@@ -190,32 +206,58 @@ class Resolver:
                 member, answer = answers.get(timeout=max(0.0, race.wake_at() - self.clock()))
             except Empty:
                 continue
-            if isinstance(answer, Hit) and answer.age_s is not None:
-                # Convert the age of each peer's digest to its value when the race began. The responses arrive at
-                # different times, so their ages could not be compared otherwise.
-                answer = replace(answer, age_s=answer.age_s - (self.clock() - now))
             race.record_answer(member, answer)
         return verdict
 
     def _probe(self, query: Query, member: Member, answers: "Queue[tuple[Member, Answer]]") -> None:
         """Probe a member, and put the result into `answers`, even if the probe is killed."""
         answer: Answer = ProbeFailure("the probe was ended")
-        retries_until = self.clock() + COMPARISON_TIMEOUT_S - COMPARISON_RETRY_INTERVAL_S
         try:
             answer = self._head(query, member)
-            while _compares_all(query) and _is_turned_away(answer) and self.clock() < retries_until:
-                gevent.sleep(COMPARISON_RETRY_INTERVAL_S)
-                answer = self._head(query, member)
         finally:
             answers.put((member, answer))
 
-    def _head(self, query: Query, member: Member) -> Answer:
-        timeout_s = self.rules.deadline_s
-        connect_s = None
-        if _compares_all(query):  # a holder whose backlog is full accepts only a repeated SYN, after a second or more
-            timeout_s = connect_s = COMPARISON_TIMEOUT_S
+    def _begin_comparison(self, tag: Key, first: Hit, senders: Collection[str]) -> Comparison:
+        directory = self.directory
+        holders = directory.candidates(tag.fingerprint)
+        self.rng.shuffle(holders)  # or all nodes would ask the same ones
+        near = directory.sample(tag.fingerprint, MAX_RANKED)
+        now = self.clock()
+        comparison = Comparison(first, holders, near, lambda it: directory.unrevoked(tag.fingerprint_with(it)), now)
+        for name in senders:
+            comparison.record_answer(name, first, now)
+        return comparison
+
+    def _ask_holders(self, query: Query, comparison: Comparison) -> None:
+        """Run the comparison until it waits for nobody."""
+        answers: _TimedAnswers = Queue()
+        while True:
+            now = self.clock()
+            for member in comparison.ask(max(1, MAX_COMPARISON_PROBES // self._comparisons), now):
+                self._comparison_probes.spawn(self._probe_patiently, query, member, answers)
+            if (wake_at := comparison.wake_at(now)) is None:
+                return
+            with suppress(Empty):
+                comparison.record_answer(*answers.get(timeout=wake_at - now))
+
+    def _probe_patiently(self, query: Query, member: Member, answers: _TimedAnswers) -> None:
+        """Like `_probe`, but wait for a holder that is slow or overloaded: no other one may have its digest."""
+        answer: Answer = ProbeFailure("the probe was ended")
+        retries_until = self.clock() + COMPARISON_TIMEOUT_S - COMPARISON_RETRY_INTERVAL_S
         try:
-            return self.judge(query, member, self.peers.head(member, *request_of(query), timeout_s, connect_s))
+            answer = self._head(query, member, COMPARISON_TIMEOUT_S)
+            while _is_turned_away(answer) and self.clock() < retries_until:
+                gevent.sleep(COMPARISON_RETRY_INTERVAL_S)
+                answer = self._head(query, member, COMPARISON_TIMEOUT_S)
+        finally:
+            answers.put((member.name, answer, self.clock()))
+
+    def _head(self, query: Query, member: Member, timeout_s: float | None = None) -> Answer:
+        """Send a probe. `timeout_s` applies to connecting too: a full backlog accepts only a repeated SYN."""
+        path = path_of(query.kind, query.key)
+        try:
+            head = self.peers.head(member, path, {}, timeout_s or self.rules.deadline_s, timeout_s)
+            return self.judge(query, member, head)
         except PeerError as error:
             return self._count_answer(query, member, ProbeFailure(str(error), error))
 
@@ -228,9 +270,9 @@ class Resolver:
     def _sends(self, query: Query, member: Member, hit: Hit) -> bool:
         """Return whether the member sends the start of the content, or only lacks a free upload slot."""
         descriptor = hit.descriptor
-        path, headers = request_of(query)
+        path = path_of(query.kind, query.key)
         stop = min(descriptor.size, CONFIRM_BYTES)
-        headers |= range_header(0, stop, descriptor.size)
+        headers = range_header(0, stop, descriptor.size)
         try:
             with closing(self.peers.get(member, path, headers, HOLDER_TIMEOUT_S)) as stream:
                 if stream.head.status != 503:
@@ -242,11 +284,6 @@ class Resolver:
             )
             return False
         return True
-
-
-def _compares_all(query: Query) -> bool:
-    """Return whether the search needs the response of every candidate, to find the latest digest of a tag."""
-    return query.latest and isinstance(query.key.reference, Tag)
 
 
 def _is_turned_away(answer: Answer) -> bool:

@@ -112,19 +112,33 @@ MIN_REFUSAL_DELAY_S = 0.02
 
 # -- HEAD probes --
 
-#: When the cluster resolves a tag in place of its registry, it waits this long for each holder, including the time to
-#: connect. With `HOLDER_TIMEOUT_S`, a pod would get an old image because the holder of the new one is busy. A frozen
-#: holder delays the pull by this time. Case: `test_the_holder_of_the_newer_image_is_late`.
-COMPARISON_TIMEOUT_S = 5.0
-#: Within that time, a holder that has too many connections and turns the request away is asked again at this interval.
-#: Case: `test_a_comparison_asks_an_overloaded_holder_again`.
-COMPARISON_RETRY_INTERVAL_S = 1.0
 #: Maximum number of running probes. 100 requests per second with three probes each need some dozen at a time. Above the
 #: limit, peers are not asked, and count as busy.
 MAX_PROBES = 512
 #: Maximum number of candidates to rank. About a dozen of them are asked. If more peers match, nearly all of them have
 #: the content, and ranking thousands would block the hub.
 MAX_RANKED = 24
+
+# -- the comparison of a tag's holders; see `comparison.py` --
+
+#: Before its first probe, a comparison waits for a random time of up to this much for each member of the cluster. That
+#: is somewhat more than a holder needs to accept a connection, respond to the probe, and send the manifest.
+COMPARISON_DELAY_S = 0.003
+#: A probe waits this long for a holder, including the time to connect. With `HOLDER_TIMEOUT_S`, a pod would get an old
+#: image because the holder of the new one is busy. A frozen holder delays the pull by this time.
+#: Case: `test_the_holder_of_the_newer_image_is_late`.
+COMPARISON_TIMEOUT_S = 5.0
+#: Within that time, a holder that has too many connections and turns the request away is asked again at this interval.
+#: Case: `test_a_comparison_asks_an_overloaded_holder_again`.
+COMPARISON_RETRY_INTERVAL_S = 1.0
+#: A comparison asks for this long at most. A node that is short of CPU could need minutes for many moved tags.
+MAX_COMPARISON_S = 15.0
+#: The number of probes that a node's comparisons run at once. They get equal shares, and at least one each. With many
+#: more, a busy node would read the responses so late that healthy holders would look slow.
+MAX_COMPARISON_PROBES = 64
+#: After this many probes, a comparison asks no further holders of a digest that has lost. Otherwise 5,000 nodes could
+#: send 25 million requests, and overflow their neighbour tables, which by default hold 1,024 addresses.
+MAX_COMPARED = 512
 
 # -- bodies --
 

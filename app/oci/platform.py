@@ -4,10 +4,7 @@ Names follow the OCI image spec (image-index.md). Rykte runs on amd64 and arm64 
 """
 
 import os
-import re
 
-#: Matches valid platforms. Use it to check a platform that another node has sent.
-PLATFORM_SYNTAX = re.compile(r"[a-z0-9]{1,16}/[a-z0-9_]{1,16}", re.ASCII)
 # Architectures for which the kernel and Go have different names. Image indexes use Go's names.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 

@@ -7,17 +7,15 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import quote
 
-from app.access.access import LOAD, PLATFORM, TAG_AGE
+from app.access.access import LOAD, TAG_AGE
 from app.content.values import Descriptor
 from app.oci.key import Digest, InvalidName, Key
-from app.oci.platform import own_platform
 from app.peers.errors import Declined, PeerError
 from app.peers.http_message import ResponseHead
-from app.source import Kind, Query
+from app.source import Kind
 
 _MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
 _SECONDS = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
-_OWN_PLATFORM = own_platform()
 _COUNT = re.compile(r"[0-9]{1,6}")
 
 
@@ -54,15 +52,6 @@ Answer = Hit | Miss | Full | ProbeFailure
 def path_of(kind: Kind, key: Key) -> str:
     """Return the path and query of a request, as containerd sends them: the parameter `ns` names the registry."""
     return f"/v2/{key.repository}/{kind.value}/{key.reference}?ns={quote(key.registry, safe='')}"
-
-
-def request_of(query: Query) -> tuple[str, dict[str, str]]:
-    """Return the path and the headers. For a tag, a header says for which platform the peer must have the image.
-
-    The search for the latest digest names no platform. A pull that fails is better than an older image.
-    """
-    headers = {} if isinstance(query.key.reference, Digest) or query.latest else {PLATFORM: _OWN_PLATFORM}
-    return path_of(query.kind, query.key), headers
 
 
 def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:

@@ -20,7 +20,7 @@ _FIELDS = {
     name: f"HTTP_{name.upper().replace('-', '_')}"
     for name in (
         *("accept", "accept-encoding", "authorization", "host", "if-none-match", "if-range", "range"),
-        *("rykte-forwarded-by", "rykte-placed", "rykte-platform", "traceparent", "user-agent"),
+        *("rykte-forwarded-by", "rykte-placed", "traceparent", "user-agent"),
     )
 }
 

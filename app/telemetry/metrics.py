@@ -159,7 +159,7 @@ class Metrics:
             "herd_depth", "Number of nodes through which a shared download reaches this node.", (1, 2, 4, 8, 16, 32)
         )
         self.probes = counter("probes", "HEAD requests for content to peers.", result=("hit", "miss", "full", "error"))
-        self.tag_conflicts = counter("tag_conflicts", "Tags for which peers returned different digests.")
+        self.tag_conflicts = counter("tag_conflicts", "Tags for which nodes had different digests.")
         self.outage_tags = counter("outage_tags", "Tags that the cluster resolved in an outage, or as stale tags.")
         self.relay_failovers = counter("relay_failovers", "Incomplete bodies from peers.", reason=_REASONS)
         self.relay_striped = counter("relay_striped", "Downloads that continued from several holders at once.")

@@ -27,7 +27,7 @@ from app.server.worker import StartError
 from app.telemetry.log import adopt_logging, configure
 from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
-from lab.fakes.permissive import NoMonitor, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import make_retries, make_tag_rule
 
@@ -62,6 +62,7 @@ class FakeService:
         rule = make_tag_rule(store)
         content = ContentHandler(
             [make_local_source(store, Verifier(store, metrics))],
+            NoPeers(),
             RequestRecorder(metrics, ["docker.io"]),
             "docker.io",
             make_doctor_filter(),

@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 import msgspec
 
-from app.access.access import PLATFORM, Access, AccessLayer, containerd_token, http_key, password
+from app.access.access import CONTENT_DIGEST, Access, AccessLayer, containerd_token, http_key, password
 from app.access.key_file import parse_keys
 from app.admin.analysis import overview
 from app.admin.documents import Document, Sample, to_json
@@ -78,8 +78,8 @@ _LIMITS = StreamLimits(nodes=100, message_bytes=1 << 18, compressed_bytes=1 << 1
 _INFLATED_BYTES = 1 << 18
 _HTTP_KEY = http_key(b"MTExMTExMTExMTExMTExMQ==")
 _ACCESS = Access([_HTTP_KEY], lambda: 1000.0)
-_PEER = ("GET", "10.0.0.1:7950", "/v2/a/manifests/1", "ns=docker.io", "linux/amd64")
-_SIGNED = (*_PEER, _ACCESS.sign(*_PEER[:2], f"{_PEER[2]}?{_PEER[3]}", {PLATFORM: _PEER[4]}))
+_PEER = ("GET", "10.0.0.1:7950", "/v2/a/manifests/1", "ns=docker.io", "sha-256=:AA==:")
+_SIGNED = (*_PEER, _ACCESS.sign(*_PEER[:2], f"{_PEER[2]}?{_PEER[3]}", {CONTENT_DIGEST: _PEER[4]}))
 _TOKENS = (containerd_token(_HTTP_KEY), "Basic " + b64encode(f"me:{password(_HTTP_KEY)}".encode()).decode())
 
 
@@ -262,9 +262,9 @@ def http(data: bytes) -> None:
 def gate(data: bytes) -> None:
     """Send a request to a closed mirror. Each line of `data` is one part of it. Only valid credentials are accepted."""
     parts = tuple((data.decode("latin-1").split("\n") + [""] * len(_SIGNED))[: len(_SIGNED)])
-    method, host, path, query, platform, authorization = parts
+    method, host, path, query, digest, authorization = parts
     environ = {"REQUEST_METHOD": method, "PATH_INFO": path, "QUERY_STRING": query, "HTTP_HOST": host}
-    environ |= {"HTTP_RYKTE_PLATFORM": platform, "HTTP_AUTHORIZATION": authorization}
+    environ |= {"HTTP_CONTENT_DIGEST": digest, "HTTP_AUTHORIZATION": authorization}
     environ |= {"SERVER_NAME": "10.0.0.1", "SERVER_PORT": "7950", "REMOTE_ADDR": "10.0.0.2"}
     heads: list[tuple[str, list[tuple[str, str]]]] = []
     body = _GATE(environ, lambda status, headers, _exc_info=None: heads.append((status, headers)))

@@ -20,9 +20,9 @@ from app.oci.key import ALGORITHMS, Digest, Key, Tag, parse_typed_name
 from app.oci.platform import own_platform
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.peers.probe import Hit, read_answer, request_of
+from app.peers.probe import Hit, path_of, read_answer
 from app.peers.tags import node_name
-from app.source import Kind, Query
+from app.source import Kind
 from app.upstream.rule import TagRule
 from gossip.membership import Member
 
@@ -179,9 +179,9 @@ class Explainer:
             if (manifest := self._store.read_manifest(digest)) is not None:
                 return manifest
         key = Key(image.registry, image.repository, digest)
-        request = request_of(Query(Kind.MANIFEST, key))
+        path = path_of(Kind.MANIFEST, key)
         for member in self._candidates(key, is_manifest=True)[:_MAX_PART_PROBES]:
-            with suppress(PeerError), closing(self.peers.get(member, *request, _PROBE_TIMEOUT_S)) as stream:
+            with suppress(PeerError), closing(self.peers.get(member, path, {}, _PROBE_TIMEOUT_S)) as stream:
                 content = stream.read(MAX_MANIFEST_BYTES, time.monotonic() + _PROBE_TIMEOUT_S)
                 if Digest.of(content, digest.algorithm) == digest:
                     return to_manifest(content)
@@ -208,7 +208,7 @@ class Explainer:
 
     def _has(self, member: Member, key: Key) -> bool:
         with suppress(PeerError):
-            head = self.peers.head(member, *request_of(Query(Kind.BLOB, key)), _PROBE_TIMEOUT_S)
+            head = self.peers.head(member, path_of(Kind.BLOB, key), {}, _PROBE_TIMEOUT_S)
             return isinstance(read_answer(key, head), Hit)
         return False
 

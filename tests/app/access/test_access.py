@@ -12,7 +12,6 @@ from app.access.access import (
     CLOCK_TOLERANCE_S,
     CONTENT_DIGEST,
     LOAD,
-    PLATFORM,
     PROOF,
     TAG_AGE,
     Access,
@@ -209,7 +208,6 @@ def test_changed_response(name: str) -> None:
         {"target": "/v2/a/manifests/1.0"},
         {"target": "/v2/a/manifests/1.0%3Fns=docker.io"},
         {"host": "10.0.0.3:7950"},
-        {PLATFORM.replace("-", "_"): "linux/arm64"},
         {CONTENT_DIGEST.replace("-", "_"): content_digest(b"")},
     ],
 )

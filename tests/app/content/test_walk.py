@@ -10,7 +10,7 @@ from app.content.walk import (
     MAX_MANIFEST_BYTES,
     MalformedManifest,
     Manifest,
-    has_config,
+    manifests_for,
     media_type_of,
     parse_manifest,
     to_manifest,
@@ -243,7 +243,7 @@ def holding(*images: TestImage, without: bytes = b"") -> dict[Digest, bytes]:
 
 
 def is_usable(contents: dict[Digest, bytes], digest: Digest, platform: str) -> bool:
-    return has_config(digest, platform, parsing(contents), contents.__contains__)
+    return any(manifests_for(digest, platform, parsing(contents)))
 
 
 def index(*children: TestBlob, **more: object) -> TestBlob:
@@ -257,27 +257,26 @@ def index(*children: TestBlob, **more: object) -> TestBlob:
         (b"", True, True),
         (b"a2", True, True),
         (b"b1", True, True),
-        (ARM.config.content, True, False),
+        (ARM.manifest.content, True, False),
         (AMD.manifest.content, False, True),
         (BOTH.top.content, False, False),
     ],
 )
 def test_an_image_for_two_platforms(without: bytes, amd: bool, arm: bool) -> None:
-    """An image counts for a platform if its manifest and config exist, also without layers."""
+    """An image counts for a platform if its manifest exists, also without layers."""
     contents = holding(BOTH, without=without)
     found = [is_usable(contents, BOTH.digest, platform) for platform in ("linux/amd64", "linux/arm64", "linux/s390x")]
     assert found == [amd, arm, False]
 
 
 def test_manifest_without_an_index() -> None:
-    """A manifest outside an index names no platform. With its config, it counts for every platform."""
+    """A manifest outside an index names no platform, so it counts for every platform."""
     assert is_usable(holding(AMD), AMD.digest, "linux/arm64")
-    assert not is_usable(holding(AMD, without=AMD.config.content), AMD.digest, "linux/amd64")
 
 
 def test_index_without_platforms() -> None:
-    """If an index names no platforms, one manifest with its config is enough."""
-    contents = holding(AMD, ARM, without=AMD.config.content)
+    """If an index names no platforms, one manifest is enough."""
+    contents = holding(AMD, ARM, without=AMD.manifest.content)
     plain = index(AMD.manifest, ARM.manifest)
     nested = index(plain)
     for blob in (plain, nested):
@@ -286,7 +285,7 @@ def test_index_without_platforms() -> None:
         assert not is_usable(holding(AMD, without=b"a1"), blob.digest, "linux/amd64")
 
 
-def test_invalid_manifest_has_no_config() -> None:
+def test_invalid_manifest_fits_no_platform() -> None:
     """Content that is not a valid manifest never counts."""
     odd = index(AMD.config)
     contents = holding(AMD) | {odd.digest: odd.content}
@@ -295,7 +294,7 @@ def test_invalid_manifest_has_no_config() -> None:
 
 
 def test_the_number_of_manifests_to_read_is_limited() -> None:
-    """At most 64 manifests are read to find out whether an image has its config."""
+    """At most 64 manifests are read to find those of a platform."""
     manifests = {Digest.of(str(number).encode()): None for number in range(500)}
     document = {"manifests": [{"digest": str(digest), "size": 1} for digest in manifests]}
     read: list[Digest] = []
@@ -304,5 +303,5 @@ def test_the_number_of_manifests_to_read_is_limited() -> None:
         read.append(digest)
         return to_manifest(json.dumps(document).encode())
 
-    assert not has_config(Digest.of(b"top"), "linux/amd64", read_manifest, lambda _digest: True)
+    assert not any(manifests_for(Digest.of(b"top"), "linux/amd64", read_manifest))
     assert len(read) < 100

@@ -41,9 +41,16 @@ class FixedDirectory:
 
     def __init__(self, candidates: Sequence[Member]) -> None:
         self.members = list(candidates)
+        self.cluster_size = len(candidates) + 1
         self.misses: list[tuple[str, int]] = []
         own = Member("node-x", "127.0.0.1", 7946, MemberState.ALIVE, {})
         self.membership: Any = SimpleNamespace(local=lambda: own, members=lambda: self.members)
+
+    def candidates(self, _fingerprint: int) -> list[Member]:
+        return list(self.members)
+
+    def unrevoked(self, _fingerprint: int) -> set[str]:
+        return set()
 
     def sample(self, _fingerprint: int, most: int) -> Sequence[Member]:
         return self.members[:most]

@@ -47,12 +47,12 @@ class Run:
         )
 
 
-def run(scripts: dict[int, Script], *, compare: bool = False, rules: RaceRules = RULES) -> Run:
+def run(scripts: dict[int, Script], *, rules: RaceRules = RULES) -> Run:
     """Run a race. `scripts` has the responses of each candidate, in order."""
     order = [member(number) for number in scripts]
     left = {f"n{number}": list(script) for number, script in scripts.items()}
     record, now = Run(), 0.0
-    race = Race(order, rules, compare=compare, now=now)
+    race = Race(order, rules, now=now)
     turns = itertools.count()
     coming: list[tuple[float, int, Member, Answer]] = []
     while (verdict := race.verdict(now)) is None:
@@ -155,44 +155,9 @@ def test_order_of_the_alternatives() -> None:
     assert others(result) == ["n1", "n3", "n4", "n5", "n6"]
 
 
-def test_for_a_tag_the_latest_confirmation_wins() -> None:
-    """For a tag, all responses within 20 ms are compared. The digest that the registry confirmed last is used."""
-    result = run(
-        {0: [(0.001, hit(b"old", 30.0))], 1: [(0.015, hit(b"new", 20.0))], 2: [(0.025, hit(b"newest", 10.0))]},
-        compare=True,
-    )
-    assert winner(result) == "n1"
-    assert result.ended_at == pytest.approx(0.020)
-    assert isinstance(result.verdict, Won)
-    assert result.verdict.conflict
-    assert others(result) == ["n2"]
-
-
-def test_for_a_tag_the_race_ends_when_all_have_responded() -> None:
-    """If all peers have responded, the search for a tag ends at once."""
-    result = run({0: [(0.001, hit(b"x", 1.0))], 1: [(0.002, Miss())], 2: [(0.003, hit(b"x", 1.0))]}, compare=True)
-    assert winner(result) == "n0"
-    assert result.ended_at == pytest.approx(0.003)
-    assert isinstance(result.verdict, Won)
-    assert not result.verdict.conflict
-
-
-def test_tag_without_an_age() -> None:
-    """For a tag, a response without an age counts as the oldest."""
-    result = run({0: [(0.001, hit(b"x", None))], 1: [(0.002, hit(b"y", 1.0))], 2: [(0.002, Miss())]}, compare=True)
-    assert winner(result) == "n1"
-
-
-def test_for_a_tag_a_late_hit_wins_at_once() -> None:
-    """For a tag, if no peer has reported the content within 20 ms, the first one that reports it later wins at once."""
-    result = run({0: [(0.050, hit())], 1: [(NEVER, Miss())]}, compare=True)
-    assert winner(result) == "n0"
-    assert result.ended_at == pytest.approx(0.050)
-
-
 def test_a_race_without_candidates_is_lost() -> None:
     """Without candidates, the search ends at once without a result."""
-    assert Race([], RULES, compare=False, now=0.0).verdict(0.0) == Lost()
+    assert Race([], RULES, now=0.0).verdict(0.0) == Lost()
 
 
 ANSWERS = st.tuples(
@@ -201,10 +166,10 @@ ANSWERS = st.tuples(
 )
 
 
-@given(st.dictionaries(st.integers(0, 30), st.tuples(ANSWERS, ANSWERS).map(list), max_size=15), st.booleans())
-def test_rules_for_all_races(scripts: dict[int, Script], compare: bool) -> None:
+@given(st.dictionaries(st.integers(0, 30), st.tuples(ANSWERS, ANSWERS).map(list), max_size=15))
+def test_rules_for_all_races(scripts: dict[int, Script]) -> None:
     """Any search ends by its deadline, asks each peer once, and finds the content if a peer has it."""
-    result = run(scripts, compare=compare)
+    result = run(scripts)
     assert result.ended_at <= RULES.deadline_s + 1e-9
     assert all(len(times) == 1 for times in result.asked.values())
     assert len(result.asked) <= 12

@@ -1,23 +1,24 @@
 """The resolver, with real connections to peers on loopback."""
 
-from dataclasses import replace
-
 import gevent
 import pytest
 from gevent import socket
 from gevent.pool import Pool
 
+from app.content.values import Descriptor
 from app.fetch.race import RaceRules
 from app.fetch.resolver import CONFIRM_BYTES
 from app.fetch.steps import Searched, SourceFailure
 from app.local.body import TAIL_BYTES
 from app.oci.key import Digest
+from app.peers.probe import Hit
 from lab.fakes import peers as fake_peers
 from lab.fakes.peers import FakePeer, good, members, query_for, tag_query
 from tests.app.fetch.clients import LONG, relay
 
 CONTENT, LAYER = b"a layer of an image", bytes(200_000)
 QUERY = query_for(CONTENT)
+OWN = Hit(Descriptor(Digest.of(b"own"), 3, ""), age_s=3000.0)
 
 
 def test_finds_a_holder() -> None:
@@ -65,9 +66,9 @@ def test_peers_with_different_digests_for_a_tag() -> None:
     """If peers have different digests for a tag, the one that the registry confirmed last is used. This is counted."""
     old, new = good(b"old", extra={"Rykte-Tag-Age": "2000.5"}), good(b"new", extra={"Rykte-Tag-Age": "1000.5"})
     with relay(old, new) as bench:
-        searched, hit = bench.resolver.search(replace(tag_query(), latest=True))
-        assert (searched.holders, hit.descriptor.digest) == ([bench.holders[1].member], Digest.of(b"new"))
-        assert hit.age_s == pytest.approx(1000.5, abs=100)
+        comparison = bench.resolver.compare(tag_query(), OWN)
+        assert (comparison.winners, comparison.leader.digest) == ([bench.holders[1].member], Digest.of(b"new"))
+        assert comparison.age_s(bench.resolver.clock()) == pytest.approx(1000.5, abs=100)
         assert bench.count("rykte_tag_conflicts_total") == 1
 
 
@@ -80,8 +81,7 @@ def test_a_comparison_asks_an_overloaded_holder_again(turn_away: fake_peers.Beha
         return (turn_away if len(peer.requests) == 1 else new)(peer, connection, request)
 
     with relay(old, overloaded) as bench:
-        _, hit = bench.resolver.search(replace(tag_query(), latest=True))
-        assert hit.descriptor.digest == Digest.of(b"new")
+        assert bench.resolver.compare(tag_query(), OWN).leader.digest == Digest.of(b"new")
 
 
 def test_the_number_of_probes_is_limited() -> None:

@@ -2,7 +2,6 @@
 
 import json
 import os
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,7 +38,7 @@ class BrokenStore(FakeStore):
     def stat(self, digest: Digest) -> Descriptor:
         raise StoreUnavailable("the socket is gone")
 
-    def resolve(self, key: Key, platform: str = "") -> Image:
+    def resolve(self, key: Key) -> Image:
         raise StoreUnavailable("the socket is gone")
 
 
@@ -89,20 +88,6 @@ def test_a_digest_has_no_age() -> None:
     content = source_of(store).find(query(Kind.BLOB, str(store.put_blob(b"layer"))))
     assert content is not None
     assert content.age_s is None
-
-
-@pytest.mark.parametrize(("platform", "found"), [("", True), ("linux/amd64", True), ("linux/arm64", False)])
-def test_tag_for_an_incomplete_platform(platform: str, found: bool) -> None:
-    """For a mirror that sends its platform, a tag is resolved if that has its config, even without layers."""
-    store = FakeStore()
-    arm = build_image([b"b"], "linux/arm64")
-    store.put_image(
-        "docker.io/library/nginx:1.27", build_index({"linux/amd64": build_image([b"a"]), "linux/arm64": arm})
-    )
-    store.drop_blob(Digest.of(b"a"))
-    store.drop_blob(arm.config.digest)
-    asked = replace(query(Kind.MANIFEST, "1.27"), forwarded_by="node-2", platform=platform)
-    assert (source_of(store).find(asked) is not None) is found
 
 
 @pytest.mark.parametrize("kind", list(Kind))

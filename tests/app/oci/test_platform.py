@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from app.oci.platform import PLATFORM_SYNTAX, own_platform, platform_of
+from app.oci.platform import platform_of
 
 
 @pytest.mark.parametrize(
@@ -22,8 +22,3 @@ def test_the_platform_of_an_entry(described: Any, platform: str) -> None:
     """An entry of an image index has a platform, or an empty text if its fields are incomplete."""
     assert platform_of({"digest": "x", "platform": described}) == platform
     assert platform_of({"digest": "x"}) == platform_of(7) == ""
-
-
-def test_platform_of_this_machine() -> None:
-    """The platform of this machine has the format that other mirrors accept."""
-    assert PLATFORM_SYNTAX.fullmatch(own_platform())

@@ -6,7 +6,6 @@ import pytest
 
 from app.content.values import Descriptor
 from app.oci.key import Digest, Key
-from app.oci.platform import own_platform
 from app.peers.errors import Declined, PeerError
 from app.peers.http_message import ResponseHead
 from app.peers.probe import (
@@ -18,9 +17,8 @@ from app.peers.probe import (
     path_of,
     range_header,
     read_answer,
-    request_of,
 )
-from app.source import Kind, Query
+from app.source import Kind
 
 DIGEST = Digest.of(b"content")
 OTHER = Digest.of(b"other")
@@ -34,13 +32,6 @@ def test_paths() -> None:
     assert path_of(Kind.BLOB, BLOB) == f"/v2/library/app/blobs/{DIGEST}?ns=registry.test%3A5000"
     assert path_of(Kind.MANIFEST, TAG) == "/v2/library/app/manifests/1.0?ns=docker.io"
     assert path_of(Kind.BLOB, Key.parse("[::1]:80", "a", str(DIGEST))).endswith("?ns=%5B%3A%3A1%5D%3A80")
-
-
-def test_requests_for_tags_name_the_platform() -> None:
-    """A request for a tag has this node's platform. The peer checks whether its image is complete for this platform."""
-    path, headers = request_of(Query(Kind.MANIFEST, TAG))
-    assert path == path_of(Kind.MANIFEST, TAG)
-    assert headers == {"Rykte-Platform": own_platform()}
 
 
 @pytest.mark.parametrize(

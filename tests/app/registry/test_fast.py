@@ -16,7 +16,7 @@ from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from lab.fakes.permissive import NoMonitor, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
 from lab.images import build_image
@@ -70,7 +70,9 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         **more,
     }
     settings["retries"] = make_retries(settings["tag_rule"])
-    return ContentHandler([make_local_source(store, Verifier(store, metrics))], recorder, **settings), metrics
+    return ContentHandler(
+        [make_local_source(store, Verifier(store, metrics))], NoPeers(), recorder, **settings
+    ), metrics
 
 
 def make_servers(**more: Any) -> tuple[Server, Server]:

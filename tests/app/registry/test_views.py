@@ -17,6 +17,7 @@ from app.local.verification import Verifier
 from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
+from app.oci.platform import own_platform
 from app.registry.content import ContentHandler
 from app.registry.doctor import DOCTOR_PATH
 from app.registry.record import RequestRecorder
@@ -26,10 +27,10 @@ from app.source import Body, Content, Interrupted, Query, SourceGone, Span, Wsgi
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.upstream.rule import TagRule
-from lab.fakes.permissive import NoMonitor, make_admission, make_doctor_filter, make_local_source, make_uploads
+from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
-from lab.images import TestImage, build_image
+from lab.images import TestImage, build_image, build_index
 from tests.app.registry.iterable import iterable
 
 NAME = "docker.io/library/nginx:1.27"
@@ -64,6 +65,7 @@ class FakeContent:
     content: bytes
     age_s: float | None = None
     names: tuple[str, ...] = ("node-3-a",)
+    manifest: bytes = b""
     gone: bool = False
     breaks_after: int | None = None
     bodies: list[FakeBody] = field(default_factory=list)
@@ -79,7 +81,7 @@ class FakeContent:
 
 
 @dataclass
-class FakePeers:
+class FakePeers(NoPeers):
     """A source with fixed content, which records the queries."""
 
     name: str = "peer"
@@ -132,10 +134,8 @@ class Registry:
         rule = self.tag_rule or make_tag_rule(self.store)
         verifier = Verifier(self.store, self.metrics)
         handler = ContentHandler(
-            [
-                make_local_source(self.store, verifier, confirmations=rule.confirmations, admission=self.admission),
-                self.peers,
-            ],
+            [make_local_source(self.store, verifier, confirmations=rule.confirmations, admission=self.admission)],
+            self.peers,
             recorder,
             default_registry,
             make_doctor_filter(exclusion),
@@ -459,20 +459,6 @@ def test_tags_for_containerd(registry: Registry) -> None:
     assert registry.peers.asked == []
 
 
-@pytest.mark.parametrize(("age_s", "from_peer"), [(5.0, True), (9e9, False), (None, False)])
-def test_tag_in_an_outage(registry: Registry, age_s: float | None, from_peer: bool) -> None:
-    """If the registry is down, the tag comes from the source whose digest the registry confirmed last."""
-    upstream = FakeUpstream()
-    registry.tag_rule = make_tag_rule(registry.store, immutable="(?!)", upstream=upstream)
-    client, path = registry.client(), "/v2/library/nginx/manifests/1.27"
-    upstream.go_down(parse_image_name(NAME))
-    registry.tag_rule.confirmations.add(parse_image_name(NAME), registry.image.digest, 100.0)
-    registry.peers.contents["1.27"] = registry.peers.put(b"{}", OCI_MANIFEST, age_s=age_s)
-    assert (client.get(path).data == b"{}") is from_peer
-    assert [query.latest for query in registry.peers.asked] == [True]
-    upstream.stop()
-
-
 @pytest.mark.parametrize(
     ("method", "query", "headers", "has_failed"),
     [
@@ -497,13 +483,12 @@ def test_who_begins_a_pull(
     assert bool(upstream.checked) is has_failed
 
 
-@pytest.mark.parametrize("platform", ["linux/arm64", "a" * 1000, "linux/arm64, linux/amd64", ""])
-def test_invalid_platform(registry: Registry, platform: str) -> None:
-    """An invalid platform header is ignored. With a valid one, an image that lacks its config is not found."""
-    client = registry.client()
-    registry.store.drop_blob(registry.image.config.digest)
-    answer = client.head("/v2/library/nginx/manifests/1.27", headers={**FORWARDED, "Rykte-Platform": platform})
-    assert answer.status_code == (404 if platform == "linux/arm64" else 200)
+@pytest.mark.parametrize(("platform", "status"), [(own_platform(), 200), ("plan9/mips", 404)])
+def test_an_immutable_tag_without_this_platform(registry: Registry, platform: str, status: int) -> None:
+    """If the peers' index lacks this node's platform, the registry resolves the tag, since it may have got it since."""
+    index = build_index({platform: registry.image}).top
+    registry.peers.contents["other"] = registry.peers.put(index.content, index.media_type, manifest=index.content)
+    assert registry.client().head("/v2/library/nginx/manifests/other").status_code == status
 
 
 def test_no_resolve_tags(registry: Registry) -> None:

@@ -13,7 +13,7 @@ CONTAINERD = (
 )
 MIRROR = (
     f"HEAD /v2/library/nginx/manifests/{DIGEST}?ns=r.test%3A5000 HTTP/1.1\r\nHost: 10.0.0.1:5000\r\n"
-    "Accept: */*\r\nRykte-Platform: linux/arm64\r\nRykte-Forwarded-By: node-2\r\n\r\n"
+    "Accept: */*\r\nRykte-Placed: 1\r\nRykte-Forwarded-By: node-2\r\n\r\n"
 )
 
 

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
 from app.oci.key import DOCTOR_REGISTRY, Key, parse_image_name
-from app.source import Client, Kind, Query
+from app.source import Client, HolderCounts, Kind, Query
 from app.upstream.decision import MAX_WAIT_S
 from app.upstream.result import CheckResult
 from app.upstream.rule import RESOLVERS
@@ -69,7 +69,7 @@ class Bench:
         if action not in RESOLVERS:
             self.rule.record_decline(query)
         else:
-            self.rule.record_resolution(tag, action, OLD.digest, 50.0)
+            self.rule.record_resolution(tag, action, OLD.digest, 50.0, HolderCounts())
         return RESOLVERS.get(action, "registry")
 
     def attempt(self, tag: Key = TAG, lease: str | None = None, pod: Pod | None = None) -> str:
