@@ -20,9 +20,11 @@ from lab.simulation.pulls.scenario import (
     Outcome,
     Pull,
     PullResult,
+    RegistryFault,
     Scenario,
     Suffering,
 )
+from lab.simulation.pulls.truth import wrong_digests
 
 _IMAGE = Image("app", [10 * MB])
 _HERD = Scenario([Host(link=12 * MB)] * 4, [_IMAGE], [Pull(host, "app") for host in range(4)], uplink=10 * MB)
@@ -66,6 +68,27 @@ def test_failures() -> None:
     assert _judge(_outcome(_HERD, attempts=[Attempt("app", 0, image="other")])) == (set(), True)
     assert _judge(_outcome(_HERD, failures=["unexpected EOF"])) == (set(), True)
     assert _judge(replace(_outcome(_HERD), errors=["KeyError"])) == (set(), True)
+
+
+@pytest.mark.parametrize(
+    ("held", "away", "right"),
+    [(["old", "new"], [], {"new"}), (["old", "new", "old"], [], {"old"}), (["old", "new"], [1], {"old", "new"})],
+    ids=["moved", "moved back", "the new holder is away"],
+)
+def test_the_image_of_an_outage(held: list[str], away: list[int], right: set[str]) -> None:
+    """In an outage, only the latest confirmation among the holders that can respond is right."""
+
+    def pull(host: int, image: str, at_s: float) -> PullResult:
+        attempt = Attempt("a.test/app:v1", at_s, resolved_s=at_s, ended_s=at_s, ending=Ending.DONE, image=image)
+        return PullResult(Pull(host, "app", at_s, True), attempts=[replace(attempt, is_resolved_by_mirror=host == 3)])
+
+    pushed = [replace(_IMAGE, name=name, pushed_to="app", pushed_at_s=at_s) for at_s, name in enumerate(held)]
+    scenario = replace(_HERD, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(503, 20, 100)])
+    earlier = [pull(host, image, host) for host, image in enumerate(held)]
+    sufferings = [Suffering(Mishap.CRASH, host, 40) for host in away]
+    for image in "old", "new", "never pushed":
+        outcome = Outcome(scenario, [*earlier, pull(3, image, 50)], sufferings=sufferings)
+        assert any(wrong_digests(outcome)) is (image not in right)
 
 
 @pytest.mark.parametrize(("cut_at_s", "failures", "fails"), [(2, 1, False), (2, 2, True), (0.5, 1, True), (4, 1, True)])

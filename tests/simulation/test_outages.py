@@ -7,10 +7,13 @@ from dataclasses import replace
 import pytest
 
 from lab.simulation.pulls import Simulator
+from lab.simulation.pulls.moved_tag import MovedTag
 from lab.simulation.pulls.scenario import (
+    IMMUTABLE_TAGS,
     MB,
     NEW,
     OLD,
+    PLATFORMS,
     STALE_TAGS,
     Fault,
     Host,
@@ -100,13 +103,26 @@ def test_a_long_outage(simulator: Simulator, layout: Layout) -> None:
 
 
 @all_layouts
-@pytest.mark.parametrize(("release", "proof_s"), [(OLD, 106), (NEW, 36)])
-def test_a_registry_that_hangs(simulator: Simulator, release: str, proof_s: float, layout: Layout) -> None:
+@pytest.mark.parametrize(("release", "check_s"), [(OLD, 100), (NEW, 30)])
+def test_a_registry_that_hangs(simulator: Simulator, release: str, check_s: float, layout: Layout) -> None:
     """While a pull hangs, a check's timeout proves the outage. Later pulls work, although 1.x would wait for ever."""
-    hangs = RegistryFault(None, 10, 190)
-    pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + proof_s, 160, 201], containerd=release, layout=layout)
+    hangs = RegistryFault(None, 10, 260)
+    pulls, _ = run(simulator, hangs, starts_s=[AT_S, AT_S + check_s + 6, 160, 271], containerd=release, layout=layout)
     assert attempts(pulls[1:]) == [(1, "cluster"), (1, "cluster"), (1, "registry")]
-    assert max(each.seconds for each in pulls[1:]) < 6
+    assert max(each.seconds for each in pulls[1:]) < check_s + 1
+
+
+@pytest.mark.parametrize("syncing", [1, 2])
+def test_a_cache_that_syncs_another_image(simulator: Simulator, syncing: int) -> None:
+    """Although other names have timed out, a tag for which the registry needs 7 s gives the registry's new image."""
+    large = [Image(f"large{number}", [1000]) for number in range(syncing)]
+    images = [Image("old", [1000], pushed_to="app"), Image("new", [1000], pushed_to="app", pushed_at_s=30), *large]
+    pulls = [Pull(0, "old", by_tag=True), *(Pull(1, it.name, 30, by_tag=True) for it in large)]
+    scenario = Scenario([Host(NEW)] * 2, images, [*pulls, Pull(1, "new", 100, by_tag=True)], first_byte_s=7)
+    syncs = RegistryFault(None, 29, 150, "/large./manifests/v1")
+    outcome = simulator.run(replace(scenario, registry_faults=[syncs], patience_s=300))
+    assert any("registry is down" in line for line in outcome.log)
+    assert (outcome.errors, [each.image for each in outcome.pulls[-1].attempts]) == ([], ["new"])
 
 
 @pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
@@ -119,9 +135,11 @@ def test_pulls_before_a_hang_is_proven(simulator: Simulator, layout: Layout) -> 
 @all_layouts
 @both_releases
 def test_a_registry_that_drops_packets(simulator: Simulator, release: str, layout: Layout) -> None:
-    """If no connection is made, the pull works after containerd's timeout."""
-    pulls, _ = run(simulator, faults=[Fault(Mishap.BLOCK, 10, 100, host=1)], containerd=release, layout=layout)
-    assert attempts(pulls) == [first_in_outage(layout)]
+    """If no connection is made, the first pull works after containerd's timeout, and later ones after a short check."""
+    block = Fault(Mishap.BLOCK, 10, 200, host=1)
+    pulls, _ = run(simulator, starts_s=[AT_S, 150], faults=[block], containerd=release, layout=layout)
+    assert attempts(pulls) == [first_in_outage(layout), (1, "cluster")]
+    assert pulls[1].seconds < 6
 
 
 def test_all_mirrors_restart_in_the_outage(simulator: Simulator) -> None:
@@ -239,3 +257,32 @@ def test_the_holder_of_the_newer_image_stays_frozen(simulator: Simulator) -> Non
     pull = pull_a_moved_tag(simulator, Fault(Mishap.FREEZE, 39.9, 30, host=1))
     assert pull.attempts[-1].image == "old"
     assert 5 < pull.seconds < 6
+
+
+def test_a_moved_tag_among_many_holders(simulator: Simulator) -> None:
+    """Thousands of old holders pull at once, and all get the image that three nodes have pulled a moment before."""
+    fleet = MovedTag(5000, stand_ins=28)
+    (rollout,) = fleet.measured(simulator.run(fleet.scenario()))
+    assert (rollout.new, rollout.old) == (fleet.hosts, 0)
+
+
+@pytest.mark.parametrize("options", [{}, IMMUTABLE_TAGS], ids=["default", "immutable-tags"])
+def test_the_latest_image_is_for_another_platform(simulator: Simulator, options: Mapping[str, str]) -> None:
+    """If only the old image is there for a node's platform, its pull fails. The log says how many holders responded."""
+    old = Image("old", [1000], has_index=True, pushed_to="app")
+    hosts = [Host(NEW), Host(NEW, platform=PLATFORMS[1]), Host(NEW, options=options)]
+    pulls = [Pull(0, "old", 0, True), Pull(1, "new", 5, True), Pull(2, "new", AT_S, True, max_failures=3)]
+    scenario = Scenario(hosts, [old, replace(old, name="new", pushed_at_s=3)], pulls, patience_s=100)
+    outcome = simulator.run(replace(scenario, registry_faults=[RegistryFault(503, 10, FOREVER_S)]))
+    assert (outcome.errors, len(outcome.pulls[-1].failures)) == ([], 3)
+    assert any("tag resolved" in line and "holders=2 responded=2 unheard=0" in line for line in outcome.log)
+
+
+@pytest.mark.parametrize("host", [2, 3], ids=["it has the tag", "it lacks the tag"])
+def test_an_immutable_tag_waits_for_no_frozen_holder(simulator: Simulator, host: int) -> None:
+    """If the filters show that all holders agree, one response is enough."""
+    pulls = [*(Pull(each, "app", by_tag=True) for each in range(3)), Pull(host, "app", AT_S, by_tag=True)]
+    frozen = Fault(Mishap.FREEZE, AT_S - 0.1, 10, host=0)
+    outcome = simulator.run(Scenario([Host(NEW, options=IMMUTABLE_TAGS)] * 4, [Image("app", [1000])], pulls, [frozen]))
+    assert outcome.pulls[-1].is_resolved_by_mirror
+    assert outcome.pulls[-1].attempts[-1].mirror_wait_s < 0.02

@@ -11,8 +11,8 @@ the node's parts. It replaces only what is outside:
 `scenario.py` describes a run, and `world.py` carries it out. Code takes no time here.
 `truth.py` compares the images that the pulls have got, and the mirrors' lists of pulls, with what has really happened.
 `judge.py` adds the limits on time and copies, and decides whether a run of seeds has passed.
-`fleet.py` and `fleet_world.py` describe and run rollouts on many hosts, and `cloud.py` for clouds.
-`load.py` has what their requests cost.
+`fleet.py` and `fleet_world.py` describe and run rollouts on many hosts, `cloud.py` for clouds, and `moved_tag.py` for
+outages. `load.py` has what their requests cost.
 """
 
 import os

@@ -20,6 +20,8 @@ class FleetScenario(Scenario):
     buffered_for: float = inf
     #: Each host stands for this many nodes; see `load.py`.
     weight: float = 1.0
+    #: All nodes know all keys from before this time, as after anti-entropy.
+    synchronised_at_s: float = 0.0
 
 
 @dataclass(frozen=True)

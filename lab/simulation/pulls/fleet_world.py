@@ -22,11 +22,12 @@ import app.content.growth
 import app.content.watch
 import app.directory.antientropy
 from app.config.config import Config
+from app.directory import announcer
 from app.doctor.regular import NodeDoctor
 from gossip.membership import Member, MembershipListener
 from lab.simulation.pulls import network
 from lab.simulation.pulls.fleet import FleetScenario
-from lab.simulation.pulls.kernel import LOOP, IoWatcher
+from lab.simulation.pulls.kernel import KERNEL, LOOP, IoWatcher
 from lab.simulation.pulls.load import LoadedListener, StandIns
 from lab.simulation.pulls.membership import ModelEngine
 from lab.simulation.pulls.world import World
@@ -48,6 +49,10 @@ class FleetWorld(World):
         self.engine = _CalmEngine
         self.listen = partial(LoadedListener, stand_ins)
         super().__init__(scenario, folder)
+        if scenario.synchronised_at_s:
+            delay_s = scenario.synchronised_at_s - self.now_s()
+            KERNEL.call_later(delay_s, setattr, announcer, "SUPPRESS_HOLDERS", announcer.SUPPRESS_HOLDERS)
+            announcer.SUPPRESS_HOLDERS = inf
 
 
 class _CalmEngine(ModelEngine):

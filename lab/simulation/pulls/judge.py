@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 
-from lab.simulation.pulls.scenario import BACK_OFF_S, Ending, Mishap, Outcome, PullResult, promised_s
+from lab.simulation.pulls.scenario import BACK_OFF_S, BREAKS_BODIES, Ending, Mishap, Outcome, PullResult, promised_s
 from lab.simulation.pulls.truth import wrong_digests, wrong_listings
 
 #: The share of all seeds that may have a miss of one kind. CONTRIBUTING.md has the measured rates.
@@ -167,7 +167,7 @@ def _judge_last_pull(outcome: Outcome, judgement: Judgement) -> None:
     is_limited = bool({"herd", "upload_rate"} & scenario.hosts[0].options.keys())
     pulls_s = scenario.slowest_s + 15 if scenario.troubles or is_limited else 2 * scenario.fastest_s + 3
     # A tag that no node has must wait for the end of an outage, and for the kubelet's next attempt.
-    retries_s = [it.at_s + it.for_s + BACK_OFF_S for it in scenario.registry_faults if it.is_behind_login]
+    retries_s = [it.at_s + it.for_s + BACK_OFF_S for it in scenario.registry_faults if it.status != BREAKS_BODIES]
     max_s = max([scenario.healed_s, *retries_s]) + pulls_s
     last_s = max((each.pull.at_s + each.seconds for each in outcome.pulls), default=0)
     if last_s > max_s:

@@ -24,6 +24,8 @@ BREAKS_BODIES = 0
 STALLS_BODY = 1
 #: The options of a mirror that resolves any tag after an attempt without a digest.
 STALE_TAGS = {"stale_tags": "."}
+#: The options of a mirror that resolves any tag without asking the registry.
+IMMUTABLE_TAGS = {"immutable_tags": "."}
 #: A healthy registry has resolved a tag after this time.
 _RESOLVE_S = 0.1
 #: The kubelet repeats a failed pull after this time.
@@ -231,6 +233,8 @@ class Scenario:
     damages_herd_messages: bool = False
     #: If this is set, it replaces the product's `MAX_CELL_NODES`, so that a few hosts are divided into cells.
     cell_hosts: float | None = None
+    #: Shrinks the product's samples of holders and its pools of probes, so that six hosts meet what six hundred do.
+    has_tiny_samples: bool = False
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (each for each in self.images if each.name == pull.image)
@@ -407,10 +411,10 @@ class Outcome:
 
 
 def scenario_of(seed: int) -> Scenario:
-    """Return the cluster, the images and the faults that a seed chooses. A fifth of the seeds have no fault.
+    """Return the cluster, the images and the faults that a seed chooses. Some seeds have no fault.
 
-    A quarter of the seeds have busy hosts; see `_with_busy_hosts`. One in 28 has crawling holders. One in eight of
-    those with a login has an outage behind it. One in five is divided into tiny cells.
+    Three in eleven have tags that move before an outage. Of the others, a quarter have busy hosts, and one in eight of
+    those with a login has an outage behind it. One seed in 28 has crawling holders, and one in five tiny cells.
     """
     # With a second generator, a seed keeps the cluster and the faults for which a test has chosen it.
     scenario, rng = _rollout(seed), Random(f"parallel pulls {seed}")
@@ -422,8 +426,52 @@ def scenario_of(seed: int) -> Scenario:
         scenario = replace(scenario, cell_hosts=(len(hosts) - 1) / 2)
     if seed % 28 == 26:  # only even seeds have a deadline
         return _with_crawling_holders(scenario, rng)
+    if seed % 11 in (2, 6, 9):
+        return _with_moved_tags(scenario, Random(f"moved tags {seed}"))
     scenario = _with_set_ups(_with_busy_hosts(scenario, rng) if is_busy else scenario, Random(f"set-ups {seed}"))
     return _with_outage_behind_login(scenario) if needs_login and seed % 8 == 7 else scenario
+
+
+def _with_moved_tags(scenario: Scenario, rng: Random) -> Scenario:
+    """Replace the hosts, images, pulls and faults: tags move up to three times, and then the registry fails.
+
+    Most hosts have a tag's first image, and only one or two have each later one. Sometimes a tag moves back.
+    """
+    model = replace(scenario.hosts[0], platform=PLATFORMS[0])
+    options = {name: value for name, value in model.options.items() if name in NO_DEADLINE | STALE_TAGS}
+    zones = rng.choice(["a", "ab", "abc", "abc"])
+    hosts = [replace(model, options=options | {"zone": rng.choice(zones)}) for _ in range(rng.randint(6, 8))]
+    # This is the runbook's advice for an incident. The host pulls only the first images before that.
+    hosts[0] = replace(hosts[0], options=hosts[0].options | rng.choice([{}, IMMUTABLE_TAGS]))
+    outage = RegistryFault(503, 40, 45, is_behind_login=scenario.needs_login and rng.random() < 0.3)
+    images, pulls = [], []
+    for name in [f"app{number}" for number in range(rng.randint(1, 3))]:
+        first = Image(name, [2_000], has_index=rng.random() < 0.3)
+        images.append(first)
+        starts_s = [(host, rng.uniform(0, 3)) for host in rng.sample(range(len(hosts)), len(hosts) - 2)]
+        for at_s in rng.choice([[35], [25, 35], [15, 25, 35]]):
+            is_back = images[-1] is not first and rng.random() < 0.5
+            copy_of = name if is_back else ""
+            images.append(replace(first, name=f"{name}-{at_s}", copy_of=copy_of, pushed_to=name, pushed_at_s=at_s))
+            starts_s += [
+                (host, at_s + rng.uniform(1, 2)) for host in rng.sample(range(1, len(hosts)), rng.randint(1, 2))
+            ]
+        spread_s = rng.choice([0.01, 15])
+        starts_s += [(host, 41 + rng.uniform(0, spread_s)) for host in (0, *rng.sample(range(1, len(hosts)), 3))]
+        pulls += [Pull(host, name, round(at_s, 3), by_tag=True) for host, at_s in starts_s]
+    mishap = rng.choice([Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT])
+    fault = Fault(mishap, round(rng.uniform(38, 52), 3), rng.choice([0.3, 2.0, 8.0]), rng.randrange(len(hosts)))
+    return replace(
+        scenario,
+        hosts=hosts,
+        images=images,
+        pulls=pulls,
+        faults=rng.choice([[], [fault]]),
+        registry_faults=[outage],
+        later_uplink=None,
+        patience_s=60,
+        has_tiny_samples=rng.random() < 0.7,
+    )
 
 
 def _with_outage_behind_login(scenario: Scenario) -> Scenario:

@@ -20,25 +20,83 @@ _DOUBT_S = 8.0
 _MIN_OUTAGE_S = 10.0
 #: A stale tag needs a failure that is at least this old. Younger ones may be those of the pod's other secrets.
 _MIN_FAILURE_AGE_S = 5.0
+#: The gossip has announced a new image after this time.
+_GOSSIP_S = 3.0
+#: A mirror that was away has caught up with the others after this time, and they with it.
+_CATCH_UP_S = 15.0
 
 
 def wrong_digests(outcome: Outcome) -> Iterator[str]:
-    """Yield the attempts that have got another image than the registry's, although the registry worked for their host.
+    """Yield the attempts that have got another image than docs/explanation/tags.md promises.
 
-    If a tag moves while it is resolved, both images are right.
+    That is the registry's image, and if a tag moves while it is resolved, both images are right. Where the cluster may
+    resolve the tag, it is the image with the latest confirmation among the holders that can respond.
     """
     for result in outcome.pulls:
-        for attempt in result.attempts:
-            if attempt.image and not _may_be_stale(outcome, result.pull.host, attempt):
-                right = outcome.scenario.tagged(result.pull, attempt.began_s, attempt.resolved_s)
-                if attempt.image not in {name for each in right for name in (each.name, each.copy_of)}:
-                    yield f"wrong image: n{result.pull.host} gets {attempt.image} in {_describe(attempt)}"
+        host = result.pull.host
+        for attempt in filter(lambda each: each.image, result.attempts):
+            problem = f"wrong image: n{host} gets {attempt.image} in {_describe(attempt)}"
+            if result.pull.by_tag and attempt.is_resolved_by_mirror and _may_be_stale(outcome, host, attempt):
+                yield from (f"{problem}, but {each}" for each in _later_images(outcome, host, attempt))
+                continue
+            right = outcome.scenario.tagged(result.pull, attempt.began_s, attempt.resolved_s)
+            if attempt.image not in {name for each in right for name in (each.name, each.copy_of)}:
+                yield problem
+
+
+def _later_images(outcome: Outcome, host: int, attempt: Attempt) -> Iterator[str]:
+    """Yield the holders that could respond to this attempt, and had an image with a later confirmation."""
+    confirmations = _confirmations(outcome, attempt)
+    if not confirmations:
+        yield "the registry has never returned that for this tag"
+        return
+    confirmed_s = max(each.resolved_s for _, each in confirmations)
+    for holder in range(len(outcome.scenario.hosts)):
+        done = [it for it in _attempts(outcome, holder) if it.name == attempt.name and it.ending is Ending.DONE]
+        announced = [it for it in done if it.ended_s < attempt.began_s - _GOSSIP_S]
+        held = max(announced, key=lambda it: it.ended_s, default=None)
+        is_away = any(
+            _is_away(outcome, each, attempt.began_s - _CATCH_UP_S, attempt.resolved_s) for each in (host, holder)
+        )
+        can_respond = holder == host or not is_away
+        if held and can_respond and held.image != attempt.image and _dated_s(outcome, holder, held) > confirmed_s:
+            yield f"n{holder} has {held.image}, which the registry has confirmed later"
+
+
+def _confirmations(outcome: Outcome, attempt: Attempt) -> list[tuple[int, Attempt]]:
+    """Return the earlier attempts in which the registry resolved this name to this image, each with its host."""
+    return [
+        (result.pull.host, it)
+        for result in outcome.pulls
+        for it in result.attempts
+        if (it.name, it.image) == (attempt.name, attempt.image)
+        if not it.is_resolved_by_mirror and it.resolved_s <= attempt.resolved_s
+    ]
+
+
+def _dated_s(outcome: Outcome, host: int, attempt: Attempt) -> float:
+    """Return the earliest time that the host's mirror may give for the confirmation of this attempt's image.
+
+    If the cluster has resolved the tag, the time may be any holder's. A mirror that has missed the pull only guesses.
+    """
+    if _is_away(outcome, host, attempt.began_s - _GOSSIP_S, attempt.ended_s + _GOSSIP_S):
+        return -inf
+    if attempt.is_resolved_by_mirror:
+        return min((_dated_s(outcome, *each) for each in _confirmations(outcome, attempt)), default=-inf)
+    return attempt.began_s
+
+
+def _is_away(outcome: Outcome, host: int, from_s: float, to_s: float) -> bool:
+    """Return whether the host's mirror was stopped, frozen or cut off at some time between these two."""
+    away = (it for it in outcome.sufferings if it.host == host and it.mishap in (*_ABSENCES, Mishap.CUT))
+    return any(it.from_s <= to_s and from_s <= it.to_s for it in away)
 
 
 def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the cluster may resolve this attempt's tag."""
-    has_fallback = "stale_tags" in outcome.scenario.hosts[host].options
-    return _meets_outage(outcome, host, attempt) or (has_fallback and _fails_again(outcome, host, attempt))
+    options = outcome.scenario.hosts[host].options
+    is_retry = "stale_tags" in options and _fails_again(outcome, host, attempt)
+    return "immutable_tags" in options or is_retry or _meets_outage(outcome, host, attempt)
 
 
 def _fails_again(outcome: Outcome, host: int, attempt: Attempt) -> bool:

@@ -30,6 +30,8 @@ from werkzeug.test import Client
 
 from app.access.access import containerd_token, http_key
 from app.config.config import Config
+from app.directory import announcer
+from app.fetch import resolver
 from app.herd.messages import PREFIX as HERD_PREFIX
 from app.node.engines import ENGINES, local_node
 from app.node.node import Node
@@ -399,6 +401,11 @@ class World(logging.Handler):
         self._began = LOOP.time + _START_S
         seed_randomness(scenario.seed)
         cells.MAX_CELL_NODES = scenario.cell_hosts or cells.MAX_CELL_NODES
+        if scenario.has_tiny_samples:
+            resolver.MAX_RANKED = 2
+            resolver.MAX_COMPARISON_PROBES = 1
+            resolver.MAX_PROBES = 3
+            announcer.SUPPRESS_HOLDERS = 2
         (folder / "key").write_bytes(_KEY)
         (folder / "key").chmod(0o600)
         self.registry = Registry(scenario)
