@@ -26,6 +26,8 @@ STALLS_BODY = 1
 STALE_TAGS = {"stale_tags": "."}
 #: The options of a mirror that resolves any tag without asking the registry.
 IMMUTABLE_TAGS = {"immutable_tags": "."}
+#: With `Scenario.has_tiny_samples`, this many holders count as many.
+TINY_SAMPLE = 2
 #: A healthy registry has resolved a tag after this time.
 _RESOLVE_S = 0.1
 #: The kubelet repeats a failed pull after this time.
@@ -443,7 +445,7 @@ def _with_moved_tags(scenario: Scenario, rng: Random) -> Scenario:
     hosts = [replace(model, options=options | {"zone": rng.choice(zones)}) for _ in range(rng.randint(6, 8))]
     # This is the runbook's advice for an incident. The host pulls only the first images before that.
     hosts[0] = replace(hosts[0], options=hosts[0].options | rng.choice([{}, IMMUTABLE_TAGS]))
-    outage = RegistryFault(503, 40, 45, is_behind_login=scenario.needs_login and rng.random() < 0.3)
+    outage = RegistryFault(503, rng.choice([40, 65]), 45, is_behind_login=scenario.needs_login and rng.random() < 0.3)
     images, pulls = [], []
     for name in [f"app{number}" for number in range(rng.randint(1, 3))]:
         first = Image(name, [2_000], has_index=rng.random() < 0.3)
@@ -457,10 +459,13 @@ def _with_moved_tags(scenario: Scenario, rng: Random) -> Scenario:
                 (host, at_s + rng.uniform(1, 2)) for host in rng.sample(range(1, len(hosts)), rng.randint(1, 2))
             ]
         spread_s = rng.choice([0.01, 15])
-        starts_s += [(host, 41 + rng.uniform(0, spread_s)) for host in (0, *rng.sample(range(1, len(hosts)), 3))]
+        starts_s += [
+            (host, outage.at_s + 1 + rng.uniform(0, spread_s)) for host in (0, *rng.sample(range(1, len(hosts)), 3))
+        ]
         pulls += [Pull(host, name, round(at_s, 3), by_tag=True) for host, at_s in starts_s]
     mishap = rng.choice([Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE, Mishap.CUT])
-    fault = Fault(mishap, round(rng.uniform(38, 52), 3), rng.choice([0.3, 2.0, 8.0]), rng.randrange(len(hosts)))
+    fault_at_s = round(outage.at_s + rng.uniform(-2, 12), 3)
+    fault = Fault(mishap, fault_at_s, rng.choice([0.3, 2.0, 8.0]), rng.randrange(len(hosts)))
     return replace(
         scenario,
         hosts=hosts,

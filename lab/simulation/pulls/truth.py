@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
-from lab.simulation.pulls.scenario import Attempt, Ending, Listing, Mishap, Outcome, RegistryFault, Secret
+from lab.simulation.pulls.scenario import TINY_SAMPLE, Attempt, Ending, Listing, Mishap, Outcome, RegistryFault, Secret
 
 #: With these, a host can't reach the registry.
 _OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
@@ -22,8 +22,8 @@ _MIN_OUTAGE_S = 10.0
 _MIN_FAILURE_AGE_S = 5.0
 #: The gossip has announced a new image after this time.
 _GOSSIP_S = 3.0
-#: A mirror that was away has caught up with the others after this time, and they with it.
-_CATCH_UP_S = 15.0
+#: Anti-entropy has spread what no broadcast has after this time, as for a mirror that was away.
+_CATCH_UP_S = 25.0
 
 
 def wrong_digests(outcome: Outcome) -> Iterator[str]:
@@ -53,7 +53,7 @@ def _later_images(outcome: Outcome, host: int, attempt: Attempt) -> Iterator[str
     confirmed_s = max(each.resolved_s for _, each in confirmations)
     for holder in range(len(outcome.scenario.hosts)):
         done = [it for it in _attempts(outcome, holder) if it.name == attempt.name and it.ending is Ending.DONE]
-        announced = [it for it in done if it.ended_s < attempt.began_s - _GOSSIP_S]
+        announced = [it for it in done if _announced_s(outcome, it) < attempt.began_s]
         held = max(announced, key=lambda it: it.ended_s, default=None)
         is_away = any(
             _is_away(outcome, each, attempt.began_s - _CATCH_UP_S, attempt.resolved_s) for each in (host, holder)
@@ -72,6 +72,12 @@ def _confirmations(outcome: Outcome, attempt: Attempt) -> list[tuple[int, Attemp
         if (it.name, it.image) == (attempt.name, attempt.image)
         if not it.is_resolved_by_mirror and it.resolved_s <= attempt.resolved_s
     ]
+
+
+def _announced_s(outcome: Outcome, attempt: Attempt) -> float:
+    """Return when the peers know of this pull. No broadcast tells them if many nodes have the same image already."""
+    is_common = outcome.scenario.has_tiny_samples and len(_confirmations(outcome, attempt)) > TINY_SAMPLE
+    return attempt.ended_s + (_CATCH_UP_S if is_common or attempt.is_resolved_by_mirror else _GOSSIP_S)
 
 
 def _dated_s(outcome: Outcome, host: int, attempt: Attempt) -> float:

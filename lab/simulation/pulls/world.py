@@ -49,6 +49,7 @@ from lab.simulation.pulls.registry import Registry
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
     BREAKS_BODIES,
+    TINY_SAMPLE,
     Attempt,
     Ending,
     Fault,
@@ -402,10 +403,10 @@ class World(logging.Handler):
         seed_randomness(scenario.seed)
         cells.MAX_CELL_NODES = scenario.cell_hosts or cells.MAX_CELL_NODES
         if scenario.has_tiny_samples:
-            resolver.MAX_RANKED = 2
+            resolver.MAX_RANKED = TINY_SAMPLE
             resolver.MAX_COMPARISON_PROBES = 1
             resolver.MAX_PROBES = 3
-            announcer.SUPPRESS_HOLDERS = 2
+            announcer.SUPPRESS_HOLDERS = TINY_SAMPLE
         (folder / "key").write_bytes(_KEY)
         (folder / "key").chmod(0o600)
         self.registry = Registry(scenario)
