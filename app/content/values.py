@@ -35,6 +35,7 @@ class Image:
     target: Descriptor
     updated_at: float
     created_at: float = 0.0
+    is_imported: bool = False  # containerd has the target from an archive, and has not pulled this name since
 
 
 @dataclass(frozen=True, slots=True, repr=False)

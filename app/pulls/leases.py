@@ -90,6 +90,8 @@ class Leases:
         A tenant could delay a pull until the tag has moved, and let it finish just after a new attempt has begun. If
         the image got the time of that attempt, the old image would look like the latest one.
         """
+        if image.is_imported:
+            return None  # by the leases alone, it could look like the result of a pull that waits for the same name
         stored_at = self.stored_at(image)
         digest = image.target.digest
         times = []

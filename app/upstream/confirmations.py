@@ -91,14 +91,14 @@ class Confirmations:
     def _pulled_without_mirror_at(self, tag: Key, image: Image) -> float:
         """Guess the confirmation of a tag whose pull no mirror has seen: the time when its manifest was stored.
 
-        Return `_NEVER` unless a pull of this very tag has brought the manifest. An import is recognized because
-        containerd has recorded no source repository for the manifest. A tag that somebody has added by hand is
-        recognized because it is not the image's first name.
+        Return `_NEVER` unless a pull of this very tag has brought the manifest. A source repository alone does not
+        prove a pull, because k3s and RKE2 give their imports one. A tag that somebody has added by hand is recognized
+        because it is not the image's first name.
         """
         content = self.store.contents.get(image.target.digest)
         if content is None or content.confirmations or image.target.digest in self._seen:
             return _NEVER
-        if not has_repository(content.sources, tag):
+        if image.is_imported or not has_repository(content.sources, tag):
             return _NEVER
         is_first = all(image.created_at <= each.created_at for each in self.store.inventory.named(image.target.digest))
         return content.committed_at if is_first and content.committed_at else _NEVER

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import PIPE, Popen
 
+from lab.images import TestImage, write_archive
 from lab.nodes import cri
 from lab.nodes.command import run
 from lab.nodes.network import Namespace
@@ -155,6 +156,10 @@ class Containerd:
         text = self.config.read_text().replace("  snapshotter =", "  discard_unpacked_layers = true\n  snapshotter =")
         self.config.write_text(text.replace(f'"{self.certs}"', f'"{self.certs}:{self.certs}.other"'))
 
+    def use_socket(self, path: Path) -> None:
+        """Let all clients, also `ctr`, connect to this socket. For a containerd with a configuration of its own."""
+        self.socket = self._home.socket = path
+
     def blob(self, digest: str) -> Path:
         """Return the path of a complete blob."""
         return self.content / "blobs" / digest.replace(":", "/")
@@ -162,6 +167,20 @@ class Containerd:
     def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
         """Run `ctr` on this node and return its output. In 1.6, `ctr` itself downloads the images, not the daemon."""
         return run(*inside(self._namespace, self._hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+
+    def import_as_k3s(self, name: str, image: TestImage) -> None:
+        """Import an image as k3s and RKE2 do from `agent/images`: pinned, named by digest too, with source labels."""
+        archive = self._home.path / "import.tar"
+        archive.write_bytes(write_archive({name: image}))
+        # k3s does not use the transfer service, which is the default of ctr 2.
+        local = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
+        self.ctr("images", "import", *local, "--all-platforms", "--no-unpack", str(archive))
+        registry, _, repository = name.rpartition(":")[0].partition("/")
+        self.ctr("images", "label", name, "io.cattle.k3s.pinned=pinned", "io.cri-containerd.pinned=pinned")
+        self.ctr("images", "tag", name, f"{registry}/{repository}@{image.digest}")
+        source = f"containerd.io/distribution.source.{registry.partition(':')[0]}={repository}"
+        for digest in image.blobs:
+            self.ctr("content", "label", str(digest), source)
 
     @contextmanager
     def locking(self, ref: str) -> Iterator[None]:

@@ -5,11 +5,12 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 
 import pytest
 
+from app.content.containerd.api import ContainerdApi
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.watch import CHECK_DELAY_S
 from lab.images import TestImage, build_image, build_index, tar_layer, write_layout
@@ -279,7 +280,7 @@ def test_an_outage_and_a_rate_limit(shared_lab: Lab, nodes: Sequence[Node]) -> N
 def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """In an outage, the digest that the registry confirmed last wins, whatever has happened to the records since.
 
-    The second node lacks a layer of that image, which the third one has.
+    The second node lacks a layer of that image, which the third one has. The third one's own tag is from an archive.
     """
     first, second, third, _ = nodes
     reference, archive = "team/differs:main", str(shared_lab.directory / "old.tar")
@@ -293,6 +294,7 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
     third.pull(f"team/differs@{new.digest}")
     second.containerd.ctr("content", "remove", new.layers[1].digest)
     first.containerd.ctr("images", "import", *local, archive)
+    third.containerd.import_as_k3s(f"{NAME}/{reference}", build_image([tar_layer({"data": b"oldest"})]))
     shared_lab.upstream.push(old, "team/differs", "older")
     nodes[3].pull("team/differs:older")
     nodes[3].containerd.ctr("images", "tag", f"{NAME}/team/differs:older", f"{NAME}/{reference}")
@@ -310,6 +312,16 @@ def test_holders_with_different_digests(shared_lab: Lab, nodes: Sequence[Node]) 
         newest = push(shared_lab, "team/differs", "newest")
     third.pull(reference)
     assert third.points_to(reference) == newest.digest
+
+
+def test_a_pull_of_an_imported_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """containerd removes the mark of an import even if a pull finds the same digest, so that pull can confirm it."""
+    node, reference = nodes[0], "team/imported:main"
+    node.containerd.import_as_k3s(f"{NAME}/{reference}", push_for_two_platforms(shared_lab, "team/imported", "1"))
+    with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
+        assert api.image(f"{NAME}/{reference}").is_imported
+        node.pull(reference)
+        assert not api.image(f"{NAME}/{reference}").is_imported
 
 
 @pytest.mark.parametrize("part", ["manifest", "layer"])

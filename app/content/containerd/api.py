@@ -74,6 +74,8 @@ _SOCKET_PROBLEMS = {
 }
 _SERVICES = "/containerd.services."
 _SOURCE_LABEL = "containerd.io/distribution.source."
+# An archive names its images by these annotations. An import leaves them on the image's target, and a pull leaves none.
+_NAME_ANNOTATIONS = (b"io.containerd.image.name", b"org.opencontainers.image.ref.name")
 # The garbage collector follows every label that begins with the first text. The mirror's labels end with a layer's
 # hex digits. The last kind is no link: it lets a mirror know after a restart which layers it has dropped.
 _LINK_LABEL = "containerd.io/gc.ref.content."
@@ -503,7 +505,8 @@ def to_image(image: pb.Image) -> Image | None:
     if (digest := Digest.parse_or_none(image.target.digest)) is None:
         return None
     target = Descriptor(digest, image.target.size, bounded_type(to_text(image.target.media_type)))
-    return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at))
+    is_imported = any(each.key in _NAME_ANNOTATIONS for each in image.target.annotations)
+    return Image(to_text(image.name), target, _seconds(image.updated_at), _seconds(image.created_at), is_imported)
 
 
 def _to_digests(refs: Iterable[bytes]) -> set[Digest]:

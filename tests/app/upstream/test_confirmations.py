@@ -42,6 +42,15 @@ def test_without_a_record(source: str, created_at: float, age_s: float | None) -
     assert Confirmations(store_with(source), lambda: NOW).age_s(TAG, image) == age_s
 
 
+def test_an_import_with_a_source() -> None:
+    """An import is no confirmation even with k3s's source labels, and does not undo that of an earlier pull."""
+    confirmations = Confirmations(store_with("app"), lambda: NOW)
+    imported = Image(NAME, IMAGE.target, NOW, is_imported=True)
+    assert confirmations.age_s(TAG, imported) is None
+    confirmations.add(TAG, IMAGE.digest, 30.0)
+    assert confirmations.age_s(TAG, imported) == 30.0
+
+
 def test_a_pull_by_digest() -> None:
     """It gives an imported manifest a source, but does not confirm the tag, not even after a restart."""
     store = store_with("")

@@ -104,9 +104,9 @@ class Bench:
         self.pulls.poll_leases()
         return query
 
-    def record(self, image: TestImage) -> float | None:
+    def record(self, image: TestImage, *, is_imported: bool = False) -> float | None:
         """Let containerd store the tag, and return the age of its confirmation."""
-        self.pulls.record_image(TAG, record := Image(NAME, image.target, self.clock.now))
+        self.pulls.record_image(TAG, record := Image(NAME, image.target, self.clock.now, is_imported=is_imported))
         self.rule.record_image(TAG, record)
         return self.rule.confirmations.age_s(TAG, record)
 
@@ -381,6 +381,14 @@ def test_an_import_after_a_failed_pull(make: Make, image: TestImage) -> None:
     bench.attempt()
     bench.wait()
     assert bench.record(image) is None
+
+
+def test_an_import_while_a_pull_waits(make: Make) -> None:
+    """An import that ends just after a pod has asked for its tag is not taken for the result of that pull."""
+    bench = make()
+    bench.redirect()
+    bench.clock.now += 1
+    assert bench.record(OLD, is_imported=True) is None
 
 
 def test_the_cluster_passes_the_age_on(make: Make) -> None:

@@ -61,6 +61,19 @@ def test_image() -> None:
     assert to_image(image) is None
 
 
+@pytest.mark.parametrize(
+    ("key", "is_imported"),
+    [(b"io.containerd.image.name", True), (b"org.opencontainers.image.ref.name", True), (b"\xff", False)],
+)
+def test_an_import(key: bytes, is_imported: bool) -> None:
+    """Only the key of a name annotation marks an import. An annotation that is not UTF-8 does no harm."""
+    annotation = pb.Label(key=key, value=b"\xff io.containerd.image.name")
+    image = pb.Image(name=b"r.test/x:1", target=pb.Descriptor(digest=str(DIGEST), annotations=[annotation]))
+    found = to_image(pb.Image.FromString(image.SerializeToString()))
+    assert found is not None
+    assert found.is_imported is is_imported
+
+
 def test_source_labels() -> None:
     """The labels of content contain the repositories that it was pulled from."""
     labels = {
