@@ -32,6 +32,7 @@ class Profile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     files: dict[str, NodeFile]
     config: str = "/etc/containerd/config.toml"
     needs_node_setup: bool = False  # `files` shows the node after this setup
+    imports_archives: bool = False  # at its start, the node imports images as `Containerd.import_as_k3s` does
     limits: dict[str, str] = msgspec.field(default_factory=dict)  # broken promises, by the finding of `helm test`
 
     @property

@@ -92,7 +92,8 @@ class Installation(Lab):
         """Let the node's containerd run in the node's root directory, with a small disk."""
         containerd, binary = node.containerd, self.release.binary.resolve()
         config = tomllib.loads(self._path(node, self.profile.config).read_text())
-        containerd.socket = self._path(node, config.get("grpc", {}).get("address", "/run/containerd/containerd.sock"))
+        address = config.get("grpc", {}).get("address", "/run/containerd/containerd.sock")
+        containerd.use_socket(self._path(node, address))
         containerd.root = self._path(node, config.get("root", "/var/lib/containerd"))
         containerd.content = containerd.root / containerd.content.name
         run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=100m,mode=700", "disk", str(containerd.root))

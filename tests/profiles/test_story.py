@@ -14,6 +14,7 @@ from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import FAULTS, Severity
 from app.node.node import MAX_DIAGNOSIS_AGE_S
 from app.oci.key import Digest
+from lab.images import build_image, tar_layer
 from lab.nodes.command import run
 from lab.nodes.cri import Call
 from lab.nodes.image import MEBIBYTE, Image
@@ -44,6 +45,7 @@ def test_story(cluster: Installation) -> None:
         pull(node, f"{PUBLIC}/rykte:v1", own)
     first.collect_garbage()
     assert first.has_whole(own) != cluster.profile.discards_layers
+    preloaded = import_an_old_archive(cluster, first, second) if cluster.profile.imports_archives else {}
     files = list(map(cluster.files, nodes))
     cluster.install()
 
@@ -54,7 +56,7 @@ def test_story(cluster: Installation) -> None:
             fill_the_disk(cluster, node)
     for registry in (PUBLIC, COMPANY):
         follow_a_tag(cluster, first, second, registry)
-    survive_an_outage(cluster, first, second)
+    survive_an_outage(cluster, first, second, preloaded)
     assert_helm_test(cluster, limits - {_DROPPED})
     if _DROPPED in limits:
         fill_the_disk(cluster, first)
@@ -67,6 +69,15 @@ def test_story(cluster: Installation) -> None:
     assert list(map(cluster.files, nodes)) == files
     for registry in (PUBLIC, COMPANY):
         pull(second, f"{registry}/rykte:v1", own)
+
+
+def import_an_old_archive(cluster: Installation, holder: Node, node: Node) -> dict[str, Image]:
+    """The holder pulls a tag, and then the other node imports an old image for it. Return the new image by its name."""
+    name = f"{PUBLIC}/preloaded:v1"
+    new = push(cluster, "preloaded")
+    pull(holder, name, new)
+    node.containerd.import_as_k3s(name, build_image([tar_layer({"data": b"old"})]))
+    return {name: new}
 
 
 def share_a_download(cluster: Installation, first: Node, second: Node) -> None:
@@ -122,9 +133,12 @@ def follow_a_tag(cluster: Installation, holder: Node, node: Node, registry: str)
     pull(node, name, push(cluster, "app", f"{registry} new"))
 
 
-def survive_an_outage(cluster: Installation, holder: Node, node: Node) -> None:
-    """A wrong password never works while the registry is up. In an outage, the first attempt works."""
-    pushed = {}
+def survive_an_outage(cluster: Installation, holder: Node, node: Node, held: dict[str, Image]) -> None:
+    """A wrong password never works while the registry is up. In an outage, the first attempt works.
+
+    `held` has further images to pull in the outage, which the holder has already.
+    """
+    pushed = dict(held)
     for name in (f"{PUBLIC}/needed:v1", f"{COMPANY}/needed:v1"):
         pushed[name] = push(cluster, "needed", name)
         hold(holder, node, name, pushed[name])
