@@ -94,7 +94,7 @@ parts: root | $(BIN)/python
 	@lab/setup/parts.sh
 
 cluster-parts: setup
-	@lab/setup/parts.sh catatonit containernetworking-plugins openssl
+	@lab/setup/parts.sh catatonit containernetworking-plugins jq openssl
 	$(SECTION) "programs" lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 
 # --- The presubmit (.ci/run)

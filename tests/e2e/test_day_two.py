@@ -1,4 +1,4 @@
-"""An autoscaled kubeadm cluster in its first week: tenants, a scale-down, bad upgrades, a rollback and a quota.
+"""An autoscaled kubeadm cluster in its first week: tenants, a scale-down, an outage, bad upgrades and a quota.
 
 The tests build on each other, and the last one uninstalls the chart.
 """
@@ -11,15 +11,18 @@ from typing import Any
 import pytest
 
 from lab.built_image import build_image
+from lab.docs.blocks import shell_blocks
 from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.helm import CHART
+from lab.kubernetes.images import pause_image
 from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, TAINT, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.http import ask
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.waiting import eventually
+from tests.e2e.test_cluster import upstream_blocked
 
 pytestmark = pytest.mark.timeout(900)  # the first test also waits for the cluster, the image and the install
 
@@ -61,6 +64,49 @@ def apply_service(cluster: Cluster, name: str, port: int, **more: Any) -> None:
     spec = {"selector": {"app": "tenant"}, "ports": [{"port": port, "targetPort": FREE_PORT}], **more}
     service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
     cluster.run("kubectl", "--as=tenant", "apply", "--filename=-", text=json.dumps(service))
+
+
+def test_after_an_outage(cluster: Cluster, mirrors: Release) -> None:
+    """With `IfNotPresent`, an old image outlasts the outage. The runbook finds just its nodes, and updates them."""
+    old, new = pause_image(b"before the push"), pause_image(b"after the push")
+    image = cluster.push(old, "test/moved")
+    placeholders = {"registry.example/app:main": image, "skopeo inspect": "skopeo inspect --tls-verify=false"}
+    list_tags, ask_registry, find_nodes, update, restart = shell_blocks(
+        "docs/how-to/runbooks.md", "After an outage", placeholders
+    )
+
+    def paste(*blocks: str) -> list[str]:
+        return cluster.paste("".join(blocks), directory=cluster.directory).split()
+
+    def running_digests() -> list[str]:
+        pods = cluster.api.items(f"{CORE}/namespaces/default/pods?labelSelector=app=app")
+        living = (pod for pod in pods if "deletionTimestamp" not in pod["metadata"])
+        return [pod["status"]["containerStatuses"][0]["imageID"].partition("@")[2] for pod in living]
+
+    cluster.run_pod("holder", "n1", image)
+    eventually(partial(mirrors.knows, "n2", image), 60, "n2 knows who has the image")
+    cluster.push(new, "test/moved")
+    deployment = json.loads(
+        cluster.run("kubectl", "create", "deployment", "app", f"--image={image}", "--dry-run=client", "--output=json")
+    )
+    spec = deployment["spec"]["template"]["spec"]
+    spec["nodeName"] = "n2"
+    spec["containers"][0]["imagePullPolicy"] = "IfNotPresent"
+    with upstream_blocked(cluster, refusing=tuple(cluster.nodes)):
+        cluster.run("kubectl", "create", "--filename=-", text=json.dumps(deployment))
+        cluster.run("kubectl", "rollout", "status", "deployment/app")
+    cluster.run_pod("latecomer", "n3", image)
+    eventually(partial(cluster.pod_runs, "latecomer"), 60, "n3 has the new image")
+    paste(restart)
+    assert running_digests() == [str(old.digest)]
+
+    assert image in paste(list_tags)
+    assert paste(ask_registry, find_nodes) == ["n1", "n2"]
+    paste(ask_registry, update)
+    assert paste(ask_registry, find_nodes) == []
+    paste(restart)
+    assert running_digests() == [str(new.digest)]
+    cluster.run("kubectl", "delete", "deployment/app", "pod/holder", "pod/latecomer")
 
 
 def test_a_scale_down(cluster: Cluster, mirrors: Release) -> None:
