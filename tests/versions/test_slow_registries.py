@@ -17,15 +17,19 @@ from tests.integration.scripted import (
     STALE,
     ScriptedRegistry,
     at_once,
+    attempt,
     chart_lab,
     install,
     move_tag,
     start_pod,
 )
+from tests.integration.test_no_old_image import hold_layers
 
 #: A second address of the registry's machine, at which all packets are dropped.
 _DEAD = "10.77.0.251"
 _PULL_TIMEOUT_S = 240
+#: This repository is in `--strict-registry`.
+_STRICT = "public-strict"
 
 
 @pytest.fixture(scope="module")
@@ -44,6 +48,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
             file.write_text(text)
             mount = ["sh", "-c", f'mount --bind {file} /etc/{name} && exec "$@"', "sh"]
             lab.nodes[node].containerd.process.command[:0] = mount
+        for each in lab.nodes.values():
+            each.rykte.options = *each.rykte.options, f"--strict-registry={HOST}/{_STRICT}"
         install(lab)
         yield lab
 
@@ -53,7 +59,7 @@ def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
     """A slow registry still resolves its tags and refuses strangers, while a peer's image bridges a silent one."""
     scenarios = [a_dead_address, a_dead_address_and_no_secret, a_slow_name_server, dropped_packets]
     if release.label == "containerd-2.4":  # before 2.3, the pod's own request would wait for ever
-        scenarios += [a_hang, a_hang_behind_the_login]
+        scenarios += [a_hang, a_hang_behind_the_login, a_long_sync, a_long_sync_of_a_strict_repository]
 
     def play(number: int) -> None:
         with ScriptedRegistry(shared_lab) as registry:
@@ -111,3 +117,21 @@ def a_hang_behind_the_login(lab: Lab, registry: ScriptedRegistry) -> None:
     workload = Workload(lab, registry, "usual")
     registry.login_faults[MEMBER] = HANG
     assert workload.start(LOGIN) == "old"
+
+
+def a_long_sync(lab: Lab, registry: ScriptedRegistry) -> None:
+    """A cache like zot responds for a tag only when it has synced the image. By default, that counts as a hang."""
+    workload = Workload(lab, registry, "usual", "public")
+    registry.faults["/manifests/main"] = HANG
+    assert workload.start("") == "old"
+
+
+def a_long_sync_of_a_strict_repository(lab: Lab, registry: ScriptedRegistry) -> None:
+    """With the value that tags.md recommends, the pull fails instead, and a retry after the sync gets the new image."""
+    node = lab.nodes["usual"]
+    hold_layers(lab.nodes["holder"], *registry.push(_STRICT, "old"), node)
+    name, new = registry.push(_STRICT, "new")
+    registry.faults["/manifests/main"] = HANG
+    assert "timeout awaiting response headers" in attempt(node, name, "", _PULL_TIMEOUT_S).message
+    registry.faults.clear()
+    assert attempt(node, name, "").image_id == new.config.digest
