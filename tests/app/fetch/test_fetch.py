@@ -20,8 +20,8 @@ LINE = {"event": "stopped waiting for a shared download", "log_level": "info", "
 
 
 @contextmanager
-def without_coordinator(*behaviours: Behaviour) -> Iterator[RelayBench]:
-    """Yield a bench that shares downloads, in a cluster where no member can coordinate them."""
+def sharing(*behaviours: Behaviour) -> Iterator[RelayBench]:
+    """Yield a bench that shares downloads. No member coordinates them, unless the test gives it the tag `herd`."""
     with relay(*behaviours) as bench:
         parts = bench.peers, bench.directory.membership, bench.store, bench.pulls
         bench.source.herd = Herd(*parts, bench.clock, bench.metrics, is_on=True)
@@ -33,7 +33,7 @@ def without_coordinator(*behaviours: Behaviour) -> Iterator[RelayBench]:
 
 def test_a_fallback_is_logged_with_its_reason() -> None:
     """A request that falls back to the registry logs the rule that has ended its wait."""
-    with without_coordinator() as bench, capture_logs() as lines:
+    with sharing() as bench, capture_logs() as lines:
         assert bench.source.find(replace(query_for(CONTENT), start=0)) is None
     assert lines == [LINE | {"reason": "no_coordinator", "fell_back": True}]
 
@@ -44,14 +44,14 @@ def test_a_repeated_end_is_logged_once() -> None:
     def behave(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         return (good(CONTENT) if len(peer.requests) > 3 else status(503))(peer, connection, request)
 
-    with without_coordinator(behave) as bench, capture_logs() as lines:
+    with sharing(behave) as bench, capture_logs() as lines:
         assert receive(bench.open(CONTENT)) == (CONTENT, None)
     assert lines == [LINE | {"reason": "holder_available", "fell_back": False}]
 
 
 def test_a_cell_shares_only_the_head_of_a_manifest() -> None:
     """The HEAD request for a blob opens no body. So nothing would end its wait, and the mirror would keep it."""
-    with without_coordinator() as bench:
+    with sharing() as bench:
         names = (f"n{number}" for number in range(3 * MAX_CELL_NODES))
         bench.directory.members = [Member(name, "127.0.0.1", 7946, MemberState.ALIVE, {"herd": "1"}) for name in names]
         shares = {kind: bench.source.herd.share(replace(query_for(CONTENT, kind), begins_pull=True)) for kind in Kind}
