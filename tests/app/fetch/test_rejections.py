@@ -43,6 +43,7 @@ def test_containerd_rejects_a_layer(start: int) -> None:
         del bench.store.downloads[DIGEST]
         wait(lambda: told(holder) == [("/_rykte/v1/content/rehash", str(DIGEST).encode())])
         assert bench.recent.may_be_corrupt(DIGEST)
+        assert bench.health.on_probation(holder.member.name)
 
 
 class _Deleting(Counter[str]):
@@ -63,8 +64,9 @@ def test_containerd_is_faster_than_the_mirror() -> None:
         (holder,) = bench.holders
         bench.store.downloads[DIGEST] = Ingest(DIGEST, "", 0, len(CONTENT))
         body = bench.open(CONTENT)
-        body.fetch.bytes_by_peer = _Deleting(bench.store)
+        body.fetch.recorder.bytes_by_peer = _Deleting(bench.store)
         receive(body)
+        assert not bench.store.downloads
         wait(lambda: told(holder) == [("/_rykte/v1/content/rehash", str(DIGEST).encode())])
 
 
