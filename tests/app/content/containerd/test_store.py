@@ -8,6 +8,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import gevent
@@ -563,6 +564,19 @@ def test_wrong_size(following: Following) -> None:
     (entry,) = [entry for entry in logs if "wrong size" in entry["event"]]
     assert (entry["digest"], entry["size"], entry["file_size"]) == (str(digest), 5, 10)
     assert entry["place"].endswith(digest.hex)
+
+
+def test_new_file_of_the_wrong_size(following: Following) -> None:
+    """A file that appears after the start is not advertised if it has another size than containerd knows."""
+    following.start()
+    first = following.api.put(b"shows that the store sees new files")
+    following.watcher.wait(lambda: first in following.watcher.digests())
+    short = following.api.put(b"short")
+    following.api.known[short] = replace(following.api.known[short], size=100)
+    last = following.api.put(b"last")
+    following.watcher.wait(lambda: last in following.watcher.digests())
+    following.until_lookups_end()
+    assert following.watcher.digests() == {first, last}
 
 
 def test_changed_file(following: Following) -> None:
