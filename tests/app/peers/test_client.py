@@ -251,6 +251,16 @@ def test_invalid_port(peers: Peers, port: str) -> None:
         peers.head(member, "/", {}, LONG)
 
 
+def test_a_member_can_not_name_another_host(peers: Peers) -> None:
+    """A host in the `http` tag is refused, since a member could otherwise direct requests to a third machine."""
+    with FakePeer(fake_peers.good(CONTENT)) as third:
+        address = f"{third.member.host}:{third.member.tags['http']}"
+        member = replace(third.member, host="127.0.0.2", tags={"http": address})
+        with pytest.raises(PeerError):
+            peers.head(member, "/v2/", {}, LONG)
+        assert not third.connections
+
+
 def test_path_with_a_line_break(peers: Peers) -> None:
     """A path with a line break is refused before anything is sent."""
     with FakePeer(fake_peers.good(CONTENT)) as peer:
