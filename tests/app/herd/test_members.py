@@ -2,6 +2,7 @@
 
 from app.herd.members import SharingMembers
 from app.oci.key import Digest
+from app.peers.cells import MAX_CELL_NODES
 from gossip.membership import Member, MemberState
 from lab.fakes.clock import FakeClock
 from lab.fakes.membership import FakeCluster
@@ -34,3 +35,14 @@ def test_the_oldest_members_coordinate() -> None:
     assert first == {"a", *(f"m{number}" for number in range(31))}
     assert own.member_name("node-49")
     assert not own.member_name("old")
+
+
+def test_a_cell_has_its_own_coordinators() -> None:
+    """Only members of a cell coordinate it, so that no mirror gets the requests of the whole cluster."""
+    network = Network("a")
+    for number in range(3 * MAX_CELL_NODES):
+        network.members["a"].learn(Member(f"m{number}", "10.1.0.1", 7946, MemberState.ALIVE, {"herd": "1"}))
+    own = network.nodes["a"].sharers
+    coordinators = {each.name for each in own.coordinators(Digest.of(b"layer"), in_cell=True)}
+    assert coordinators
+    assert coordinators <= set(own.cell)
