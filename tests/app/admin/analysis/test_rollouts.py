@@ -44,6 +44,10 @@ CASES = {
         [pull("a", 0, 100), pull("b", 1, 101, f"{APP}:v2"), pull("c", 2, 102, APP), pull("d", 3, 103)],
         ["ad", "bc"],
     ),
+    "a slow pull outlasts a later one": (
+        [replace(pull("a", 0, 100), seconds=60), pull("b", 1, 101), pull("c", 2, 150)],
+        ["abc"],
+    ),
     "another repository": ([pull("a", 0, 100), pull("b", 1, 101, "a.test/other")], ["a", "b"]),
     "a node pulls again": ([pull("a", 0, 100), pull("b", 0, 110), pull("c", 1, 111)], ["a", "bc"]),
     "a node retries": ([pull("a", 0, 100, state="failed"), pull("b", 0, 110)], ["ab"]),
