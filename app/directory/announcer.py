@@ -8,7 +8,8 @@ A Bloom filter can't remove a key. After images were deleted the filter is rebui
 fetch the new filter. Until then requests for a deleted key are answered with 404.
 
 The key that shows a tag's digest can't wait for that, and tags move too often to fetch all filters each time. Such a
-key is *revoked* instead: the node adds a second key, its *tombstone*, and the next rebuild leaves both out.
+key is *revoked* instead: the node adds a second key, its *tombstone*, and the next rebuild leaves both out. If the
+tag moves back before that, the tombstone gets a tombstone too, so a key counts if it has an even number of them.
 
 This module does no I/O. Callers pass the time and the random source.
 """
@@ -31,7 +32,7 @@ REBUILD_INTERVAL_S = 60.0
 
 def tombstone_of(fingerprint: int) -> int:
     """Return the key which says that this key is revoked."""
-    return fingerprint ^ 0x9E3779B97F4A7C15  # any number will do that changes many bits of both halves
+    return (fingerprint + 0x9E3779B97F4A7C15) % 2**64  # any odd number will do that changes many bits of both halves
 
 
 class OwnFilter:
@@ -87,6 +88,9 @@ class OwnFilter:
         """Leave a key out at the next rebuild, but don't cause one."""
         self._keys.pop(fingerprint, None)
         self._forgotten.add(fingerprint)
+
+    def has_forgotten(self, fingerprint: int) -> bool:
+        return fingerprint in self._forgotten
 
     def rebuild_at(self) -> float:
         """Return when to rebuild the filter because keys were removed. Infinite if none was."""
@@ -172,7 +176,10 @@ class Announcer:
         self._counted_at = now
 
     def add_key(self, fingerprint: int, holders: int, members: int, now: float, counted: int | None = None) -> None:
-        """Announce a new key of this node. `holders` is the number of other nodes with the key, or with `counted`."""
+        """Announce a new key of this node. `holders` is the number of other nodes that have the key.
+
+        If another key is `counted`, its holders decide instead how soon this one is broadcast, and whether at all.
+        """
         if not self._own.add(fingerprint) or self._epoch_at < inf:
             return
         if self._own.is_too_small(members):

@@ -70,14 +70,22 @@ class DirectoryProtocol:
 
     def add_key(self, fingerprint: int, now: float, counted: int | None = None) -> None:
         """See `DirectoryService.announce`."""
+        if self.own.has_forgotten(fingerprint):
+            self._add_tombstone(fingerprint, now)
         holders = self.directory.index.count(counted or fingerprint)
         self._announcer.add_key(fingerprint, holders, self.directory.members, now, counted)
 
     def revoke_key(self, fingerprint: int, now: float) -> None:
         """See `DirectoryService.revoke`."""
-        self.add_key(tombstone_of(fingerprint), now)
-        self.own.forget(tombstone_of(fingerprint))
+        self._add_tombstone(fingerprint, now)
         self.own.forget(fingerprint)
+
+    def _add_tombstone(self, fingerprint: int, now: float) -> None:
+        tombstone = tombstone_of(fingerprint)
+        while self.own.has_forgotten(tombstone):
+            tombstone = tombstone_of(tombstone)
+        self.add_key(tombstone, now)
+        self.own.forget(tombstone)
 
     # -- membership --
 

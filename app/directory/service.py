@@ -38,6 +38,8 @@ _ANSWERS_AT_ONCE = 2  # a response may have several megabytes; other requests wa
 _MAX_FAILED_REQUESTS = 2
 #: In larger clusters, a rolling update would write millions of lines about members. So only log them for debugging.
 _MAX_LOGGED_MEMBERS = 200
+#: A key with more tombstones counts as revoked, which only costs a probe. A full filter would match any number of them.
+_MAX_TOMBSTONES = 8
 #: Number of filters to compress at a time, which takes about 2 ms. Then other greenlets may run.
 PIECES_A_TURN = 16
 
@@ -100,7 +102,7 @@ class DirectoryService:
         self._handle(lambda protocol, now: protocol.add_key(fingerprint, now, counted))
 
     def revoke(self, fingerprint: int) -> None:
-        """Take this node out of the peers' `unrevoked` for a key, at once and until the next rebuild. Never blocks."""
+        """Take this node out of the peers' `unrevoked` for a key until it is announced again. Never blocks."""
         self._handle(lambda protocol, now: protocol.revoke_key(fingerprint, now))
 
     def withdraw(self, fingerprint: int) -> None:
@@ -118,10 +120,17 @@ class DirectoryService:
         """Return the alive and suspect members whose filters may contain the key, in no particular order."""
         return self._directory.candidates(fingerprint)
 
-    def unrevoked(self, fingerprint: int) -> set[str]:
-        """Return the names of the `candidates` that have not revoked the key."""
-        revoked = {each.name for each in self.candidates(tombstone_of(fingerprint))}
-        return {each.name for each in self.candidates(fingerprint)} - revoked
+    def unrevoked(self, fingerprint: int) -> dict[str, bool]:
+        """Return the names of the `candidates` for which the key counts, and whether each has revoked it in between."""
+        found: dict[str, bool] = {}
+        names = {each.name for each in self.candidates(fingerprint)}
+        for tombstones in range(_MAX_TOMBSTONES + 1):
+            fingerprint = tombstone_of(fingerprint)
+            with_more = names & {each.name for each in self.candidates(fingerprint)}
+            if tombstones % 2 == 0:
+                found |= dict.fromkeys(names - with_more, tombstones > 0)
+            names = with_more
+        return found
 
     def sample(self, fingerprint: int, maximum: int) -> list[Member]:
         """Return up to `maximum` random candidates. Those in this node's zone come first. Takes microseconds."""

@@ -9,7 +9,7 @@ first, since a new image is with one of them. The others show a digest that has 
 because a tag can move back, and any of them may have the confirmation of that.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from math import inf
 
@@ -31,12 +31,13 @@ class Comparison:
         first: Hit,
         holders: Sequence[Member],
         near: Sequence[Member],
-        showing: Callable[[Digest], Collection[str]],
+        showing: Callable[[Digest], Mapping[str, bool]],
         now: float,
     ) -> None:
-        """`holders` are the peers that may have the tag, and the `near` ones are asked before the others.
+        """`holders` are the peers that may have the tag. `near` is a sample of them, from this node's zone first.
 
-        `showing` returns the names of the peers whose filters show this digest for the tag.
+        `showing` returns the names of the peers whose filters show this digest for the tag, and for each whether
+        it has had another one in between.
         """
         self.leader = first.descriptor
         self._confirmed_at = _confirmed_at(first, now)
@@ -119,6 +120,9 @@ class Comparison:
         unasked = [name for name in self._holders if name not in asked and self._may_differ(name)]
         unknown = [name for name in unasked if name in self._unknown]
         outdated = [name for name in unasked if name not in self._unknown]
+        # Nodes that have gone back to a digest are the most likely to know of a rollback, so the limit spares them.
+        returned = {name for shown in self._shown.values() for name, has_returned in shown.items() if has_returned}
+        outdated.sort(key=lambda name: name not in returned)
         self._queue = iter(unknown + outdated[: max(0, settings.MAX_COMPARED - len(asked))])
 
 

@@ -131,7 +131,7 @@ class Resolver:
     def compare(self, query: Query, first: Hit, senders: Collection[str] = ()) -> Comparison:
         """Compare the `first` digest of a tag with those of the other holders, and return the finished comparison.
 
-        `senders` are the peers from which that digest is.
+        `senders` are the peers that have sent `first`, and need no probe.
         """
         tag = query.key
         comparison = self._begin_comparison(tag, first, senders)

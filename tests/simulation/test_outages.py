@@ -286,3 +286,18 @@ def test_an_immutable_tag_waits_for_no_frozen_holder(simulator: Simulator, host:
     outcome = simulator.run(Scenario([Host(NEW, options=IMMUTABLE_TAGS)] * 4, [Image("app", [1000])], pulls, [frozen]))
     assert outcome.pulls[-1].is_resolved_by_mirror
     assert outcome.pulls[-1].attempts[-1].mirror_wait_s < 0.02
+
+
+@pytest.mark.parametrize("moves", [1, 2, 3])
+def test_holders_agree_after_a_rollback(simulator: Simulator, moves: int) -> None:
+    """If a tag has moved back and forth on all its holders, a frozen one delays nobody."""
+    images = [Image("a", [1000], pushed_to="app"), Image("b", [1000], pushed_to="app", pushed_at_s=3)]
+    images += [replace(images[0], name="a again", copy_of="a", pushed_at_s=6)]
+    images += [replace(images[1], name="b again", copy_of="b", pushed_at_s=9)]
+    pulls = [Pull(host, "a", 1 + 3 * move, by_tag=True) for move in range(moves + 1) for host in (0, 1)]
+    hosts = [Host(NEW), Host(NEW), Host(NEW, options=IMMUTABLE_TAGS)]
+    frozen = Fault(Mishap.FREEZE, AT_S - 0.1, 10, host=0)
+    outcome = simulator.run(Scenario(hosts, images, [*pulls, Pull(2, "a", AT_S, by_tag=True)], [frozen]))
+    (attempt,) = outcome.pulls[-1].attempts
+    assert (attempt.image, attempt.is_resolved_by_mirror) == ("ab"[moves % 2], True)
+    assert attempt.mirror_wait_s < 0.02

@@ -49,8 +49,8 @@ class FixedDirectory:
     def candidates(self, _fingerprint: int) -> list[Member]:
         return list(self.members)
 
-    def unrevoked(self, _fingerprint: int) -> set[str]:
-        return set()
+    def unrevoked(self, _fingerprint: int) -> dict[str, bool]:
+        return {}
 
     def sample(self, _fingerprint: int, most: int) -> Sequence[Member]:
         return self.members[:most]

@@ -26,6 +26,7 @@ class Holder:
     image: str
     age_s: float | None
     delay_s: float = 0.002
+    has_returned: bool = False
 
     @property
     def digest(self) -> Digest:
@@ -52,7 +53,7 @@ def compare(
         own.hit(now),
         Random(0).sample(members, len(members)),
         members[: settings.MAX_RANKED],
-        lambda digest: {str(number) for number, each in enumerate(digests) if each == digest},
+        lambda digest: {str(at): holders[at].has_returned for at, each in enumerate(digests) if each == digest},
         now,
     )
     coming: list[tuple[float, str]] = []
@@ -89,6 +90,12 @@ def test_a_tag_that_has_moved_back() -> None:
     """One later confirmation of the old digest wins, although that holder's filter is like hundreds of others."""
     comparison, seconds = compare(OLD, [*[OLD, NEW] * 200, BACK])
     assert (comparison.leader.digest, comparison.age_s(seconds)) == (OLD.digest, pytest.approx(60 + seconds))
+
+
+def test_a_canary_that_was_rolled_back() -> None:
+    """A node that has returned to the old digest is asked, although thousands of others with that digest are not."""
+    comparison, _ = compare(NEW, [*[OLD] * 5000, Holder("old", 60, has_returned=True)])
+    assert comparison.leader.digest == OLD.digest
 
 
 def test_dead_holders_of_an_old_digest() -> None:
