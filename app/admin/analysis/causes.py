@@ -42,6 +42,8 @@ _MIN_COMPARED_BYTES = 4_000_000
 _MIN_COMPARED_S = 5.0
 #: A speed counts as slower than another if it is at most this share of it.
 _MAX_SLOW_SHARE = 0.5
+#: A smaller layer has too few chunks to gain much from containerd's parallel download.
+_MIN_LARGE_LAYER_BYTES = 50_000_000
 #: Shorter gaps and transfers are ignored. The mirror polls containerd's progress, so they may not be real.
 _MIN_SAMPLE_S = 1.0
 
@@ -407,6 +409,7 @@ class _Inquiry:
         found = Cause(CauseKind.REGISTRY, "The download from the registry took the most time", evidence)
         if not _solid_speed(segments) or _moving_s(segments) < _MIN_SAMPLE_S:
             return found
+        found = replace(found, hint=_large_layer_hint(segments))
         speed = _speed(segments)
         usual = self._usual_speed
         period = _period_of(segments)
@@ -433,7 +436,7 @@ class _Inquiry:
             CauseKind.SLOW_REGISTRY,
             "The download from the registry was slower than in earlier pulls",
             evidence,
-            "Check the registry, and the network between it and the nodes.",
+            f"Check the registry, and the network between it and the nodes. {found.hint or ''}".rstrip(),
         )
 
     def _registry_segments(self, period: _Period) -> dict[str, list[SegmentInfo]]:
@@ -607,6 +610,21 @@ def _sequel(part: PartInfo, failover: Failover) -> list[str]:
     if (pause_s := seconds - _moving_s(rest)) >= _MIN_SAMPLE_S:
         evidence.append(f"For {duration(pause_s)} of that time, no data arrived.")
     return evidence
+
+
+def _large_layer_hint(segments: Sequence[SegmentInfo]) -> str | None:
+    """Return a hint if one large layer was the only download from the registry for most of the time.
+
+    The mirror sees neither the registry's limits nor containerd's connections, so the hint only names a possibility.
+    """
+    largest = max(segments, key=lambda each: each.bytes)
+    alone_s = _moving_s(segments) - _moving_s(each for each in segments if each is not largest)
+    if largest.bytes < _MIN_LARGE_LAYER_BYTES or alone_s < _moving_s(segments) / 2 or _stalled_s(segments):
+        return None
+    return (
+        "One layer took most of the download. If the registry limits each connection, parallel chunks may help:"
+        " see docs/how-to/large-images.md#download-a-large-layer-in-chunks"
+    )
 
 
 def _slow_sender(segments: Sequence[SegmentInfo]) -> str | None:

@@ -333,3 +333,15 @@ def test_a_pull_without_a_manifest() -> None:
     assert _said(pull, []) == "no_manifest: The pull failed before its first layer. The pull resolved to an index."
     rollout = describe_rollout([pull], [], ())
     assert (rollout.summary, rollout.cause) == ("n1 did not get the image.", cause(pull, []))
+
+
+@pytest.mark.parametrize(
+    ("layers", "has_hint"),
+    [([(20, 80)], True), ([(20, 80), (2, 8)], True), ([(20, 80), (18, 72)], False), ([(20, 8)], False)],
+)
+def test_one_large_layer_from_the_registry(layers: list[tuple[float, int]], has_hint: bool) -> None:
+    """If one large layer has decided the time, the root's pull and those that wait for it both point to chunks."""
+    root = _pull(*([SegmentInfo("registry", 0, seconds, size * MB, [])] for seconds, size in layers), node="n2")
+    child = _pull(*([_sent("n2", 0, seconds, size)] for seconds, size in layers))
+    for pull in root, child:
+        assert ("If the registry limits each connection" in _said(pull, [root, child])) is has_hint
