@@ -156,6 +156,7 @@ class LatestTag:
     content: Content
     age_s: float | None
     counts: HolderCounts
+    lacks_platform: bool = False  # it is a peer's index that lists only other platforms than this node's
 
 
 class TagSource(Source, Protocol):

@@ -20,11 +20,14 @@ from app.deadline.exchange import RATES_PREFIX
 from app.directory.service import DIRECTORY_PREFIX
 from app.fetch.rejections import REJECTIONS_PREFIX
 from app.node.node import MAX_DIAGNOSIS_AGE_S, Node
+from app.oci.key import parse_image_name
+from app.oci.platform import own_platform
 from app.peers.errors import PeerError
 from app.registry.views import DOCTOR_PATH
 from app.telemetry.metrics import total
 from app.transfer.uploads import BUSY_BODIES
 from lab.fakes.agent import RPC_PORT
+from lab.images import build_index, write_layout
 from lab.loopback.engines import TIMEOUT_S, fresh_host, wait
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import (
@@ -41,7 +44,7 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
-from tests.app.node.scene import IMAGE, LAYER, MANIFEST, NAME, TOKEN, Options, Scene, api, ask
+from tests.app.node.scene import IMAGE, LAYER, MANIFEST, NAME, TAG, TOKEN, Options, Scene, api, ask
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Client
 
@@ -558,3 +561,12 @@ def test_spare_layers_are_dropped_first(scene: Scene) -> None:
     hosts = [Host(), Host(options=_ANY_DISK, discards_layers=True, disk_bytes=6 * MB)]
     outcome = scene.simulate(Scenario(hosts, images, [Pull(0, "base"), Pull(1, "app", 3)], looks_s=[5]))
     assert next(line for line in outcome.log if "dropped kept layers" in line).endswith("layers=2")
+
+
+@pytest.mark.parametrize(("platform", "status"), [(own_platform(), 200), ("plan9/mips", 404)])
+def test_an_immutable_tag_without_this_platform(scene: Scene, platform: str, status: int) -> None:
+    """If the peers' index lacks this node's platform, the tag is left to the registry, which may have it by now."""
+    write_layout(scene.folder / "index", {NAME: build_index({platform: IMAGE})})
+    _, empty = start_pair(scene, {"layout_path": "{folder}/index"}, {"immutable_tags": "."})
+    wait(lambda: empty.directory.has_candidate(parse_image_name(NAME).fingerprint))
+    assert ask(empty, TAG).status == status

@@ -17,7 +17,6 @@ from app.local.verification import Verifier
 from app.oci.admission import Admission
 from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
-from app.oci.platform import own_platform
 from app.registry.content import ContentHandler
 from app.registry.doctor import DOCTOR_PATH
 from app.registry.record import RequestRecorder
@@ -30,7 +29,7 @@ from app.upstream.rule import TagRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
-from lab.images import TestImage, build_image, build_index
+from lab.images import TestImage, build_image
 from tests.app.registry.iterable import iterable
 
 NAME = "docker.io/library/nginx:1.27"
@@ -65,7 +64,6 @@ class FakeContent:
     content: bytes
     age_s: float | None = None
     names: tuple[str, ...] = ("node-3-a",)
-    manifest: bytes = b""
     gone: bool = False
     breaks_after: int | None = None
     bodies: list[FakeBody] = field(default_factory=list)
@@ -481,14 +479,6 @@ def test_who_begins_a_pull(
     gevent.idle()
     assert response.status_code == 404
     assert bool(upstream.checked) is has_failed
-
-
-@pytest.mark.parametrize(("platform", "status"), [(own_platform(), 200), ("plan9/mips", 404)])
-def test_an_immutable_tag_without_this_platform(registry: Registry, platform: str, status: int) -> None:
-    """If the peers' index lacks this node's platform, the registry resolves the tag, since it may have got it since."""
-    index = build_index({platform: registry.image}).top
-    registry.peers.contents["other"] = registry.peers.put(index.content, index.media_type, manifest=index.content)
-    assert registry.client().head("/v2/library/nginx/manifests/other").status_code == status
 
 
 def test_no_resolve_tags(registry: Registry) -> None:
