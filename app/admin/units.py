@@ -15,10 +15,10 @@ def rate(bytes_per_s: float | None) -> str | None:
 
 def span(seconds: float) -> str:
     """Return a time span in its two largest units: `3h 12m`."""
-    left = max(0, int(seconds))
+    remaining_s = max(0, int(seconds))
     parts = []
     for unit, length in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        number, left = divmod(left, length)
+        number, remaining_s = divmod(remaining_s, length)
         if number:
             parts.append(f"{number}{unit}")
     return " ".join(parts[:2]) or "0s"

@@ -108,8 +108,8 @@ def wait_cleaned(
         if progress is not None and ready >= wanted:  # also 0 of 0, if no node matches the nodeSelector
             return
         if clock() >= deadline:
-            left = _not_cleaned(cluster, namespace, name)
-            raise click.ClickException(f"{state} after {timeout_s:g} s; {left}. {_FIX}")
+            remaining = _not_cleaned(cluster, namespace, name)
+            raise click.ClickException(f"{state} after {timeout_s:g} s; {remaining}. {_FIX}")
         sleep(_POLL_INTERVAL_S)
 
 

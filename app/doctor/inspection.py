@@ -175,7 +175,7 @@ class NodeInspection:
         which resolves no tags is asked too. It can't succeed, so it leaves nothing behind.
         """
         reason = "it succeeded"
-        for left in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
+        for remaining in reversed(range(_PULLS_AFTER_START if node.is_new else 1)):
             digest = f"sha256:{self.rng.getrandbits(256):064x}"
             try:
                 pull(f"{DOCTOR_REGISTRY}/{DOCTOR_REPOSITORY}@{digest}", _TEST_PULL_TIMEOUT_S)
@@ -193,7 +193,7 @@ class NodeInspection:
             self._was_asked = digest in self.noted()
             if self._was_asked:
                 return
-            if left:
+            if remaining:
                 self.network.pause()
         yield Finding("mirror-not-asked", f"the test pull ended without the mirror: {reason}")
 

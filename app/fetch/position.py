@@ -18,7 +18,7 @@ class Position:
         self._reached = offset  # the highest offset that `take_new_bytes` has seen
 
     @property
-    def left(self) -> int:
+    def remaining(self) -> int:
         """The number of bytes that still have to be downloaded."""
         assert self.span is not None
         return self.span.stop - self.offset

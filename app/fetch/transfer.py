@@ -36,7 +36,7 @@ class PeerTransfer:
         stream = self.stream
         self.renew()
         self._allowed_s = max(self._allowed_s, limit_s)
-        if not stream.early and stream.left:
+        if not stream.early and stream.remaining:
             buffer = memoryview(bytearray(PROOF_BYTES))
             if (count := self.read(lambda each: each.read_into(buffer))) is None:
                 raise PeerError("stalled", self.source.name, "sent a head, but no body")
@@ -47,7 +47,7 @@ class PeerTransfer:
         """Start the next interval. A parent can't send faster than it receives, so any byte counts as its progress."""
         minimum = 1 if self.source.parent else settings.MIN_PROGRESS_BYTES
         self._allowed_s = self.source.max_pause_s
-        self._missing = min(minimum, self.stream.left)
+        self._missing = min(minimum, self.stream.remaining)
 
     def read(self, take: Take) -> int | None:
         """Call `take` until it has moved something, and return how much; None if the body is slow. Raises `PeerError`.
@@ -105,5 +105,5 @@ class PeerTransfer:
         stream = self.stream
         stream.close()
         self.peers.health.end_transfer(self.source.name)
-        if self.source.parent is None and stream.head.status < 300 and not stream.left:
+        if self.source.parent is None and stream.head.status < 300 and not stream.remaining:
             self.recorder.record_complete_body(stream.member)

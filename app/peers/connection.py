@@ -101,16 +101,16 @@ class PeerStream:
     length: int  # the size of the whole body
     #: Called at the end, with the connection and whether another request may follow on it.
     settle: Callable[[PeerConnection, bool], None]
-    left: int = field(init=False)  # the number of bytes that have not arrived yet
+    remaining: int = field(init=False)  # the number of bytes that have not arrived yet
     _closed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
-        self.left = self.length - len(self.early)
+        self.remaining = self.length - len(self.early)
 
     @property
     def received(self) -> int:
         """The number of bytes that have arrived."""
-        return self.length - self.left
+        return self.length - self.remaining
 
     def read_into(self, buffer: memoryview) -> int | None:
         """Return the number of bytes read, at least 1, or None if there are none yet. Never reads beyond the body."""
@@ -118,7 +118,7 @@ class PeerStream:
             size = min(len(buffer), len(self.early))
             buffer[:size], self.early = self.early[:size], self.early[size:]
             return size
-        return self._take(lambda number: os.readv(number, [buffer[: self.left]]))
+        return self._take(lambda number: os.readv(number, [buffer[: self.remaining]]))
 
     def put_back(self, data: bytes) -> None:
         """Let the next read begin with these bytes, which the last one has taken."""
@@ -133,7 +133,7 @@ class PeerStream:
             count = os.write(pipe, self.early[:limit])
             self.early = self.early[count:]
             return count
-        return self._take(lambda number: splice(number, pipe, min(limit, self.left)))
+        return self._take(lambda number: splice(number, pipe, min(limit, self.remaining)))
 
     def _take(self, read: Callable[[int], int]) -> int | None:
         """Call `read` with the socket's descriptor, and count the bytes that it takes."""
@@ -144,13 +144,13 @@ class PeerStream:
             return None
         if count == 0:
             raise PeerError("closed", self.member.name, "closed the connection before the body's end")
-        self.left -= count
+        self.remaining -= count
         return count
 
     def wait_readable(self, timeout_s: float, maximum: int = _BATCH_BYTES) -> None:
         """Wait for the body's first bytes, or for a batch of up to `maximum`. May return earlier: call it in a loop."""
         if self.received:
-            self.connection.wake_at(min(maximum, self.left, _BATCH_BYTES - self.received % _BATCH_BYTES))
+            self.connection.wake_at(min(maximum, self.remaining, _BATCH_BYTES - self.received % _BATCH_BYTES))
             timeout_s = min(timeout_s, _BATCH_TIMEOUT_S)
         with suppress(TimeoutError):
             socket.wait_read(self.connection.socket.fileno(), timeout_s)
@@ -159,10 +159,12 @@ class PeerStream:
         """Return the next `maximum` bytes, or fewer at the end of the body. `deadline` is monotonic."""
         body = bytearray()
         buffer = memoryview(bytearray(_RECEIVE_BYTES))
-        while len(body) < maximum and (self.early or self.left):
+        while len(body) < maximum and (self.early or self.remaining):
             while (count := self.read_into(buffer[: maximum - len(body)])) is None:
                 if time.monotonic() >= deadline:
-                    raise PeerError("timeout", self.member.name, f"did not send the last {self.left} bytes in time")
+                    raise PeerError(
+                        "timeout", self.member.name, f"did not send the last {self.remaining} bytes in time"
+                    )
                 self.wait_readable(deadline - time.monotonic(), maximum - len(body))
             body += buffer[:count]
         return bytes(body)
@@ -171,14 +173,14 @@ class PeerStream:
         """Return the connection to the pool if the whole body was read, else close it. Idempotent."""
         if not self._closed:
             self._closed = True
-            self.settle(self.connection, self.left == 0 and self.head.keeps_alive)
+            self.settle(self.connection, self.remaining == 0 and self.head.keeps_alive)
 
 
 def _left_until(deadline: float) -> float:
-    left = deadline - time.monotonic()
-    if left <= 0:
+    remaining_s = deadline - time.monotonic()
+    if remaining_s <= 0:
         raise TimeoutError
-    return left
+    return remaining_s
 
 
 @contextmanager

@@ -276,9 +276,19 @@ def _running(pull: PullInfo) -> list[Cell]:
     moving = [each for each in pull.parts if each.state == "running"]
     peers = [name for each in moving if each.source == "peers" for name in each.peers[-1:] or ["peers"]]
     source = _sources(peers, registry=any(each.source == "registry" for each in moving), shown=1)
-    left = None if pull.remaining_s is None else span(pull.remaining_s + 0.999)
-    left = pull.state if pull.state == "unpacking" else left
-    return [pull.id, pull.node, short_name(pull.image), _bar(pull), done, total, rate(pull.bytes_per_s), source, left]
+    remaining = None if pull.remaining_s is None else span(pull.remaining_s + 0.999)
+    remaining = pull.state if pull.state == "unpacking" else remaining
+    return [
+        pull.id,
+        pull.node,
+        short_name(pull.image),
+        _bar(pull),
+        done,
+        total,
+        rate(pull.bytes_per_s),
+        source,
+        remaining,
+    ]
 
 
 def _finished(pull: PullInfo, now_at: float) -> list[Cell]:
@@ -326,8 +336,8 @@ def _story(pull: PullInfo) -> Iterator[Block]:
         shares = ", ".join(f"{name} {duration(seconds)}" for name, seconds in steps.items() if seconds)
         state = f"{pull.state} after {duration(pull.took_s)} ({shares})"
     if pull.state == "running":
-        left = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
-        state = f"running for {duration(pull.seconds)}{left}"
+        remaining = "" if pull.remaining_s is None else f", {span(pull.remaining_s + 0.999)} left"
+        state = f"running for {duration(pull.seconds)}{remaining}"
     speed = f", at {rate(pull.bytes_per_s)}" if pull.bytes_per_s else ""
     yield Fields(
         [

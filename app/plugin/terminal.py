@@ -206,12 +206,12 @@ def _table(table: Table, width: int | None) -> Iterator[Line]:
 
 def _fit(columns: Sequence[Column], needed: dict[int, int], width: int) -> dict[int, int]:
     """Return the columns that fit, by index, with their widths. `needed` has the widths of the uncut columns."""
-    chosen, left = set(), width + _GAP
+    chosen, free = set(), width + _GAP
     for index in sorted(needed, key=lambda index: columns[index].optional):
         minimum = (min(needed[index], _READABLE) if columns[index].kind == "name" else needed[index]) + _GAP
-        if minimum <= left or not columns[index].optional:
+        if minimum <= free or not columns[index].optional:
             chosen.add(index)
-            left -= minimum
+            free -= minimum
     widths = {index: min(each, width) for index, each in needed.items() if index in chosen}
     names = [index for index in widths if columns[index].kind == "name"]
     while names and sum(widths.values()) + _GAP * (len(widths) - 1) > width:

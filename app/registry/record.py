@@ -90,7 +90,7 @@ class RequestRecord:
     method: str
     found: tuple[str, Content] | None = None  # the source that has the content, and the content
     refusal: str | None = None  # why the request is refused
-    is_left: bool = False  # the refusal is normal: the configuration leaves this request to the registry
+    is_bypass: bool = False  # the refusal is normal: the configuration leaves this request to the registry
 
     def __post_init__(self) -> None:
         self._begun = time.perf_counter()
@@ -156,14 +156,14 @@ class RequestRecord:
         if query.forwarded_by is not None:
             fields["asked_by"] = query.forwarded_by
         if problem := self.refusal or problem:
-            fields["reason" if self.is_left else "problem"] = problem
+            fields["reason" if self.is_bypass else "problem"] = problem
         # Misses are normal in a cold cluster and come by the thousand, and so do refusals of other mirrors' probes.
         is_news = outcome == "hit" or (outcome != "miss" and query.forwarded_by is None)
         (recorder.log.info if is_news else recorder.log.debug)("request", **fields)
 
     def _outcome(self, problem: str | None) -> str:
         if self.refusal is not None:
-            return "bypass" if self.is_left else "refused"
+            return "bypass" if self.is_bypass else "refused"
         if self.found is None:
             return "miss"
         source, content = self.found

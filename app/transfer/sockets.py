@@ -98,10 +98,10 @@ def end(client: socket.socket) -> None:
     pull fails. After a FIN, containerd resumes the download.
     """
     shut_down(client, socket.SHUT_WR)
-    left = _LINGER_BYTES
+    remaining = _LINGER_BYTES
     with closing(client), suppress(OSError), gevent.Timeout(_LINGER_TIMEOUT_S, TimeoutError):
-        while left > 0 and (received := client.recv(min(left, 16384))):
-            left -= len(received)
+        while remaining > 0 and (received := client.recv(min(remaining, 16384))):
+            remaining -= len(received)
 
 
 class SpliceRefused(Exception):

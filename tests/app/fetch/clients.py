@@ -132,7 +132,7 @@ def relay(*behaviours: Behaviour, kind: type[RelayBench] = RelayBench, **options
                 each.stop()
             bench.peers.close()
         bodies = bench.bodies
-        assert {each.left for each in (bodies.blobs, bodies.stripes, bodies.manifests)} == {bodies.buffers_bytes}
+        assert {each.free for each in (bodies.blobs, bodies.stripes, bodies.manifests)} == {bodies.buffers_bytes}
         assert not any(bench.health.in_flight(each.member.name) for each in holders)
         assert not bodies.scheduler.bodies
 
