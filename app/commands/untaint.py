@@ -4,6 +4,7 @@ Several replicas run at once, and each does all the work. `app/kubernetes/taints
 """
 
 import asyncio
+import os
 import random
 import signal
 import time
@@ -16,13 +17,14 @@ from typing import Any
 import click
 import structlog
 from httpx2 import HTTPError
-from lightkube import ApiError, AsyncClient, ConfigError, KubeConfig
+from lightkube import ApiError
 from lightkube.models.core_v1 import EventSource, ObjectReference
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.core_v1 import Event, Node, Pod
 from lightkube.types import PatchType
 
 from app.config import values
+from app.kubernetes.api import KubernetesApi, KubernetesError, server_of
 from app.kubernetes.taints import (
     MAX_FAILED_PULLS,
     NOT_READY_TIMEOUT_S,
@@ -42,6 +44,9 @@ _PAGE_SIZE = 100
 #: report blocks no node, and a renewal often needs a new list, because the mirrors' pods seldom change.
 _NODE_WATCH_S = 60.0
 _POD_WATCH_S = 300.0
+#: Without a watch for this long, the command ends. It would otherwise look healthy while new nodes keep their taint.
+#: The restart of an API server takes less.
+_WATCH_TIMEOUT_S = 180.0
 _MIN_RELIST_S = 1.0
 _MAX_RELIST_S = 15.0
 #: How often the deadlines are checked. A change in the cluster is acted on at once.
@@ -49,6 +54,7 @@ _TICK_S = 0.5
 _MAX_PARALLEL_PATCHES = 16
 #: The responses to a patch if another replica was faster, or the node is gone.
 _OUTDATED = (404, 409, 422)
+_REQUEST_ERRORS = (HTTPError, OSError, KubernetesError)
 
 
 @click.command()
@@ -71,21 +77,20 @@ _OUTDATED = (404, 409, 422)
 def untaint(key: str, namespace: str, labels: tuple[str, ...], timeout: int, ready_port: int | None) -> None:
     """Remove a taint from each node when its mirror is ready, or after a timeout. Runs until it is terminated."""
     configure("info")
-    try:
-        # A proxy from the pod's environment is meant for other servers.
-        client = AsyncClient(KubeConfig.from_env(), trust_env=False)
-    except ConfigError as error:
-        raise click.ClickException(f"the API server is unknown ({error}): run this in a pod with a token") from error
     selector = {name: value for name, _, value in (each.partition("=") for each in labels)}
-    with suppress(asyncio.CancelledError):
-        asyncio.run(_TaintRemover(client, StartupTaints(key, timeout)).run(namespace, selector, ready_port))
+    try:
+        remover = TaintRemover(KubernetesApi(server_of(os.environ)), StartupTaints(key, timeout))
+        with suppress(asyncio.CancelledError):
+            asyncio.run(remover.run(namespace, selector, ready_port))
+    except* KubernetesError as errors:
+        raise click.ClickException(str(errors.exceptions[0])) from errors
 
 
 @dataclass
 class _Watch:
     """Reports all objects of one kind, and then each change. `scope` has the namespace and the selectors, if any."""
 
-    client: AsyncClient
+    api: KubernetesApi
     kind: Any
     scope: dict[str, Any]
     renew_s: float
@@ -97,8 +102,10 @@ class _Watch:
     #: Set when the first list has succeeded.
     listed: asyncio.Event = field(default_factory=asyncio.Event)
     _names: set[str] = field(default_factory=set)
+    _watched_at: float = field(default_factory=time.monotonic)
 
-    async def run(self) -> None:
+    async def run(self, timeout_s: float) -> None:
+        """Raises `KubernetesError` with the latest reason if there has been no watch for `timeout_s`."""
         pause_s = _MIN_RELIST_S
         while True:
             try:
@@ -106,7 +113,10 @@ class _Watch:
                 while True:
                     version = await self._watch(version)
                     pause_s = _MIN_RELIST_S
-            except (HTTPError, OSError) as error:
+            except _REQUEST_ERRORS as error:
+                if (blind_s := time.monotonic() - self._watched_at) >= timeout_s:
+                    problem = f"no watch of {self.kind.__name__}s at {self.api.server} for {blind_s:.0f} s"
+                    raise KubernetesError(f"{problem}: {_reason(error)}") from error
                 if _code(error) != 410:  # the version is too old, which is normal
                     log.warning("can't watch the cluster", kind=self.kind.__name__, reason=_reason(error))
             self.tried.set()
@@ -116,10 +126,11 @@ class _Watch:
     async def _list(self) -> str:
         """Report all objects, and those that have vanished. Return the list's resource version."""
         missing = set(self._names)
-        listing = self.client.list(self.kind, chunk_size=_PAGE_SIZE, **self.scope)
-        async for each in listing:
-            missing.discard(each.metadata.name)
-            self._report(each)
+        async with self.api.async_client() as client:
+            listing = client.list(self.kind, chunk_size=_PAGE_SIZE, **self.scope)
+            async for each in listing:
+                missing.discard(each.metadata.name)
+                self._report(each)
         for name in missing:
             self._forget(name)
         self.tried.set()
@@ -129,14 +140,21 @@ class _Watch:
 
     async def _watch(self, version: str) -> str:
         """Report the changes after this resource version for `renew_s`. Return the last version."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self.renew_s):
-                async for change, each in self.client.watch(self.kind, resource_version=version, **self.scope):
+        accepted = asyncio.Event()
+        try:
+            async with self.api.async_client(accepted.set) as client, asyncio.timeout(self.renew_s):
+                async for change, each in client.watch(self.kind, resource_version=version, **self.scope):
                     version = each.metadata.resourceVersion
                     if change == "DELETED":
                         self._forget(each.metadata.name)
                     else:
                         self._report(each)
+        except TimeoutError as error:
+            if not accepted.is_set():
+                raise KubernetesError(f"the API server did not respond in {self.renew_s:g} s") from error
+        finally:
+            if accepted.is_set():
+                self._watched_at = time.monotonic()
         return version
 
     def _report(self, found: Any) -> None:
@@ -150,9 +168,12 @@ class _Watch:
 
 
 @dataclass
-class _TaintRemover:
-    client: AsyncClient
+class TaintRemover:
+    """Watches the cluster, and removes the taints that are due."""
+
+    api: KubernetesApi
     taints: StartupTaints
+    watch_timeout_s: float = _WATCH_TIMEOUT_S
 
     async def run(self, namespace: str, labels: dict[str, str], ready_port: int | None) -> None:
         """Run until SIGTERM. An unexpected error ends the process, so that Kubernetes starts it again."""
@@ -161,13 +182,13 @@ class _TaintRemover:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         taints, wake = self.taints, asyncio.Event()
         scope = {"namespace": namespace, "labels": labels}
-        pods = _Watch(self.client, Pod, scope, _POD_WATCH_S, taints.update_pod, taints.forget_pod, wake)
-        nodes = _Watch(self.client, Node, {}, _NODE_WATCH_S, taints.update_node, taints.forget_node, wake)
+        pods = _Watch(self.api, Pod, scope, _POD_WATCH_S, taints.update_pod, taints.forget_pod, wake)
+        nodes = _Watch(self.api, Node, {}, _NODE_WATCH_S, taints.update_node, taints.forget_node, wake)
         failures = {"namespace": namespace, "fields": {"reason": "Failed"}}
-        events = _Watch(self.client, Event, failures, _POD_WATCH_S, taints.update_event, taints.forget_event, wake)
+        events = _Watch(self.api, Event, failures, _POD_WATCH_S, taints.update_event, taints.forget_event, wake)
         async with asyncio.TaskGroup() as tasks:
             for watch in (pods, nodes, events):
-                tasks.create_task(watch.run())
+                tasks.create_task(watch.run(self.watch_timeout_s))
             if ready_port is not None:
                 tasks.create_task(_report_ready(ready_port, nodes, pods))
             await pods.tried.wait()  # otherwise a node with a ready mirror could get an Event
@@ -185,8 +206,9 @@ class _TaintRemover:
     async def _remove(self, node: TaintedNode, reason: RemovalReason) -> None:
         patch = self.taints.attempt(node, time.time())
         try:
-            await self.client.patch(Node, node.name, patch, patch_type=PatchType.JSON)
-        except (HTTPError, OSError) as error:
+            async with self.api.async_client() as client:
+                await client.patch(Node, node.name, patch, patch_type=PatchType.JSON)
+        except _REQUEST_ERRORS as error:
             # An admission policy also responds with 422, but it does so again.
             if _code(error) not in _OUTDATED or node.attempts > 1:
                 log.warning("can't remove the start-up taint", node=node.name, reason=_reason(error))
@@ -196,8 +218,9 @@ class _TaintRemover:
             return
         log.warning("start-up taint removed without a ready mirror", node=node.name)
         try:
-            await self.client.create(self._event(node, reason))
-        except (HTTPError, OSError) as error:
+            async with self.api.async_client() as client:
+                await client.create(self._event(node, reason))
+        except _REQUEST_ERRORS as error:
             log.warning("can't write the Event", node=node.name, reason=_reason(error))
 
     def _event(self, node: TaintedNode, reason: RemovalReason) -> Event:
@@ -238,4 +261,4 @@ def _code(error: Exception) -> int | None:
 
 
 def _reason(error: Exception) -> str:
-    return str(error) or type(error).__name__
+    return str(error).partition("\n")[0] or type(error).__name__

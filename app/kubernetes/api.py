@@ -1,9 +1,10 @@
-"""Single requests to the Kubernetes API server from a pod. lightkube sends them, and this module translates its errors.
+"""Makes all connections from a pod to the Kubernetes API server, with lightkube, and translates the errors.
 
 Import this module only where it is needed, since lightkube takes several MB (decision 1).
 """
 
-from collections.abc import Iterator, Mapping
+import ssl
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -13,7 +14,7 @@ from typing import Any
 import gevent
 import httpx2
 import msgspec
-from lightkube import ApiError, Client, KubeConfig
+from lightkube import ApiError, AsyncClient, Client, KubeConfig
 from lightkube.config.models import Cluster, User
 from lightkube.core.resource import api_info
 from lightkube.generic_resource import create_global_resource, create_namespaced_resource
@@ -25,6 +26,8 @@ from app.net.http_client import reason_of
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 #: Time limit for a whole request.
 _REQUEST_TIMEOUT_S = 5.0
+#: Time limit for each step of an `async_client`, such as connecting. Watches may be silent for longer.
+_STEP_TIMEOUT_S = 10.0
 _MAX_LISTED = 200
 _MAX_REASON_CHARACTERS = 500
 #: These classes keep an object as a dict. lightkube's typed ones would drop the fields that they don't know from an
@@ -113,33 +116,67 @@ class KubernetesApi:
         with suppress(_NotFound), self._client("delete", resource) as client:
             client.delete(resource.kind, resource.name)
 
+    def async_client(self, accepted: Callable[[], None] = lambda: None) -> AsyncClient:
+        """Return a client for one list, watch or change, which raises lightkube's own errors. The caller closes it.
+
+        `accepted` is called for each response with a status of success. lightkube does not show that of a watch.
+        """
+        config, context = self._read_account(None)
+        transport = _ReportingTransport(context, accepted)
+        return AsyncClient(config, timeout=httpx2.Timeout(_STEP_TIMEOUT_S), trust_env=False, transport=transport)
+
+    def _read_account(self, namespace: str | None) -> tuple[KubeConfig, ssl.SSLContext]:
+        """Return the configuration and the TLS settings for a new client.
+
+        No client is kept, because the kubelet replaces both files. It would never read a new CA certificate, and would
+        send an outdated token for as long as the API server tolerates it.
+        """
+        token = account_file("token", self.account)
+        authority = self.account.absolute() / "ca.crt"
+        try:
+            context = ssl.create_default_context(cafile=authority)
+        except OSError as error:
+            raise KubernetesError(f"{authority} can't be used ({reason_of(error)})") from error
+        # Accept the CAs that kubectl accepts. Before 3.13, Python refuses an intermediate one, as below a company's own
+        # CA. From 3.13 on, it refuses one without key identifiers, as in older EKS clusters.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        cluster = Cluster(server=self.server, certificate_auth=str(authority))
+        return KubeConfig.from_one(cluster=cluster, user=User(token=token), namespace=namespace), context
+
     @contextmanager
     def _client(self, verb: str, resource: Resource) -> Iterator[Client]:
-        """Yield a client for one request, and translate its errors. `verb` is the RBAC verb that the request needs.
-
-        Each request gets a new client, because the kubelet replaces both files. A client that is kept would never read
-        a new CA certificate, and would send an outdated token for as long as the API server tolerates it.
-        """
-        config = KubeConfig.from_one(
-            cluster=Cluster(server=self.server, certificate_auth=str(self.account.absolute() / "ca.crt")),
-            user=User(token=account_file("token", self.account)),
-            namespace=resource.namespace,
-        )
+        """Yield a client for one request, and translate its errors. `verb` is the RBAC verb that the request needs."""
+        config, context = self._read_account(resource.namespace)
+        transport = httpx2.HTTPTransport(verify=context)
         server = f"the API server at {self.server}"
         # The client's own limit applies to each piece of a response, so alone it would not end a slow one.
         deadline = gevent.Timeout(self.timeout_s, KubernetesError(f"{server} did not respond in {self.timeout_s:g} s"))
         try:
             # A proxy from the pod's environment is meant for other servers.
-            with deadline, Client(config, timeout=httpx2.Timeout(self.timeout_s), trust_env=False) as client:
+            with (
+                deadline,
+                Client(config, timeout=httpx2.Timeout(self.timeout_s), trust_env=False, transport=transport) as client,
+            ):
                 yield client
         except ApiError as error:
             raise _refusal(error, verb, resource) from error
-        except (httpx2.HTTPError, httpx2.InvalidURL) as error:
+        except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
             raise KubernetesError(f"{server} can't be reached ({reason_of(error)})") from error
         except msgspec.DecodeError as error:
             raise KubernetesError(f"{server} sends no usable JSON ({error}): is it another program?") from error
-        except OSError as error:  # httpx2 has translated those of the network
-            raise KubernetesError(f"{self.account / 'ca.crt'} can't be used ({reason_of(error)})") from error
+
+
+class _ReportingTransport(httpx2.AsyncHTTPTransport):
+    def __init__(self, context: ssl.SSLContext, accepted: Callable[[], None]) -> None:
+        super().__init__(verify=context)
+        self._accepted = accepted
+
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        response = await super().handle_async_request(request)
+        if response.is_success:
+            self._accepted()
+        return response
 
 
 def _refusal(error: ApiError, verb: str, resource: Resource) -> KubernetesError:

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 _MICRO_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d\d:\d\d)", re.ASCII)
 _VERBS = {"GET": "get", "POST": "create", "PUT": "update", "DELETE": "delete"}
 _MAX_BODY_BYTES = 1024 * 1024
+_Identity = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
 def lease_path(namespace: str, name: str) -> str:
@@ -27,21 +28,36 @@ def lease_path(namespace: str, name: str) -> str:
     return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}"
 
 
-def write_account(folder: Path) -> None:
-    """Write the `token` that the fake accepts, and a new `ca.crt`. With `server.key`, 127.0.0.1 can serve TLS by it."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name.from_rfc4514_string("CN=kubernetes")
-    validity = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *validity)
-        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), critical=False)
-        .sign(key, hashes.SHA256())
-    )
+def write_account(
+    folder: Path, *, is_intermediate: bool = False, has_key_ids: bool = True, host: str = "127.0.0.1"
+) -> None:
+    """Write the `token` that the fake accepts, a new `ca.crt`, and `server.crt` with `server.key` for this host."""
+    company = _issue("company", None, has_key_ids) if is_intermediate else None
+    authority = _issue("kubernetes", company, has_key_ids)
+    certificate, key = _issue("kube-apiserver", authority, has_key_ids, host)
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     (folder / "token").write_text("good\n")
-    (folder / "ca.crt").write_bytes(certificate.public_bytes(pem))
+    (folder / "ca.crt").write_bytes(authority[0].public_bytes(pem))
+    (folder / "server.crt").write_bytes(certificate.public_bytes(pem))
     (folder / "server.key").write_bytes(private)
+
+
+def _issue(name: str, issuer: _Identity | None, has_key_ids: bool, host: str = "") -> _Identity:
+    """Return a certificate and its key: that of a server if `host` is given, and otherwise that of a CA."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    signer_name, signer = (issuer[0].subject, issuer[1]) if issuer else (subject, key)
+    validity = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(signer_name, subject, key.public_key(), x509.random_serial_number(), *validity)
+    builder = builder.add_extension(x509.BasicConstraints(ca=not host, path_length=None), critical=True)
+    extensions = [x509.SubjectAlternativeName([x509.IPAddress(ip_address(host))])] if host else []
+    if has_key_ids:
+        extensions.append(x509.SubjectKeyIdentifier.from_public_key(key.public_key()))
+        extensions.append(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()))
+    for each in extensions:
+        builder = builder.add_extension(each, critical=False)
+    return builder.sign(signer, hashes.SHA256()), key
 
 
 class FakeKubernetes:

@@ -1,6 +1,5 @@
 """Clients of the API server, tested with a real one: elections by a Lease, missing rights, and `rykte untaint`."""
 
-import json
 import os
 import random
 import subprocess
@@ -10,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from structlog.testing import capture_logs
@@ -18,7 +18,7 @@ from app.bootstrap.contract import BootstrapError
 from app.bootstrap.election import Election
 from app.bootstrap.lease import LeaseBootstrapper
 from app.bootstrap.loop import Bootstrap
-from app.kubernetes.api import Conflict, KubernetesApi, KubernetesError, Resource
+from app.kubernetes.api import ACCOUNT, Conflict, KubernetesApi, KubernetesError, Resource
 from app.kubernetes.node import ZoneWatcher
 from lab.fakes.kubernetes import lease_path
 from lab.loopback.engines import PORT, fresh_host, make_engine, wait
@@ -262,20 +262,25 @@ class _Pool:
 
     @contextmanager
     def remover(self, timeout_s: int) -> Iterator["subprocess.Popen[bytes]"]:
-        """Run `rykte untaint`."""
-        cluster = {"server": self._server.url, "certificate-authority": str(self._account / "ca.crt")}
-        config = {
-            "clusters": [{"name": "test", "cluster": cluster}],
-            "users": [{"name": "test", "user": {"token": (self._account / "token").read_text()}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-            "current-context": "test",
-        }
-        path = self._account / "kubeconfig"
-        if not path.exists():
-            path.write_text(json.dumps(config))
+        """Run `rykte untaint` with the files and variables of a pod."""
+        url = urlsplit(self._server.url)
+        variables = {"KUBERNETES_SERVICE_HOST": url.hostname, "KUBERNETES_SERVICE_PORT": str(url.port)}
+        as_pod = f'mount -t tmpfs run /run && mkdir -p {ACCOUNT.parent} && ln -s "$0" {ACCOUNT} && exec "$@"'
         words = [f"--key={_TAINT['key']}", "--namespace=pool", "--label=role=mirror", f"--timeout={timeout_s}"]
-        command = [sys.executable, "-m", "app", "untaint", *words]
-        with subprocess.Popen(command, env={**os.environ, "KUBECONFIG": str(path)}) as process:
+        command = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            as_pod,
+            self._account,
+            sys.executable,
+            "-m",
+            "app",
+            "untaint",
+            *words,
+        ]
+        with subprocess.Popen(command, env=os.environ | variables) as process:
             try:
                 yield process
             finally:

@@ -25,10 +25,10 @@ def fake() -> FakeKubernetes:
 
 
 @contextmanager
-def _serving(application: Callable[..., Any], account: Path) -> Iterator[KubernetesApi]:
+def serving(application: Callable[..., Any], account: Path) -> Iterator[KubernetesApi]:
     """Serve TLS with the certificate that is in `account` now. Yield a client with a valid token."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(account / "ca.crt", account / "server.key")
+    context.load_cert_chain(account / "server.crt", account / "server.key")
     server = WSGIServer(("127.0.0.1", 0), application, log=None, ssl_context=context)
     server.start()
     try:
@@ -47,7 +47,7 @@ def account(tmp_path: Path) -> Path:
 @pytest.fixture
 def api(fake: FakeKubernetes, account: Path) -> Iterator[KubernetesApi]:
     """A client of the fake."""
-    with _serving(fake.wsgi, account) as api:
+    with serving(fake.wsgi, account) as api:
         yield api
 
 
@@ -99,7 +99,7 @@ def test_outdated_token_is_not_sent(account: Path) -> None:
         start_response("200 OK", [])
         return [b"{}"]
 
-    with _serving(application, account) as api:
+    with serving(application, account) as api:
         api.get(_LEASE)
         (account / "token").write_text("newer")
         api.get(_LEASE)
@@ -120,6 +120,22 @@ def test_only_the_current_certificate_is_trusted(api: KubernetesApi, account: Pa
     assert api.get(_LEASE) is None
 
 
+@pytest.mark.parametrize("kind", [{"is_intermediate": True}, {"has_key_ids": False}], ids=str)
+def test_a_ca_that_kubectl_accepts(fake: FakeKubernetes, tmp_path: Path, kind: dict[str, bool]) -> None:
+    """Python's defaults refuse the first of these CAs before 3.13, and the second one from then on."""
+    write_account(tmp_path, **kind)
+    with serving(fake.wsgi, tmp_path) as api:
+        assert api.get(_LEASE) is None
+
+
+def test_a_certificate_for_another_name(fake: FakeKubernetes, tmp_path: Path) -> None:
+    """The cluster's CA alone is not enough, since it signs the certificates of kubelets too."""
+    write_account(tmp_path, is_intermediate=True, host="127.0.0.2")
+    with serving(fake.wsgi, tmp_path) as api, pytest.raises(KubernetesError, match="mismatch"):
+        api.get(_LEASE)
+    assert not fake.asked
+
+
 def test_proxy_variables_are_ignored(api: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy from the pod's environment does not get the requests."""
     for name in ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"):
@@ -138,7 +154,7 @@ def test_other_greenlets_run_during_a_request(fake: FakeKubernetes, account: Pat
         may_respond.wait()
         return fake.wsgi(*arguments)
 
-    with _serving(application, account) as api:
+    with serving(application, account) as api:
         request = gevent.spawn(api.create, _LEASE, _OBJECT)
         gevent.wait([asked, request], count=1)
         assert not request.ready()
@@ -155,7 +171,7 @@ def test_endless_response(account: Path) -> None:
             yield b" "
             gevent.sleep(0.001)
 
-    with _serving(application, account) as api, pytest.raises(KubernetesError, match=r"not respond in 0\.2 s"):
+    with serving(application, account) as api, pytest.raises(KubernetesError, match=r"not respond in 0\.2 s"):
         KubernetesApi(api.server, account, timeout_s=0.2).get(_LEASE)
 
 
@@ -169,7 +185,7 @@ def test_response_of_another_program(account: Path, status: str, text: str) -> N
         start_response(status, [])
         return [b"<html>"]
 
-    with _serving(application, account) as api, pytest.raises(KubernetesError, match=text):
+    with serving(application, account) as api, pytest.raises(KubernetesError, match=text):
         api.get(_LEASE)
 
 
