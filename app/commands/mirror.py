@@ -9,7 +9,6 @@ from typing import Any, NoReturn
 
 import click
 
-from app.commands.serve import refuse_removed_options
 from app.config.option import parse_all
 from app.config.values import duration, strict_registry
 from app.hosts import watch as watcher
@@ -126,7 +125,6 @@ _certs_dir_option = click.option(
 )
 @click.option("--replace", is_flag=True, help="Also restore the files of registries that only an earlier call named.")
 @click.option("--watch", is_flag=True, help="Keep running, and repeat this when hosts.toml files change.")
-@refuse_removed_options
 def add(
     certs_dir: Path,
     registries: Sequence[str],

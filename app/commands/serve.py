@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from app.config.addresses import is_own_address
-from app.config.config import OPTIONS, REMOVED_OPTIONS, Config
+from app.config.config import OPTIONS, Config
 from app.config.option import ConfigError, Given, Option, unknown_variables
 
 if TYPE_CHECKING:
@@ -33,18 +33,6 @@ def serve_option(flag: str, **more: Any) -> Callable[[Callable[..., None]], Call
     option = OPTIONS[flag]
     first_sentence = option.description.replace("`", "").partition(". ")[0].removesuffix(".") + "."
     return click.option(flag, envvar=option.variable, metavar=option.metavar, help=first_sentence, **more)
-
-
-def refuse_removed_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Let a command respond to a removed option with its remedy. click itself would only guess at a similar name."""
-
-    def refuse(_context: click.Context, option: click.Parameter, value: str | None) -> None:
-        if value is not None:
-            raise click.UsageError(f"{option.opts[0]} {REMOVED_OPTIONS[option.opts[0]]}")
-
-    for flag in REMOVED_OPTIONS:
-        command = click.option(flag, hidden=True, expose_value=False, callback=refuse)(command)
-    return command
 
 
 def _with_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -80,7 +68,6 @@ class _Serve(click.Command):
 
 @click.command(cls=_Serve)
 @_with_options
-@refuse_removed_options
 @click.pass_context
 def serve(context: click.Context, /, **given: Any) -> None:
     """Run the mirror of this node.

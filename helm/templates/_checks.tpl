@@ -5,15 +5,6 @@
 {{- if not $v.image.repository -}}
   {{- fail "image.repository is empty, and no image of Rykte is published yet: build one (docs/how-to/build-image.md) and set its name, such as --set image.repository=registry.example/rykte" -}}
 {{- end -}}
-{{- /* If these were ignored, the mirrors would serve the manifests that they were meant to protect. */ -}}
-{{- range $name, $remedy := dict
-  "privateRegistries" "has been renamed: call it strictRegistries"
-  "policyRegistries" "has been removed: move its entries to strictRegistries, with which pulls fail while the registry is down"
--}}
-  {{- if not (kindIs "invalid" (index $v $name)) -}}
-    {{- fail (printf "%s %s" $name $remedy) -}}
-  {{- end -}}
-{{- end -}}
 {{- include "rykte.formChecks" . -}}
 {{- include "rykte.updateChecks" . -}}
 {{- if eq $v.access.kind "nodePort" -}}

@@ -32,15 +32,6 @@ def _refused(result: Result, code: int) -> str:
     return result.stderr
 
 
-@pytest.mark.parametrize("command", [("serve", "--open"), ("mirror", "add")])
-@pytest.mark.parametrize("flag", ["--private-registry", "--policy-registry"])
-def test_a_removed_option(command: tuple[str, ...], flag: str) -> None:
-    """It is an error that names the remedy."""
-    error = _refused(_run(*command, flag, "a.test", flag, "b.test"), 2)
-    assert f"{flag} has been" in error
-    assert "use --strict-registry" in error
-
-
 def test_the_version() -> None:
     """`--version` prints one line."""
     assert _run("--version").stdout == f"rykte {__version__}\n"

@@ -78,14 +78,6 @@ REFUSED = {
         "strictRegistries has the invalid entry",
     ),
     "a strict repository without its registry": ({"strictRegistries": ["acme/app"]}, "strictRegistries"),
-    "the old name of strictRegistries": (
-        {"privateRegistries": ["reg.test"]},
-        "privateRegistries has been renamed: call it strictRegistries",
-    ),
-    "a removed value": (
-        {"policyRegistries": ["reg.test"], "strictRegistries": ["other.test"]},
-        "policyRegistries has been removed: move its entries to strictRegistries",
-    ),
     "a repository among the mirrored registries": (
         {"mirroredRegistries": ["reg.test/team"]},
         "mirroredRegistries has the invalid entry reg.test/team: write a host",

@@ -25,15 +25,6 @@ def _mistakes(environ: Mapping[str, str] | None = None, route: str | None = "10.
     return refused.value.mistakes
 
 
-@pytest.mark.parametrize("variable", ["RYKTE_PRIVATE_REGISTRY", "RYKTE_POLICY_REGISTRY"])
-def test_the_variable_of_a_removed_option(variable: str) -> None:
-    """It is an error that names the remedy, unless it is empty."""
-    (mistake,) = _mistakes({variable: "a.test"})
-    assert variable in mistake
-    assert "RYKTE_STRICT_REGISTRY" in mistake
-    assert _config({variable: ""}).strict_registries == ()
-
-
 def test_documented_defaults() -> None:
     """The defaults have their documented values."""
     config = _config()
