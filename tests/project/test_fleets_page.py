@@ -6,6 +6,7 @@ from pathlib import Path
 from bench.fleet.cases import fleet_rows, with_table
 from bench.fleet.clouds import cloud_rows
 from bench.fleet.large import large_rows
+from bench.fleet.outages import outage_rows
 
 ROOT = Path(__file__).parents[2]
 
@@ -16,6 +17,7 @@ def test_the_tables_show_the_saved_results() -> None:
     tables = (
         ("fleets", fleet_rows, "results.json"),
         ("large", large_rows, "large.json"),
+        ("outages", outage_rows, "outages.json"),
         ("clouds", cloud_rows, "clouds.json"),
     )
     for name, rows_of, file in tables:
