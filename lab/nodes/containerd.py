@@ -108,6 +108,12 @@ _CHUNKS = f"""
   max_concurrent_downloads = 4
   concurrent_layer_fetch_buffer = {CHUNK_BYTES}
 """
+#: What docs/how-to/large-images.md advises. `_CHUNKS` has smaller ones, so that small test layers have many.
+ADVISED_CHUNKS = """\
+[plugins."io.containerd.transfer.v1.local"]
+  max_concurrent_downloads = 8
+  concurrent_layer_fetch_buffer = 8388608
+"""
 
 
 class Home:
@@ -159,6 +165,10 @@ class Containerd:
     def use_socket(self, path: Path) -> None:
         """Let all clients, also `ctr`, connect to this socket. For a containerd with a configuration of its own."""
         self.socket = self._home.socket = path
+
+    def use_chunks(self) -> None:
+        """Give containerd the `ADVISED_CHUNKS` from its next start on."""
+        self.config.write_text(f"{self.config.read_text()}\n{ADVISED_CHUNKS}")
 
     def blob(self, digest: str) -> Path:
         """Return the path of a complete blob."""

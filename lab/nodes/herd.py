@@ -7,12 +7,12 @@ from lab.nodes.node import Node
 from lab.nodes.waiting import eventually
 
 
-def pull_everywhere(lab: Lab, *images: Image) -> dict[Node, list[Call]]:
+def pull_everywhere(lab: Lab, *images: Image, timeout_s: float = 240) -> dict[Node, list[Call]]:
     """Start to pull all images on all nodes."""
     for image in images:
         lab.upstream.push(image, image.layers[0].seed, "v1")
     return {
-        node: [node.start_pull(f"{image.layers[0].seed}:v1", timeout_s=240) for image in images]
+        node: [node.start_pull(f"{image.layers[0].seed}:v1", timeout_s) for image in images]
         for node in lab.nodes.values()
     }
 

@@ -1,19 +1,25 @@
 """The registry of the lab: Debian's docker-registry under the name `registry.test:5000`, and a log of its requests."""
 
+import ctypes
+import errno
 import json
+import os
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from socket import SOL_SOCKET
 from typing import Any
 from urllib.parse import urlsplit
 
 from app.oci.key import Digest
 from lab.nodes import interceptor, latency
+from lab.nodes.command import run
 from lab.nodes.http import ask
 from lab.nodes.image import MANIFEST_TYPE, Document, Image, Layer, StoredBlob
 from lab.nodes.network import Namespace
@@ -23,6 +29,8 @@ from lab.nodes.waiting import eventually
 NAME = "registry.test:5000"
 PORT = 5000
 _REFUSING_PORT = 5999
+_SO_MAX_PACING_RATE = 47  # socket(7)
+_libc = ctypes.CDLL(None, use_errno=True)
 _CONFIG = """\
 version: 0.1
 log:
@@ -132,6 +140,36 @@ class Upstream:
         finally:
             self._delay.kill()
             self.namespace.mend()
+
+    @contextmanager
+    def slow_connections(self, megabit_per_s: int) -> Iterator[None]:
+        """Limit each connection, as an object store or a long distance does. Any number of them get this speed."""
+        self._pace(megabit_per_s * 125_000)
+        try:
+            yield
+        finally:
+            self._pace(-1)
+
+    def _pace(self, bytes_per_s: int) -> None:
+        """Set the pacing rate of the registry's sockets. New connections inherit that of the listener."""
+        process = os.pidfd_open(self.process.pid)
+        try:
+            for entry in Path(f"/proc/{self.process.pid}/fd").iterdir():
+                if (copy := _libc.pidfd_getfd(process, int(entry.name), 0)) < 0:
+                    if (code := ctypes.get_errno()) != errno.EBADF:  # which means that it has just been closed
+                        raise OSError(code, f"pidfd_getfd: {os.strerror(code)} (the lab needs CAP_SYS_PTRACE)")
+                    continue
+                rate = ctypes.c_int(bytes_per_s)  # the call does nothing to a file that is no socket
+                _libc.setsockopt(copy, SOL_SOCKET, _SO_MAX_PACING_RATE, ctypes.byref(rate), ctypes.sizeof(rate))
+                os.close(copy)
+        finally:
+            os.close(process)
+
+    def sent_on_connections(self) -> Counter[tuple[str, str]]:
+        """Return the bytes that each open connection has delivered, by its client's address and port."""
+        lines = run("ip", "netns", "exec", self.namespace.name, "ss", "--tcp", "--numeric", "--info", "--oneline")
+        found = re.findall(rf":{PORT} +\S*?([0-9.]+)]?:([0-9]+) .* bytes_acked:([0-9]+)", lines)
+        return Counter({(address, port): int(count) for address, port, count in found})
 
     def forget(self, repository: str, digests: Iterable[Digest]) -> None:
         """Delete content of a repository, like a registry does when no tag refers to it."""
