@@ -7,7 +7,8 @@ ROOT = Path(__file__).parents[1]
 
 _CONTAINERDS = ("lab/setup/programs.sh containerd-1.6 containerd-2.4",)
 _CLUSTER = ("make --silent cluster-parts",)
-_OTHER_SERVERS = ("lab/setup/parts.sh nginx-light", "lab/setup/programs.sh gomirror")
+_NGINX = "lab/setup/parts.sh nginx-light"
+_OTHER_SERVERS = (_NGINX, "lab/setup/programs.sh gomirror")
 
 
 @dataclass(frozen=True)
@@ -23,9 +24,9 @@ class Benchmark:
 BENCHMARKS = {
     "peers": Benchmark(
         "bench.peers",
-        "the same pulls with no mirror, a cache, Rykte and Spegel",
-        "new --runs 1 --scale 20 --no-save",
-        _CONTAINERDS,
+        "the same pulls with no mirror, a cache, Spegel, Dragonfly and Rykte",
+        "new --runs 1 --scale 4 --no-save",
+        (*_CONTAINERDS, _NGINX),
     ),
     "herd": Benchmark("bench.herd", "many nodes pull a new image at once", "small --off --without", _CONTAINERDS),
     "slowdown": Benchmark(

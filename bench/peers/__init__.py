@@ -1,4 +1,4 @@
-"""Runs the same pulls with no mirror, a pull-through cache, Rykte and Spegel. Writes the table and plots for the docs.
+"""Runs the same pulls with no mirror, a cache, Spegel, Dragonfly and Rykte. Writes the table and plot for the docs.
 
 docs/explanation/comparison.md explains the method. The raw results are in results.json. A case that is measured
 replaces its earlier results, and the other cases keep theirs. The results are saved after each run, so you can stop

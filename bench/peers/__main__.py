@@ -1,4 +1,4 @@
-"""The command: runs the candidates in turn, saves the results, and writes the table and the plots."""
+"""The command: runs the candidates in turn, saves the results, and writes the table and the plot."""
 
 import argparse
 import json
@@ -13,7 +13,7 @@ from typing import Any
 
 from bench import peers
 from bench.herd import machine_ticks
-from bench.peers import plots, table
+from bench.peers import dragonfly, plots, table
 from bench.peers.candidates import Cache, NoMirror, Rykte, Spegel
 from bench.peers.cases import CASES, Content, measure
 from lab.built_image import ROOT, build_image
@@ -39,58 +39,75 @@ def main() -> None:
             results = json.loads(_RESULTS.read_text())
             _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
             plots.draw(results, ROOT / "docs/images")
-            print(f"wrote {_PAGE.relative_to(ROOT)} and its plots")
+            print(f"wrote {_PAGE.relative_to(ROOT)} and its plot")
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=peers.__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"default: all of {', '.join(CASES)}")
     parser.add_argument("--spegel", type=Path, metavar="PATH", help="Spegel 0.7 or 0.8; without it, none runs")
+    files = ", ".join(dragonfly.FILES)
+    parser.add_argument("--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {files}")
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
-    parser.add_argument("--scale", type=int, default=1, help="divide the 300 MB of random bytes by this number")
-    parser.add_argument("--draw", action="store_true", help="only write the table and plots from the saved results")
+    parser.add_argument("--scale", type=int, default=1, help="divide the sizes of the random layers by this number")
+    parser.add_argument("--draw", action="store_true", help="only write the table and plot from the saved results")
     parser.add_argument("--no-save", dest="save", action="store_false", help="only print the results")
     options = parser.parse_args()
     if unknown := set(options.cases) - CASES.keys():
         parser.error(f"there is no case {min(unknown)}; choose from {', '.join(CASES)}")
     if options.spegel and not (options.spegel.is_file() and os.access(options.spegel, os.X_OK)):
         parser.error(f"{options.spegel} is not a program; set --spegel to the path of Spegel's binary")
+    for name in dragonfly.FILES if options.dragonfly else ():
+        if not (options.dragonfly / name).is_file():
+            parser.error(f"{options.dragonfly} has no file {name}; set --dragonfly to a directory with {files}")
     if min(options.runs, options.scale) < 1:
         parser.error("--runs and --scale must be at least 1")
     return options
 
 
 def _measure(options: argparse.Namespace, results: dict[str, Any], directory: Path) -> None:
-    """Put the records of the chosen cases into `results`, and save them after each run of a case."""
-    candidates = [NoMirror(), Cache(), Rykte(), *([Spegel(options.spegel)] if options.spegel else [])]
-    cases = {name: CASES[name] for name in options.cases or CASES}
+    """Put the records of the chosen cases into `results`, and save them after each run."""
+    candidates = [NoMirror(), Cache()]
+    candidates += [Spegel(options.spegel)] if options.spegel else []
+    candidates += [dragonfly.Dragonfly(options.dragonfly)] if options.dragonfly else []
+    candidates += [Rykte()]
     release = RELEASES["containerd-2.4"]
     conditions = _conditions(release.check(), candidates)
-    generated = Image.of("peers", *[25_000_000 // options.scale] * 12)
-    contents = {False: Content(generated, sum(layer.size for layer in generated.layers))}
-    if any(case.is_real for case in cases.values()):
-        built = build_image(directory)
-        run("tar", "--extract", "--file", str(built.archive), "--directory", str(directory))
-        contents[True] = Content(directory, sum(layer["size"] for layer in built.manifest["layers"]))
+    contents = {name: _content(name, options.scale, directory) for name in CASES if name in (options.cases or CASES)}
+    for name, content in contents.items():
+        results[name] = {"title": CASES[name].title, "image": _describe(content), "figures": CASES[name].figures}
+        results[name] |= {"conditions": conditions, "busy": [], "runs": {each.name: [] for each in candidates}}
     began = time.monotonic()
     for turn in range(options.runs):
-        for name, case in cases.items():
-            content, busy, measured = contents[case.is_real], _busy(), {}
-            first = turn % len(candidates)
-            for candidate in candidates[first:] + candidates[:first]:
-                result = measure(case, candidate, content, release).items()
-                figures = {key: value if key == "remark" else round(value, 3) for key, value in result}
-                measured[candidate.name] = figures
-                print(f"{time.monotonic() - began:5.0f} s  {name:19}{candidate.name:19}{figures}", flush=True)
-            if not turn:
-                image = f"{'real layers' if case.is_real else 'random bytes'}, {content.size / 1e6:.0f} MB"
-                results[name] = {"title": case.title.format(image=image), "figures": case.figures}
-                results[name] |= {"conditions": conditions, "busy": [], "runs": {each: [] for each in measured}}
+        first = turn % len(candidates)
+        busy = 0.0
+        for candidate in candidates[first:] + candidates[:first]:
+            busy = max(busy, _busy())
+            for name, result in measure(candidate, contents, release):
+                figures = {key: value if key == "remark" else round(value, 3) for key, value in result.items()}
+                results[name]["runs"][candidate.name].append(figures)
+                print(f"{time.monotonic() - began:5.0f} s  {name:17}{candidate.name:15}{figures}", flush=True)
+        for name in contents:
             results[name]["busy"].append(busy)
-            for each, figures in measured.items():
-                results[name]["runs"][each].append(figures)
-            if options.save:
-                _save(results)
+        if options.save:
+            _save(results)
+
+
+def _content(case: str, scale: int, directory: Path) -> Content:
+    if layers_mb := CASES[case].layers_mb:
+        image = Image.of(case, *(round(each * 1e6 / scale) for each in layers_mb))
+        return Content(case, image, sum(layer.size for layer in image.layers))
+    built = build_image(directory)
+    run("tar", "--extract", "--file", str(built.archive), "--directory", str(directory))
+    return Content(case, directory, sum(layer["size"] for layer in built.manifest["layers"]))
+
+
+def _describe(content: Content) -> str:
+    size = f"{content.size / 1e6:.2g} MB"
+    if not isinstance(content.source, Image):
+        return f"a real image of {size}"
+    count = len(content.source.layers)
+    return f"one layer of {size}" if count == 1 else f"{size} in {count} layers"
 
 
 def _save(results: dict[str, Any]) -> None:

@@ -1,8 +1,8 @@
 """The mirrors that are compared. Each runs in the lab with the settings that its users get by default."""
 
-import json
 import re
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 from app import __version__
@@ -16,52 +16,95 @@ from lab.nodes.upstream import NAME
 
 NODES = ("n1", "n2", "n3", "n4")
 _PORT = 5000
-
-
-class Refused(Exception):
-    """A mirror has ended before it was ready."""
+#: Requests for a slice of a blob that is on its way wait for that download. Without slices, they would wait for the
+#: whole blob, and chunks would gain nothing. A tag is kept for a second, and during an outage.
+_NGINX = """\
+daemon off;
+master_process off;
+user root;
+pid {storage}.pid;
+error_log stderr;
+events {{}}
+http {{
+  access_log off;
+  sendfile on;
+  proxy_http_version 1.1;
+  proxy_cache_path {storage} keys_zone=images:1m inactive=30d use_temp_path=off;
+  proxy_cache images;
+  server {{
+    listen {port};
+    location / {{
+      proxy_pass http://{registry};
+      proxy_cache_valid 200 1s;
+      proxy_cache_use_stale error timeout http_500 http_502 http_503 http_504;
+    }}
+    location ~ /blobs/ {{
+      proxy_pass http://{registry};
+      slice 8m;
+      proxy_set_header Range $slice_range;
+      proxy_cache_key $uri$slice_range;
+      proxy_cache_valid 200 206 30d;
+      proxy_cache_lock on;
+      proxy_cache_lock_age 10m;
+      proxy_cache_lock_timeout 10m;
+    }}
+  }}
+}}
+"""
 
 
 class NoMirror:
     """containerd asks the registry. The other candidates are subclasses."""
 
     name = "No mirror"
+    #: Whether all cases of a run share one lab, because the candidate takes long to start. Rykte needs a new lab for
+    #: each case, since it would expect the registry's speed of the previous one.
+    keeps_lab = False
 
     def version(self) -> str:
         return ""
 
     def install(self, lab: Lab) -> None:
-        """Configure the containerds, and fill `processes` and `holder`. Starts nothing."""
+        """Configure the containerds, and fill `processes`. Starts nothing."""
         self.lab = lab
         self.nodes = [lab.nodes[name] for name in NODES]
         self.processes: dict[Node, Process] = {}
-        #: The host that others get an image from, after the first node has pulled it.
-        self.holder = self.nodes[0]
         lab.without_mirrors(*NODES)
 
     def start(self) -> None:
-        """Start all processes, and wait until they are ready. Raises `Refused`."""
-        for process in self.processes.values():
-            process.start()
-        for node in self.processes:
-            self._wait_for(node)
+        """Start all processes, and wait until they are ready."""
+        self._start(self.processes)
 
-    def restart_holder(self) -> float:
-        """Stop the holder's process, and start it again. Return the seconds from its start until it is ready."""
-        self.processes[self.holder].stop()
-        began = time.monotonic()
-        self.processes[self.holder].start()
-        self._wait_for(self.holder)
-        return time.monotonic() - began
-
-    def _wait_for(self, node: Node) -> None:
-        process, give_up = self.processes[node], time.monotonic() + 120
-        while not self._is_ready(node):
+    def check(self) -> None:
+        """Stop the benchmark if a process has ended. Pulls would go on without it, and give false figures."""
+        for node, process in self.processes.items():
             if not process.is_running():
-                raise Refused(process.tail(1))
-            if time.monotonic() > give_up:
-                raise SystemExit(f"{self.name} is not ready after two minutes. Its log ends with:\n{process.tail(10)}")
-            time.sleep(0.01)  # `eventually` pauses too long to measure a start
+                raise SystemExit(f"{self.name} has ended on {node.name}. Its log ends with:\n{process.tail(10)}")
+
+    def close(self) -> None:
+        for process in self.processes.values():
+            process.kill()  # a graceful stop would take seconds
+
+    def storage(self, node: Node) -> Path:
+        """Return the directory for what the candidate stores on this host, besides containerd's content."""
+        return self.lab.directory / node.name / "storage"
+
+    def _start(self, nodes: Collection[Node]) -> None:
+        for node in nodes:
+            self.processes[node].start()
+        give_up = time.monotonic() + 120
+        for node in nodes:
+            process = self.processes[node]
+            while not self._is_ready(node):
+                if not process.is_running() or time.monotonic() > give_up:
+                    raise SystemExit(f"{self.name} does not start. Its log ends with:\n{process.tail(10)}")
+                time.sleep(0.05)
+
+    def _write_hosts(self, address: str, option: str = "") -> None:
+        """Let each containerd ask this host before the registry."""
+        host = f'[host."http://{address}"]\ncapabilities = ["pull", "resolve"]\n{option}\n'
+        for node in self.nodes:
+            (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n{host}')
 
     def _is_ready(self, node: Node) -> bool:
         raise NotImplementedError
@@ -72,28 +115,20 @@ class NoMirror:
 
 
 class Cache(NoMirror):
-    """Debian's docker-registry as a pull-through cache, on a host of its own."""
+    """nginx as a pull-through cache that merges requests, on a host of its own."""
 
-    name = "Pull-through cache"
+    name = "Cache (nginx)"
 
     def version(self) -> str:
-        return f"docker-registry {run('docker-registry', '--version').split()[-1]}"
+        return f"nginx {run('sh', '-c', 'nginx -v 2>&1').strip().rpartition('/')[2]}"
 
     def install(self, lab: Lab) -> None:
         super().install(lab)
-        self.holder = lab.add_node("cache")
-        config = lab.directory / "cache/config.yml"
-        settings = {
-            "version": "0.1",
-            "storage": {"filesystem": {"rootdirectory": str(config.with_name("storage"))}},
-            "http": {"addr": f":{_PORT}"},
-            "proxy": {"remoteurl": f"http://{NAME}"},
-        }
-        config.write_text(json.dumps(settings))
-        self.processes[self.holder] = self._process(self.holder, "docker-registry", "serve", config)
-        host = f'[host."http://{self.holder.namespace.address}:{_PORT}"]\n  capabilities = ["pull", "resolve"]\n'
-        for node in self.nodes:
-            (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n{host}')
+        host = lab.add_node("cache")
+        config = lab.directory / "cache/nginx.conf"
+        config.write_text(_NGINX.format(storage=self.storage(host), port=_PORT, registry=NAME))
+        self.processes[host] = self._process(host, "nginx", "-c", config)
+        self._write_hosts(f"{host.namespace.address}:{_PORT}")
 
     def _is_ready(self, node: Node) -> bool:
         return _responds(node.namespace, "/v2/")
@@ -117,9 +152,6 @@ class Rykte(NoMirror):
     def start(self) -> None:
         self.lab.start_mirrors(*NODES)
 
-    def _is_ready(self, node: Node) -> bool:
-        return node.rykte.is_ready()
-
 
 class Spegel(NoMirror):
     """Spegel as its chart 0.7 or 0.8 runs it. Arguments that have their default are left out."""
@@ -133,7 +165,7 @@ class Spegel(NoMirror):
         # `spegel version` prints "devel" after `go install`, but Go's build information has the version
         found = re.search(rb"\nmod\t\S+/spegel\tv?(\S+)", self._binary.read_bytes())
         if not found:
-            raise SystemExit(f"{self._binary} is not Spegel: set SPEGEL to the binary of a release")
+            raise SystemExit(f"{self._binary} is not Spegel: set --spegel to the binary of a release")
         return f"Spegel {found[1].decode()}"
 
     def install(self, lab: Lab) -> None:
@@ -151,7 +183,7 @@ class Spegel(NoMirror):
             run(str(self._binary), "configuration", certs, *words)
             words = [f"--containerd-sock={containerd.socket}", f"--containerd-content-path={containerd.content}"]
             words += ["--bootstrap-kind=dns", "--dns-bootstrap-domain=spegel.test"]
-            words += [f"--data-dir={lab.directory / node.name / 'spegel'}"]
+            words += [f"--data-dir={self.storage(node)}"]
             if "registry-config-path" in run(str(self._binary), "registry", "--help"):  # 0.7 refuses it
                 words.append(certs)
             command = ["env", "GOMEMLIMIT=128MiB", self._binary, "registry", *words]

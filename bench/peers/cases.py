@@ -1,33 +1,34 @@
-"""The cases. Each measurement has a new lab, so that no candidate knows anything from an earlier one."""
+"""The cases. Each has an image of its own, so that no candidate has anything from an earlier one.
+
+The images are small and the links slow, so that the network decides, although all hosts share the machine's cores.
+"""
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
+from statistics import mean
 
 from bench.dataplane.measure import cpu_seconds, resident_megabytes, tree
-from bench.peers.candidates import NODES, NoMirror, Refused
-from lab.nodes.containerd import Release
+from bench.peers.candidates import NODES, NoMirror
+from lab.nodes.containerd import Containerd, Release
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 
 #: The figures of one measurement by name, and a `remark` if something went wrong.
 Result = dict[str, float | str]
-_REPOSITORY, _TAG = "team/app", "v1"
-_IMAGE = f"{_REPOSITORY}:{_TAG}"
-_UPLINK_MBIT, _ROUND_TRIP_MS = 200, 20
-_DISCARD = "  discard_unpacked_layers = true\n"
-#: A pull with a fault is stopped after this time, which is ten times as long as it takes from the registry.
-_FAULT_LIMIT_S = 20.0
-#: The pull begins this long after the outage.
-_OUTAGE_S = 5.0
-#: The kubelet's pause after a failed pull.
-_RETRY_S = 10.0
-#: Mirrors get this time after their start and after a pull, to tell each other what they have.
+_TAG = "v1"
+_UPLINK_MBIT = 80
+_ROUND_TRIP_MS = 20
+_CONNECTION_MBIT = 32
+#: On much slower links, the timeouts of Dragonfly's chart would decide.
+_LINK_MBIT = 100
+#: A pull with a fault is stopped after this time, which is five times as long as one download from the registry.
+_FAULT_LIMIT_S = 30.0
+#: Mirrors get this time after a pull, to tell each other what they have.
 _SPREAD_S = 1.0
 
 
@@ -35,23 +36,24 @@ _SPREAD_S = 1.0
 class Content:
     """An image: random bytes, or the directory of an OCI layout."""
 
+    repository: str
     source: Image | Path
     size: int
 
 
 class Stage:
-    """A lab in which a candidate runs, and whose registry has the image."""
+    """A running candidate, whose registry has the image."""
 
-    def __init__(self, lab: Lab, candidate: NoMirror, content: Content) -> None:
-        self.upstream = lab.upstream
+    def __init__(self, candidate: NoMirror, content: Content) -> None:
+        self.upstream = candidate.lab.upstream
         self.candidate = candidate
         self.nodes = candidate.nodes
-        self.size = content.size
-        self.holders = [candidate.holder]
+        self.content = content
+        self.image = f"{content.repository}:{_TAG}"
         if isinstance(content.source, Image):
-            lab.upstream.push(content.source, _REPOSITORY, _TAG)
+            self.upstream.push(content.source, content.repository, _TAG)
         else:
-            lab.upstream.push_layout(content.source, _REPOSITORY, _TAG)
+            self.upstream.push_layout(content.source, content.repository, _TAG)
 
     @contextmanager
     def uplink(self) -> Iterator[None]:
@@ -59,26 +61,31 @@ class Stage:
         self.upstream.namespace.slow_down(_UPLINK_MBIT)
         with self.upstream.far_away(_ROUND_TRIP_MS):
             yield
+        self.upstream.namespace.full_speed()
 
     def seed(self) -> None:
-        """Let the first node and all further holders pull the image, if there is a mirror that can profit from it."""
-        for node in (self.nodes[0], *self.holders[1:]) if self.candidate.processes else ():
-            node.pull(_IMAGE, 300)
-            self._registry_bytes()
+        """Let the first node pull the image, if there is a mirror that can profit from it."""
+        if self.candidate.processes:
+            self.nodes[0].pull(self.image, 300)
             time.sleep(_SPREAD_S)
 
-    def pull(self, nodes: Sequence[Node], limit_s: float = 600, fault: Callable[[Node], None] | None = None) -> Result:
-        """Let these nodes pull at the same time. When half of the image is sent, `fault` gets the busiest holder."""
-        before = {holder: holder.namespace.sent_bytes() for holder in self.holders}
-        sent, cpu = self.upstream.namespace.sent_bytes(), self._cpu_s()
-        pulls = [node.start_pull(_IMAGE, limit_s) for node in nodes]
-        while fault and not all(pull.is_done() for pull in pulls):
-            served = {holder: holder.namespace.sent_bytes() - before[holder] for holder in self.holders}
-            if sum(served.values()) > self.size / 2:
-                fault(max(served, key=served.__getitem__))
-                break
-            time.sleep(0.02)
-        outcomes = [pull.outcome() for pull in pulls]
+    def pull(self, nodes: Sequence[Node], limit_s: float = 600, fault: Callable[[], Node] | None = None) -> Result:
+        """Let these nodes pull at the same time.
+
+        `fault` is called when the registry has sent half a copy. It returns a host whose pull does not count.
+        """
+        size = self.content.size
+        sent = self.upstream.namespace.sent_bytes()
+        cpu_s = self._cpu_s()
+        pulls = {node: node.start_pull(self.image, limit_s) for node in nodes}
+        lost = None
+        while fault and not lost and not all(pull.is_done() for pull in pulls.values()):
+            time.sleep(0.1)
+            if self.upstream.namespace.sent_bytes() - sent > size / 2:
+                lost = fault()
+        outcomes = [pull.outcome() for node, pull in pulls.items() if node is not lost]
+        if not lost:
+            self.candidate.check()
         for outcome in outcomes:
             if not outcome.ok:
                 print(f"{self.candidate.name}: {outcome.status}: {outcome.message}", file=sys.stderr)
@@ -86,8 +93,8 @@ class Stage:
                 return {"remark": f"not done after {limit_s:g} s" if is_late else "the pull fails"}
         result: Result = {"seconds": max(outcome.seconds for outcome in outcomes)}
         if self.candidate.processes and not fault:
-            result["cpu_s"] = self._cpu_s() - cpu
-        return result | {"copies": (self._registry_bytes() - sent) / self.size}
+            result["cpu_s"] = self._cpu_s() - cpu_s
+        return result | {"copies": (self._registry_bytes() - sent) / size}
 
     def _cpu_s(self) -> float:
         return sum(cpu_seconds(each.pid) for each in self.candidate.processes.values() if each.is_running())
@@ -101,8 +108,39 @@ class Stage:
         return now
 
 
+def _footprint(stage: Stage) -> Result:
+    candidate = stage.candidate
+    if not candidate.processes:
+        return {}
+    if "remark" in (result := stage.pull(stage.nodes)):
+        return result
+    time.sleep(3)
+    result = {}
+    memory = {host: sum(map(resident_megabytes, tree(it.pid))) for host, it in candidate.processes.items()}
+    disk = {host: sum(it.stat().st_size for it in candidate.storage(host).rglob("*")) / 1e6 for host in memory}
+    for name, by_host in ("memory_mb", memory), ("disk_mb", disk):
+        result[name] = mean(by_host.get(node, 0.0) for node in stage.nodes)
+        result[f"central_{name}"] = sum(value for host, value in by_host.items() if host not in stage.nodes)
+    return result
+
+
 def _new(stage: Stage) -> Result:
     with stage.uplink():
+        return stage.pull(stage.nodes)
+
+
+def _links(stage: Stage) -> Result:
+    hosts = [each.namespace for each in (stage.upstream, *stage.candidate.lab.nodes.values())]
+    for host in hosts:
+        host.slow_down(_LINK_MBIT, both_ways=True, queue_ms=20)
+    result = stage.pull(stage.nodes)
+    for host in hosts:
+        host.full_speed()
+    return result
+
+
+def _connections(stage: Stage) -> Result:
+    with stage.upstream.slow_connections(_CONNECTION_MBIT):
         return stage.pull(stage.nodes)
 
 
@@ -116,119 +154,96 @@ def _held(stage: Stage) -> Result:
         return stage.pull(stage.nodes[1:2])
 
 
-def _holder_fails(stage: Stage, fault: Callable[[Node], None]) -> Result:
-    with stage.uplink():
-        stage.seed()  # over the slow uplink, or Rykte would leave the slow holder before the fault
-        for holder in stage.holders:
-            holder.namespace.slow_down(_UPLINK_MBIT)
-        return stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S, fault)
-
-
-def _holder_killed(stage: Stage) -> Result:
-    return _holder_fails(stage, lambda holder: stage.candidate.processes[holder].kill())
-
-
-def _one_of_two_killed(stage: Stage) -> Result:
-    if stage.nodes[2] in stage.candidate.processes:  # there is only one cache
-        stage.holders.append(stage.nodes[2])
-    return _holder_killed(stage)
-
-
-def _holder_cut(stage: Stage) -> Result:
-    return _holder_fails(stage, lambda holder: holder.namespace.cut())
-
-
-def _outage(stage: Stage, *, is_new: bool = False) -> Result:
-    stage.upstream.push(Image.of("earlier", 100_000), "team/earlier", _TAG)
-    for node in stage.nodes:
-        if not (is_new and node is stage.nodes[1]):
-            node.pull(f"team/earlier:{_TAG}")
-    stage.seed()
-    stage.upstream.process.kill()
-    if not stage.candidate.processes:
-        return stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S)
-    time.sleep(_OUTAGE_S)
-    began = time.monotonic()
-    result = stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S)
-    if "seconds" in result:
-        return result
-    time.sleep(_RETRY_S)
-    waited_s = time.monotonic() - began
-    result = stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S)
-    if "seconds" in result:
-        return {"seconds": waited_s + float(result["seconds"]), "remark": "needs a retry"}
-    return result
-
-
 def _moved_tag(stage: Stage) -> Result:
     stage.seed()
     newer = Image.of("newer", 100_000)
-    stage.upstream.push(newer, _REPOSITORY, _TAG)
+    stage.upstream.push(newer, stage.content.repository, _TAG)
+    time.sleep(1)  # the cache keeps a tag for that long
     result = stage.pull(stage.nodes[1:2])
     if "remark" in result:
         return result
-    return {"remark": f"gets the {'new' if stage.nodes[1].points_to(_IMAGE) == newer.digest else 'old'} image"}
+    return {"remark": f"gets the {'new' if stage.nodes[1].points_to(stage.image) == newer.digest else 'old'} image"}
 
 
-def _idle(stage: Stage) -> Result:
-    candidate = stage.candidate
-    if not candidate.processes:
-        return {}
+def _outage(stage: Stage) -> Result:
     stage.seed()
-    stage.nodes[1].pull(_IMAGE, 300)
-    time.sleep(3)
-    memory_mb = sum(map(resident_megabytes, tree(candidate.processes[candidate.holder].pid)))
-    return {"memory_mb": memory_mb, "ready_s": candidate.restart_holder()}
+    with stage.candidate.lab.without_upstream():
+        time.sleep(1)  # as in `_moved_tag`
+        return stage.pull(stage.nodes[1:2], _FAULT_LIMIT_S)
+
+
+def _downloader_lost(stage: Stage) -> Result:
+    before = stage.upstream.sent_on_connections()
+
+    def lose_downloader() -> Node:
+        (((address, _), _),) = (stage.upstream.sent_on_connections() - before).most_common(1)
+        host = next(each for each in stage.candidate.lab.nodes.values() if each.namespace.address == address)
+        host.namespace.cut()
+        for process in filter(None, (host.containerd.process, stage.candidate.processes.get(host))):
+            process.kill()
+        return host
+
+    with stage.uplink():
+        return stage.pull(stage.nodes, _FAULT_LIMIT_S, lose_downloader)
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is measured. `{image}` in the title becomes the kind and size of the image."""
+    """What is measured."""
 
     title: str
     measure: Callable[[Stage], Result]
-    #: The figures that the table shows. The plot shows the first one.
+    #: The figures that the table shows.
     figures: Sequence[str] = ("seconds", "copies")
-    is_real: bool = True
-    #: Whether containerd deletes layers after it has unpacked them.
-    discards: bool = False
+    #: The sizes of the image's layers. Without any, the image is Rykte's own.
+    layers_mb: Sequence[float] = (30, 15, 10, 5)
+    #: Changes the configuration of each containerd.
+    configure: Callable[[Containerd], None] = lambda _containerd: None
 
 
+#: For a candidate that `keeps_lab`, the first case needs empty disks, and the last one destroys a host.
 CASES = {
-    "new": Case("4 nodes pull a new image over 200 Mbit/s ({image})", _new, is_real=False),
-    "new-real": Case("4 nodes pull a new image over 200 Mbit/s ({image})", _new),
-    "fast-registry": Case("4 nodes pull a new image from a registry without a limit ({image})", _fast_registry),
-    "held": Case("Another node has the image ({image})", _held, ("seconds", "cpu_s"), is_real=False),
-    "held-real": Case("Another node has the image ({image})", _held, ("seconds", "cpu_s")),
-    "discards": Case("Another node has the image, but containerd discards layers ({image})", _held, discards=True),
-    "holder-killed": Case("The holder's mirror is killed in the middle ({image})", _holder_killed),
-    "one-of-two-killed": Case("One of two holders is killed in the middle ({image})", _one_of_two_killed),
-    "holder-cut": Case("The holder's machine dies in the middle ({image})", _holder_cut),
-    "outage": Case("The registry is down, and another node has the image ({image})", _outage, ("seconds",)),
-    "outage-new-node": Case(
-        "The registry is down, and a node without images pulls ({image})", partial(_outage, is_new=True), ("seconds",)
+    "footprint": Case(
+        "All nodes have pulled one image", _footprint, ("memory_mb", "central_memory_mb", "disk_mb", "central_disk_mb")
     ),
-    "moved-tag": Case("A tag has moved, and another node has the old image", _moved_tag, ()),
-    "idle": Case("One idle mirror", _idle, ("memory_mb", "ready_s")),
+    "new": Case(f"The registry's link has {_UPLINK_MBIT} Mbit/s", _new),
+    "links": Case(f"Each host's link has {_LINK_MBIT} Mbit/s", _links),
+    "connections": Case(f"{_CONNECTION_MBIT} Mbit/s for each connection to the registry", _connections, layers_mb=[60]),
+    "chunks": Case(
+        "The same with parallel chunks in containerd", _connections, layers_mb=[60], configure=Containerd.use_chunks
+    ),
+    "fast-registry": Case("The registry has no limit", _fast_registry, layers_mb=()),
+    "held": Case("One node pulls what another has", _held, ("seconds", "cpu_s")),
+    "discards": Case("The same, but containerd discards layers", _held, configure=Containerd.discard_layers),
+    "moved-tag": Case("A tag has moved, and another node has the old image", _moved_tag, (), [0.1]),
+    "outage": Case("The registry is down, and another node has the image", _outage, ("seconds",), [5]),
+    "downloader-lost": Case("The machine that downloads dies halfway", _downloader_lost, layers_mb=[60]),
 }
 
 
-def measure(case: Case, candidate: NoMirror, content: Content, release: Release) -> Result:
-    """Run one case with one candidate. A pull that fails and a mirror that refuses to start are results too."""
-    with Lab(release, NODES, immutable_tags="") as lab:
-        for node in lab.nodes.values() if case.discards else ():
-            config = node.containerd.config
-            config.write_text(config.read_text().replace("  snapshotter =", _DISCARD + "  snapshotter ="))
-        lab.heal()
-        candidate.install(lab)
-        try:
-            candidate.start()
-            stage = Stage(lab, candidate, content)
-            time.sleep(_SPREAD_S if len(candidate.processes) > 1 else 0)
-            return case.measure(stage)
-        except Refused as refusal:
-            print(f"{candidate.name}: {refusal}", file=sys.stderr)
-            return {"remark": "refuses to start"}
-        finally:
-            for process in candidate.processes.values():
-                process.kill()  # a graceful stop would take seconds
+def measure(candidate: NoMirror, contents: Mapping[str, Content], release: Release) -> Iterator[tuple[str, Result]]:
+    """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
+    for names in [list(contents)] if candidate.keeps_lab else [[name] for name in contents]:
+        with Lab(release, NODES, immutable_tags="") as lab, closing(candidate):
+            lab.start_upstream()
+            candidate.install(lab)
+            for name in names:
+                with _containerds(candidate, CASES[name]):
+                    if name == names[0]:
+                        candidate.start()
+                    # In a real cluster, a rollout is not the first pull of a node.
+                    Stage(candidate, Content("earlier", Image.of(f"before-{name}", 1000), 1000)).pull(candidate.nodes)
+                    yield name, CASES[name].measure(Stage(candidate, contents[name]))
+
+
+@contextmanager
+def _containerds(candidate: NoMirror, case: Case) -> Iterator[None]:
+    """Run the containerds with the configuration of this case."""
+    defaults = {node.containerd: node.containerd.config.read_text() for node in candidate.nodes}
+    for containerd in defaults:
+        case.configure(containerd)
+    candidate.lab.start_containerds(*NODES)
+    yield
+    for containerd, text in defaults.items():
+        containerd.process.kill()
+        containerd.config.write_text(text)

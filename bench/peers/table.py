@@ -1,7 +1,7 @@
 """Turns the results into the table of the comparison, with the conditions of the measurements. Pure.
 
-The results have a record for each case. It has the `title`, the names of the `figures` to show, the `conditions`, the
-share of the CPUs that was `busy` before each run, and the `runs` of each candidate.
+The results have a record for each case. It has the `title`, the `image`, the names of the `figures` to show, the
+`conditions`, the share of the CPUs that was `busy` in the pauses of each run, and the `runs` of each candidate.
 """
 
 from collections import Counter
@@ -15,8 +15,10 @@ FIGURES = {
     "seconds": "seconds",
     "copies": "copies from the registry",
     "cpu_s": "CPU seconds of the mirrors",
-    "memory_mb": "memory in MB",
-    "ready_s": "seconds until ready",
+    "memory_mb": "MB of memory on each node",
+    "central_memory_mb": "MB of memory of all central parts",
+    "disk_mb": "MB of extra disk on each node",
+    "central_disk_mb": "MB of disk of all central parts",
 }
 BEGIN, END = "<!-- `make bench NAME=peers` writes from here -->\n", "<!-- to here -->\n"
 #: If other programs use more than this share of the CPUs, times say little.
@@ -54,7 +56,8 @@ def with_table(page: str, results: Mapping[str, Record]) -> str:
         conditions.setdefault(f"{sample(record)}. {record['conditions']}", []).append(f"`{case}`")
         for index, figure in enumerate(record["figures"] or [""]):
             cells = [_cell(record["runs"].get(name), figure, with_remarks=not index) for name in names]
-            rows.append(["" if index else f"`{case}`: {record['title']}", FIGURES.get(figure, ""), *cells])
+            title = f"`{case}`: {record['title']} ({record['image']})"
+            rows.append(["" if index else title, FIGURES.get(figure, ""), *cells])
     lines = [f"| {' | '.join(row)} |" for row in rows]
     notes = [f"- {', '.join(cases)}: {text}" for text, cases in conditions.items()]
     return page[: page.index(BEGIN)] + "\n".join([BEGIN, *lines, "", *notes, "", page[page.index(END) :]])

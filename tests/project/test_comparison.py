@@ -9,7 +9,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def table(runs: dict[str, list[dict[str, float | str]]], busy: float = 0.0) -> str:
-    record = {"title": "A case", "figures": ["seconds"], "conditions": "Here.", "busy": [busy] * 3, "runs": runs}
+    record = {"title": "A case", "figures": ["seconds"], "conditions": "Here.", "image": "1 MB"}
+    record |= {"busy": [busy] * 3, "runs": runs}
     return with_table(BEGIN + END, {"case": record})
 
 

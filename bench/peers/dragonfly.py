@@ -1,0 +1,89 @@
+"""Dragonfly as a candidate, with the settings and the replicas of its chart, but without a manager."""
+
+import json
+import re
+import time
+from collections.abc import Mapping
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from bench.peers.candidates import NoMirror
+from lab.nodes.command import run
+from lab.nodes.lab import Lab
+from lab.nodes.node import Node
+from lab.nodes.process import Process
+from lab.nodes.upstream import NAME
+
+#: What the user's directory must have: two programs, and the values of the chart.
+FILES = ("scheduler", "dfdaemon", "values.yaml")
+_SCHEDULER_PORT = 8002
+_PROXY_PORT = 4001
+#: A scheduler looks for seeds at this interval. Before that, the clients would go to the registry themselves.
+_SEED_INTERVAL_S = 30.0
+
+
+class Dragonfly(NoMirror):
+    """A client on each node, and a host for each scheduler and each seed."""
+
+    name = "Dragonfly"
+    keeps_lab = True
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
+        self._values = yaml.safe_load((directory / "values.yaml").read_text())
+
+    def version(self) -> str:
+        found = re.search(r"[0-9]+\.[0-9.]+", run(str(self._directory / "dfdaemon"), "--version"))
+        return f"Dragonfly's client {found[0] if found else 'of an unknown version'}"
+
+    def install(self, lab: Lab) -> None:
+        super().install(lab)
+        self._schedulers = [lab.add_node(f"sched{number}") for number in range(self._values["scheduler"]["replicas"])]
+        seeds = [lab.add_node(f"seed{number}") for number in range(self._values["seedClient"]["replicas"])]
+        self.processes |= {node: self._scheduler(node) for node in self._schedulers}
+        self.processes |= {node: self._client(node, "seedClient") for node in seeds}
+        self.processes |= {node: self._client(node, "client") for node in self.nodes}
+        self._write_hosts(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{NAME}"')
+
+    def start(self) -> None:
+        self._start(self._schedulers)
+        began = time.monotonic()
+        super().start()
+        time.sleep(_SEED_INTERVAL_S - (time.monotonic() - began) % _SEED_INTERVAL_S + 1)
+
+    def _is_ready(self, node: Node) -> bool:
+        try:
+            node.namespace.connect(_SCHEDULER_PORT if node in self._schedulers else _PROXY_PORT).close()
+        except OSError:
+            return False
+        return True
+
+    def _scheduler(self, node: Node) -> Process:
+        config = deepcopy(self._values["scheduler"]["config"])
+        config.pop("seedPeer", None)
+        config["server"] |= {"advertiseIP": node.namespace.address, "host": node.name}
+        for name in "workHome", "logDir", "cacheDir", "pluginDir", "dataDir":
+            config["server"][name] = str(self.storage(node))
+        return self._program(node, "scheduler", config)
+
+    def _client(self, node: Node, role: str) -> Process:
+        home = self.lab.directory / node.name
+        config = deepcopy(self._values[role]["config"])
+        config.pop("manager", None)
+        config["host"] |= {"ip": node.namespace.address, "hostname": node.name}
+        config["server"] |= {"pluginDir": str(home / "plugins"), "cacheDir": str(home / "cache")}
+        config["storage"]["dir"] = str(self.storage(node))
+        config["download"]["server"]["socketPath"] = str(home / "dfdaemon.sock")
+        config["backend"]["enableHickoryDNS"] = False  # the lab has no name server
+        addresses = [f"{each.namespace.address}:{_SCHEDULER_PORT}" for each in self._schedulers]
+        (home / "dynconfig.yaml").write_text(json.dumps({"scheduler": {"addrs": addresses}}))
+        return self._program(node, "dfdaemon", config, "--console", "--log-level=info", f"--log-dir={home}/logs")
+
+    def _program(self, node: Node, name: str, config: Mapping[str, Any], *options: str) -> Process:
+        home = self.lab.directory / node.name
+        (home / "dragonfly.yaml").write_text(json.dumps(config))
+        files = f"--config={home}/dragonfly.yaml", f"--dynconfig={home}/dynconfig.yaml"
+        return self._process(node, self._directory / name, *files, *options)
