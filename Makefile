@@ -10,6 +10,8 @@ export PIP_RETRIES := 8
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# A second environment, with the image's version of Python. It runs the mirrors beside real containerds.
+IMAGE_VENV := $(VENV)/image
 # Only one pip at a time may change the environment.
 PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 SECTION := @lab/setup/section.sh
@@ -67,7 +69,8 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help root parts cluster-parts setup run demo test lint unit unit-newest chart docs workflows simulation integration e2e
+.PHONY: help root parts image-venv cluster-parts setup
+.PHONY: run demo test lint unit unit-image unit-newest chart docs workflows simulation integration e2e
 .PHONY: periodic $(PERIODIC:%=periodic-%) profiles faults soak seeds fuzz bench image release release-check publish
 .PHONY: format screenshots reference version lock vendor proto clean FORCE
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(REAL) $(PROFILES)
@@ -88,10 +91,14 @@ ifneq ($(shell id -u),0)
 	$(error `make $(MAKECMDGOALS)` needs root. These work without: make run, lint, unit, simulation and docs)
 endif
 
-setup: root $(VENV)/.test parts
+setup: root $(VENV)/.test parts image-venv
 
 parts: root | $(BIN)/python
 	@lab/setup/parts.sh
+
+# It waits for the first environment, since both write rykte.egg-info.
+image-venv: $(IMAGE_VENV)/pyvenv.cfg | $(VENV)/.run
+	@$(SUBMAKE) --silent VENV=$(IMAGE_VENV) $(IMAGE_VENV)/.run
 
 cluster-parts: setup
 	@lab/setup/parts.sh catatonit containernetworking-plugins jq openssl
@@ -108,6 +115,9 @@ lint: $(VENV)/.test ## check style, types and imports
 
 unit: $(VENV)/.test ## run the tests that only need Python
 	$(call SUITE,$(UNIT) -m "not helm",$(UNIT_PARTS))
+
+unit-image: image-venv
+	@$(SUBMAKE) unit VENV=$(IMAGE_VENV)
 
 chart: setup $(VENV)/.chart ## test the Helm chart
 	@lab/setup/programs.sh helm
@@ -276,6 +286,9 @@ clean:
 # The script also installs python3-venv on Debian.
 $(BIN)/python:
 	@PYTHON=$(PYTHON) lab/setup/venv.sh $(VENV)
+
+$(IMAGE_VENV)/pyvenv.cfg: image/versions.sh | $(BIN)/python
+	@python=$$(image/python.sh) && "$$python" -m venv --clear $(IMAGE_VENV)
 
 $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/python
 	@echo "installing what Rykte needs into $(VENV)"

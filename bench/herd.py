@@ -23,7 +23,6 @@ Usage: python -m bench.herd [CASE...] [--containerd LABEL] [--rounds 1] [--scale
 
 import argparse
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -41,6 +40,7 @@ from lab.nodes.herd import unpack_and_discard
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
+from lab.nodes.rykte import PYTHON
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 
@@ -446,7 +446,7 @@ def run(name: str, case: Case, releases: Sequence[Release], rounds: int, rows: S
             for node in lab.nodes.values():
                 node.rykte.stop()
                 node.rykte.options = (*case.options, *options)
-                node.rykte.launcher = (sys.executable, "-P", tiny_cells.__file__) if case.has_cells else ()
+                node.rykte.launcher = (str(PYTHON), "-P", tiny_cells.__file__) if case.has_cells else ()
             show("off" if options else "herd", case, mirrors=True)
     return sum(failed)
 

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import subprocess
 import tarfile
 from dataclasses import dataclass
@@ -13,6 +14,8 @@ from lab.nodes.command import run
 
 ROOT = Path(__file__).parents[1]
 NAME = "registry.test/rykte:built"
+#: The image's Debian release, and the version of its Python.
+SUITE, PYTHON_VERSION = re.findall(r"^\w+=(.*)", (ROOT / "image/versions.sh").read_text(), re.MULTILINE)
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       # Runs each argument as a command, until one fails. The image has no shell. With -I, Python ignores an injected agent.
       command:
-        - python3.11
+        - python3
         - -Ic
         - |
           import subprocess, sys

@@ -1,6 +1,5 @@
 """The rows of the fault matrix: what breaks, and which results are allowed."""
 
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from lab.faults.scene import HOLDERS, LAYER_BYTES, MIDDLE, PULL_TIMEOUT_S, Scene
 from lab.nodes import clock_behind
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.node import Node
+from lab.nodes.rykte import PYTHON
 from lab.nodes.waiting import eventually
 
 _NEAR_THE_END = LAYER_BYTES - 64 * 1024
@@ -172,7 +172,7 @@ def _clock_behind(scene: Scene) -> Outcome:
     holder = scene.holders[0]
     scene.prefer(holder)
     holder.rykte.process.stop()
-    holder.rykte.process.start(sys.executable, "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
+    holder.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
     scene.lab.start_mirrors()
     scene.wait_until_known(holder)
     scene.break_disk(holder, MIDDLE, "wrong")

@@ -243,7 +243,7 @@ class Release:
     def ask(self, node: str, path: str) -> Any:
         """Return the response of this node's mirror for `/api/v1/<path>`. Raises `CommandFailed`."""
         container = self.pod(node).container
-        return json.loads(self._cluster.nodes[node].execute(container, "python3.11", "-c", _GET, f"/api/v1/{path}"))
+        return json.loads(self._cluster.nodes[node].execute(container, "python3", "-c", _GET, f"/api/v1/{path}"))
 
     def bytes_from_peers(self, node: str) -> int:
         """Return how many bytes this node's containerd has got from peers."""

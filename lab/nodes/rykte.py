@@ -24,7 +24,9 @@ from lab.nodes.waiting import eventually
 
 REGISTRY_PORT = 7950
 METRICS_PORT = 7951
-COMMAND = Path(sys.executable).with_name("rykte")
+#: The lab's mirrors run with the image's version of Python, whichever runs the tests. `make setup` installs it.
+PYTHON = Path(sys.prefix, "image/bin/python")
+COMMAND = PYTHON.with_name("rykte")
 GUNICORN = (str(COMMAND.with_name("gunicorn")), "-k", "gevent", "wsgi:app")
 
 

@@ -9,6 +9,7 @@ set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cache=${RYKTE_CACHE:-$HOME/.cache/rykte}/programs
+. "$root/image/versions.sh"
 
 # For each program: one of the functions below, and the arguments of the function. Tests must not depend on the exact versions
 # from Debian, because they change.
@@ -39,7 +40,7 @@ declare -A sources=(
     [memberlist]="go_build lab/setup/memberlist"
     [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
     [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
-    [python-3.11]="conda_environment python=3.11"
+    [python-$python_version]="conda_environment python=$python_version"
     [python-3.15]="conda_environment python=3.15"
     [serf]="go_install github.com/hashicorp/serf/cmd/serf@v0.11.0"
     [syft]="conda_forge syft 1.44.0 52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90"

@@ -153,13 +153,11 @@ def test_access_in_the_hosts_network(cluster: Cluster, mirrors: Release) -> None
         assert hosts - {"127.0.0.1"} == {own}, sockets
 
     image, layer = push_and_hold(cluster, mirrors, "guarded")
-    cluster.run_pod(
-        "attacker", "n2", IMAGE, container={"command": ["python3.11", "-c", "import signal; signal.pause()"]}
-    )
+    cluster.run_pod("attacker", "n2", IMAGE, container={"command": ["python3", "-c", "import signal; signal.pause()"]})
     wait_for_pods(cluster, "attacker")
 
     def get(*urls: str) -> list[str]:
-        return cluster.run("kubectl", "exec", "attacker", "--", "python3.11", "-c", GET, *urls).splitlines()
+        return cluster.run("kubectl", "exec", "attacker", "--", "python3", "-c", GET, *urls).splitlines()
 
     for node in cluster.nodes.values():
         registry = f"{node.namespace.address}:{REGISTRY_PORT}/v2/test/guarded"

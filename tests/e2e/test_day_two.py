@@ -123,7 +123,7 @@ def test_a_scale_down(cluster: Cluster, mirrors: Release) -> None:
 def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, mirrors: Release) -> None:
     """A tenant's Service gets the connections to any other port of a node, but the API server refuses it ours."""
     first, second = (node.namespace for node in cluster.nodes.values())
-    cluster.run_pod("tenant", "n2", IMAGE, container={"command": ["python3.11", "-m", "http.server", str(FREE_PORT)]})
+    cluster.run_pod("tenant", "n2", IMAGE, container={"command": ["python3", "-m", "http.server", str(FREE_PORT)]})
     cluster.run("kubectl", "label", "pod/tenant", "app=tenant")
     apply_service(cluster, "external", FREE_PORT, externalIPs=[first.address])
     request = partial(ask, second, method="GET", path="/", host=first.address)

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +16,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.rykte import PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import NAME
 from lab.nodes.waiting import eventually
 
@@ -389,7 +388,7 @@ def test_a_clock_that_is_too_far_behind(lab: Lab):
     node = lab.nodes["n1"]
     node.rykte.stop()
     try:
-        node.rykte.process.start(sys.executable, "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
+        node.rykte.process.start(str(PYTHON), "-P", clock_behind.__file__, str(CLOCK_TOLERANCE_S + 100))
         eventually(node.rykte.alive_members, 20, "the mirror responds")
         wait_for_faults(node.rykte.diagnose, "clock-differs")
     finally:

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from lab.built_image import NAME, ROOT, BuiltImage, build_image
+from lab.built_image import NAME, PYTHON_VERSION, ROOT, SUITE, BuiltImage, build_image
 from lab.nodes.containerd import RELEASES
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE
@@ -20,6 +20,7 @@ from lab.nodes.waiting import eventually
 
 pytestmark = pytest.mark.timeout(900)  # for the first build on a busy machine
 
+_PYTHON = f"python{PYTHON_VERSION}"
 #: The capabilities that `ctr` gives by default.
 _CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FSETID FOWNER MKNOD NET_RAW SETGID SETUID SETFCAP SETPCAP NET_BIND_SERVICE SYS_CHROOT KILL"
@@ -27,9 +28,9 @@ _CAPABILITIES = (
 )
 _WITHOUT_CAPABILITIES = [word for name in _CAPABILITIES.split() for word in ("--cap-drop", f"CAP_{name}")]
 #: A program that loads all extension modules. It fails if a library of one of them is missing.
-_LOAD_ALL = """
+_LOAD_ALL = f"""
 import ctypes, pathlib
-found = [path for top in ("/usr/lib/python3.11", "/usr/local/lib") for path in pathlib.Path(top).rglob("*.so")]
+found = [path for top in ("/usr/lib/{_PYTHON}", "/usr/local/lib") for path in pathlib.Path(top).rglob("*.so")]
 for path in found:
     ctypes.CDLL(str(path))
 print(len(found))
@@ -173,7 +174,7 @@ def test_the_watcher_ignores_an_agent(node: Node, tmp_path: Path) -> None:
 
 def test_every_library_is_there(node: Node, tmp_path: Path) -> None:
     """All extension modules of the image can be loaded."""
-    loaded = _Container(node, "65532:65532", tmp_path).run("/usr/bin/python3.11", "-c", _LOAD_ALL)
+    loaded = _Container(node, "65532:65532", tmp_path).run("python3", "-c", _LOAD_ALL)
     assert int(loaded) > 60
 
 
@@ -189,7 +190,7 @@ def test_no_tools(image: BuiltImage) -> None:
     """The image has no compiler, shell, package manager, headers or tests. It has only three programs."""
     entries = image.entries()
     programs = {name for name in entries if re.match(r"(usr/(local/)?)?s?bin/.", name)}
-    assert programs == {"usr/bin/catatonit", "usr/bin/python3.11", "usr/local/bin/rykte"}
+    assert programs == {"usr/bin/catatonit", "usr/bin/python3", f"usr/bin/{_PYTHON}", "usr/local/bin/rykte"}
     unwanted = re.compile(
         r"dist-packages/(pip|setuptools|.*/tests?/)|/ensurepip|\.(h|c|cpp|a|pyx)$|__pycache__/.*\.tmp"
     )
@@ -201,12 +202,13 @@ def test_bytecode_is_valid(image: BuiltImage) -> None:
     """Each module has bytecode that stays valid if the file's time changes, so Python never compiles anything."""
     entries = image.entries()
     modules = [
-        name for name in entries if name.endswith(".py") and "/python3.11/" in name and not name.startswith("etc/")
+        name for name in entries if name.endswith(".py") and f"/{_PYTHON}/" in name and not name.startswith("etc/")
     ]
-    assert "usr/local/lib/python3.11/dist-packages/app/cli.py" in modules
-    compiled = [re.sub(r"([^/]+)\.py$", r"__pycache__/\1.cpython-311.pyc", name) for name in modules]
+    assert f"usr/local/lib/{_PYTHON}/dist-packages/app/cli.py" in modules
+    suffix = f"cpython-{PYTHON_VERSION.replace('.', '')}.pyc"
+    compiled = [re.sub(r"([^/]+)\.py$", rf"__pycache__/\1.{suffix}", name) for name in modules]
     assert [name for name in compiled if name not in entries] == []
-    flags = image.content("usr/local/lib/python3.11/dist-packages/app/__pycache__/cli.cpython-311.pyc")[4:8]
+    flags = image.content(f"usr/local/lib/{_PYTHON}/dist-packages/app/__pycache__/cli.{suffix}")[4:8]
     assert int.from_bytes(flags, "little") == 0b01  # PEP 552: it has a hash of the source, which Python does not check
 
 
@@ -216,18 +218,19 @@ def test_licences_and_packages(image: BuiltImage) -> None:
     assert image.content("usr/share/doc/rykte/LICENSE") == (ROOT / "LICENSE").read_bytes()
     assert image.content("usr/share/doc/rykte/NOTICE") == (ROOT / "NOTICE").read_bytes()
     packages = {Path(name).name for name in entries if name.startswith("var/lib/dpkg/status.d/")}
-    assert {"libc6", "libssl3", "python3.11-minimal"} <= packages
+    assert {"libc6", "libssl3t64", f"{_PYTHON}-minimal"} <= packages
     assert {
         name
         for name in packages
         if f"usr/share/doc/{name}/copyright" not in entries and f"usr/share/doc/{name}" not in entries
     } == set()
-    assert b"\nVersion: 3.11." in image.content("var/lib/dpkg/status.d/python3.11-minimal")
+    assert f"\nVersion: {PYTHON_VERSION}.".encode() in image.content(f"var/lib/dpkg/status.d/{_PYTHON}-minimal")
 
 
 def test_containerfile_has_the_same_settings(image: BuiltImage) -> None:
     """The Containerfile and `make image` set the same configuration."""
     text = (ROOT / "Containerfile").read_text().replace("\\\n", " ")
+    assert f"/debian:{SUITE}-slim\n" in text
     final = text[text.index("FROM scratch") :]
     said = dict(re.findall(r"^(USER|WORKDIR|ENV|EXPOSE|STOPSIGNAL|ENTRYPOINT|CMD|LABEL) +(.+)$", final, re.MULTILINE))
     config = image.config["config"]

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from lab.built_image import PYTHON_VERSION
+from lab.nodes.command import run
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -237,3 +239,8 @@ def test_late_joiner(lab: Lab):
     lab.upstream.process.stop()
     lab.nodes["n2"].pull("team/late:own")
     assert lab.nodes["n2"].has_whole(own)
+
+
+def test_mirrors_have_the_python_of_the_image(lab: Lab):
+    """These pulls meet the version of Python that ships, whichever runs the tests."""
+    assert run(f"/proc/{lab.nodes['n1'].rykte.process.pid}/exe", "--version").startswith(f"Python {PYTHON_VERSION}.")

@@ -25,7 +25,7 @@ from lab.nodes.containerd import RELEASES
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process, inside
-from lab.nodes.rykte import COMMAND
+from lab.nodes.rykte import COMMAND, PYTHON
 from lab.nodes.upstream import PASSWORDS
 from lab.nodes.waiting import eventually
 from lab.profiles.profile import PROFILES
@@ -224,7 +224,7 @@ def _enter(root: Path, mode: str, mounts: Mapping[str, tuple[Path, str]], progra
 
     `mounts` has the source and the mode (`ro` or `rw`) for each path. `programs` comes first in the PATH.
     """
-    shared = filter(Path.exists, map(Path, (*_SYSTEM, sys.base_prefix, sys.prefix, CHART.parent, programs)))
+    shared = filter(Path.exists, map(Path, (*_SYSTEM, PYTHON.resolve().parents[1], sys.prefix, CHART.parent, programs)))
     table = {"/": (root, "rw"), **{str(path): (path, "ro") for path in shared}, **mounts}
     lines = (f"{source} {root}{path} none rbind,{how},X-mount.mkdir\n" for path, (source, how) in sorted(table.items()))
     _write(Path(f"{root}.fstab"), "".join(lines))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.built_image import build_image
+from lab.built_image import PYTHON_VERSION, build_image
 from lab.nodes.command import run
 
 _MACHINES = {"amd64": 62, "arm64": 183}  # the field e_machine in the head of an ELF file
@@ -21,7 +21,7 @@ def test_other_architecture_twice(tmp_path: Path) -> None:
     entries = image.entries()
     programs = [name for name, entry in entries.items() if entry.isfile() and (".so" in name or "bin/python" in name)]
     heads = {name: image.content(name)[:20] for name in programs if name.endswith(f"{_TRIPLETS[other]}.so")}
-    heads["usr/bin/python3.11"] = image.content("usr/bin/python3.11")[:20]
+    heads["python"] = image.content(f"usr/bin/python{PYTHON_VERSION}")[:20]
     assert len(heads) > 20
     assert {int.from_bytes(head[18:20], "little") for head in heads.values()} == {_MACHINES[other]}
     assert [name for name in entries if _TRIPLETS[own] in name] == []
