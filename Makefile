@@ -54,7 +54,8 @@ REAL := $(INTEGRATION) $(E2E) $(SERF) $(call files_in,versions stress)
 PROFILES := $(patsubst lab/profiles/%.toml,profile-%,$(wildcard lab/profiles/*.toml))
 PERIODIC := versions clusters serf stress release
 # The longest targets start first, so that they don't run alone at the end.
-LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/e2e/test_day_two.py tests/fuzz $(APP) \
+LONGEST := tests/e2e/test_cluster.py tests/e2e/test_cluster_growth.py tests/e2e/test_day_two.py \
+  tests/versions/test_chunked_rollouts.py tests/fuzz $(APP) chart \
   $(patsubst %,tests/simulation/test_%.py,pulls fleets seeing herd_rules cells) \
   $(foreach name,tags faults image pull engines,tests/integration/test_$(name).py $(call with,1.7,tests/integration/test_$(name).py))
 # The sizes of the job `stress`. A release needs larger ones: see docs/how-to/release.md.
@@ -69,8 +70,8 @@ REGISTRY ?= localhost:5000
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' app/__init__.py)
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-.PHONY: help root parts image-venv cluster-parts setup
-.PHONY: run demo test lint unit unit-image unit-newest chart docs workflows simulation integration e2e
+.PHONY: help root privileged setup setup-pulls containerd image-venv cluster-parts
+.PHONY: run demo test test-parts lint unit unit-image unit-newest chart docs workflows simulation integration e2e
 .PHONY: periodic $(PERIODIC:%=periodic-%) profiles faults soak seeds fuzz bench image release release-check publish
 .PHONY: format screenshots reference version lock vendor proto clean FORCE
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(REAL) $(PROFILES)
@@ -85,30 +86,43 @@ run: $(VENV)/.run ## start three nodes on loopback, and watch their pulls in the
 demo: setup ## the same with real containerds that share one download; ARGS='--nodes 12 --port 8080'
 	@$(BIN)/python -m demo.lab $(ARGS)
 
-# A target that needs root has this or `setup` as its first prerequisite, and so stops before it installs anything.
+# A target that needs root has this, `privileged` or `setup` as its first prerequisite, and so stops before it installs anything.
 root:
 ifneq ($(shell id -u),0)
-	$(error `make $(MAKECMDGOALS)` needs root. These work without: make run, lint, unit, simulation and docs)
+	$(error `make $(MAKECMDGOALS)` needs root. These work without: make run, test, lint, unit, chart, simulation and docs)
 endif
 
-setup: root $(VENV)/.test parts image-venv
+# Root in a plain container can install packages, but can't run the lab.
+privileged: root
+	$(if $(shell lab/setup/lacks.sh pulls),$(error `make $(MAKECMDGOALS)` needs $(shell lab/setup/lacks.sh pulls)))
 
-parts: root | $(BIN)/python
-	@lab/setup/parts.sh
+setup: setup-pulls
+	@lab/setup/packages.sh chromium chromium-driver prometheus runc serf skopeo systemd umoci zstd
+
+setup-pulls: privileged $(VENV)/.test containerd image-venv
+
+containerd: privileged | $(BIN)/python
+	@lab/setup/packages.sh docker-registry iproute2 iptables openssl
+	$(if $(RYKTE_TEST_CONTAINERD2),,@lab/setup/programs.sh containerd-2)
 
 # It waits for the first environment, since both write rykte.egg-info.
 image-venv: $(IMAGE_VENV)/pyvenv.cfg | $(VENV)/.run
 	@$(SUBMAKE) --silent VENV=$(IMAGE_VENV) $(IMAGE_VENV)/.run
 
 cluster-parts: setup
-	@lab/setup/parts.sh catatonit containernetworking-plugins jq openssl
+	@lab/setup/packages.sh catatonit containernetworking-plugins jq
 	$(SECTION) "programs" lab/setup/programs.sh coredns etcd helm kubectl kubernetes-node kubernetes-server
 
 # --- The presubmit (.ci/run)
 
-test: root ## run lint, unit, chart and docs, and pulls with real containerds
-	$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 setup $(VENV)/.chart $(VENV)/.docs
-	$(call SIDE_BY_SIDE,$(PULLS) chart $(UNIT_PARTS) lint docs workflows)
+test: ## run lint, unit, chart, docs and real pulls, as far as you can on this machine; ALL=1 fails if a part is left out
+	@lab/setup/test.sh $(SUBMAKE)
+
+# Installs what the PARTS of `make test` need, and runs them.
+test-parts:
+	$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 \
+	  $(if $(filter pulls,$(PARTS)),setup-pulls) $(addprefix $(VENV)/.,$(filter chart docs,$(PARTS)))
+	$(call SIDE_BY_SIDE,$(patsubst pulls,$(PULLS),$(patsubst unit,$(UNIT_PARTS),$(PARTS))))
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" lab/setup/lint.sh
@@ -119,8 +133,8 @@ unit: $(VENV)/.test ## run the tests that only need Python
 unit-image: image-venv
 	@$(SUBMAKE) unit VENV=$(IMAGE_VENV)
 
-chart: setup $(VENV)/.chart ## test the Helm chart
-	@lab/setup/programs.sh helm
+chart: $(VENV)/.chart ## test the Helm chart
+	@lab/setup/programs.sh helm promtool
 	$(SECTION) "chart" $(PYTEST) -m helm tests/chart $(ARGS)
 
 docs: $(VENV)/.docs ## build the docs site in build/docs/site, and check all links
@@ -161,7 +175,7 @@ tests/serf/%@current: root FORCE
 
 # --- The periodic jobs. CONTRIBUTING.md says which change needs which job.
 
-periodic: root ## run all that is too slow for the presubmit; JOB=versions, clusters, serf, stress or release
+periodic: privileged ## run all that is too slow for the presubmit; JOB=versions, clusters, serf, stress or release
 	$(if $(filter-out $(PERIODIC),$(JOB)),$(error there is no job `$(filter-out $(PERIODIC),$(JOB))`; choose from: $(PERIODIC)))
 	@status=0; for job in $(or $(JOB),$(PERIODIC)); do \
 	  lab/setup/part.sh "job $$job" $(SUBMAKE) --keep-going periodic-$$job || status=1; done; exit $$status
@@ -229,7 +243,8 @@ bench: setup $(VENV)/.plots ## run the benchmark NAME with ARGS, or list them
 image: ## build the container image as dist/rykte-ARCH.tar; ARCH=arm64, IMAGE=name:tag, REFRESH=1
 	@image/build.sh $(ARCH)
 
-release: setup ## build all files of a release in dist/release; REGISTRY=host/path, SOURCE_URL=https://…, TAG=vX.Y.Z
+release: root $(VENV)/.test ## build all files of a release in dist/release; REGISTRY=host/path, SOURCE_URL=https://…, TAG=vX.Y.Z
+	@lab/setup/packages.sh skopeo umoci
 	@rm -rf dist/release
 	$(call WITH,helm syft) $(BIN)/python -m release.build --output=dist/release \
 	  --registry="$(REGISTRY)" --url="$$SOURCE_URL" --tag="$$TAG"

@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[1]
 
 _CONTAINERDS = ("lab/setup/programs.sh containerd-1.6 containerd-2.4",)
 _CLUSTER = ("make --silent cluster-parts",)
-_NGINX = "lab/setup/parts.sh nginx-light"
+_NGINX = "lab/setup/packages.sh nginx-light"
 _OTHER_SERVERS = (_NGINX, "lab/setup/programs.sh gomirror")
 
 

@@ -40,6 +40,7 @@ declare -A sources=(
     [memberlist]="go_build lab/setup/memberlist"
     [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
     [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
+    [promtool]="debian trixie promtool"
     [python-$python_version]="conda_environment python=$python_version"
     [python-3.15]="conda_environment python=3.15"
     [serf]="go_install github.com/hashicorp/serf/cmd/serf@v0.11.0"
@@ -57,7 +58,7 @@ fail() {
 debian() {
     local address names packages own=(
         -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=/dev/null -o "Dir::State::Lists=$work/lists"
-        -o "Dir::Cache=$work" -o APT::Sandbox::User=root
+        -o "Dir::Cache=$work" -o "APT::Sandbox::User=$(id -un)"
         # Fail if a list is missing, after retries of one minute.
         -o APT::Update::Error-Mode=any -o Acquire::Retries=6
         # Accept an outdated mirror. Signatures are still checked.

@@ -14,6 +14,7 @@ import yaml
 
 from app.doctor.diagnosis import FAULTS, Severity
 from app.telemetry.metrics import Metrics
+from lab.programs import program
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
 from tests.chart.conftest import CHART, Render, only
@@ -47,9 +48,7 @@ def alert_rules() -> list[dict[str, Any]]:
 
 
 def promtool(*arguments: str | Path, cwd: Path) -> None:
-    program = shutil.which("promtool")
-    assert program is not None, "no promtool: `make chart` installs Debian's package prometheus"
-    done = subprocess.run([program, *arguments], cwd=cwd, capture_output=True, text=True, check=False)
+    done = subprocess.run([program("promtool"), *arguments], cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

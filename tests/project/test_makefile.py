@@ -1,4 +1,4 @@
-"""The Makefile, the workflows and CONTRIBUTING.md agree about root and about the periodic jobs."""
+"""The Makefile, the workflows and CONTRIBUTING.md agree about what each command needs, and about the periodic jobs."""
 
 import os
 import re
@@ -10,20 +10,55 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 NEEDS = dict(re.findall(r"^\| `make (.+?)` \|.*\| (.+) \|$", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
+#: Root on Debian, which `grep` finds, without the right to mount.
+PLAIN_CONTAINER = {"id": "echo 0", "unshare": "exit 1", "uname": "echo Linux x86_64", "grep": "true"}
+
+
+def run_with(directory: Path, programs: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]:
+    """Run a command on a machine whose `programs` are these lines of shell."""
+    for name, line in programs.items():
+        (directory / name).write_text(f"#!/bin/sh\n{line}\n")
+        (directory / name).chmod(0o755)
+    environment = {"PATH": f"{directory}:{os.environ['PATH']}"}
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize("goals", NEEDS)
 def test_without_root(tmp_path, goals):
     """A command that needs root says so in one line before it runs anything. The others begin."""
-    (tmp_path / "id").write_text("#!/bin/sh\necho 1000\n")
-    (tmp_path / "id").chmod(0o755)
-    command, path = ["make", "--dry-run", *goals.split()], f"{tmp_path}:{os.environ['PATH']}"
-    done = subprocess.run(command, cwd=ROOT, env={"PATH": path}, capture_output=True, text=True, check=False)
+    done = run_with(tmp_path, {"id": "echo 1000"}, "make", "--dry-run", *goals.split())
     if "root" in NEEDS[goals]:
         assert (done.returncode, done.stdout) == (2, "")
         assert re.fullmatch(f".*`make {goals}` needs root.*\n", done.stderr)
     else:
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("status", [0, 2])
+@pytest.mark.parametrize(
+    ("machine", "parts", "left_out"),
+    [
+        ({}, "unit lint docs chart workflows", ["pulls"]),
+        ({"id": "echo 1000", "unshare": "true"}, "unit lint docs chart workflows", ["pulls"]),
+        ({"uname": "echo Linux aarch64"}, "unit lint docs", ["pulls", "chart", "workflows"]),
+    ],
+)
+def test_parts_that_are_left_out(tmp_path, machine, parts, left_out, status):
+    """`make test` has the result of the parts that can run, and its last lines name the others."""
+    programs = PLAIN_CONTAINER | machine | {"submake": f'echo "$2"; exit {status}'}
+    done = run_with(tmp_path, programs, "make", "test", "SUBMAKE=submake")
+    lines = done.stdout.splitlines()
+    assert (done.returncode, lines[0]) == (status, f"PARTS={parts}")
+    assert re.findall(r"left out: (\w+), which needs \w", "".join(lines[-len(left_out) :])) == left_out
+
+
+@pytest.mark.parametrize("command", [".ci/run", "make demo", "make integration", "make periodic"])
+def test_in_a_plain_container(tmp_path, command):
+    """The presubmit, and other commands that need the lab, fail with the reason before they run a test."""
+    done = run_with(tmp_path, PLAIN_CONTAINER, "env", "MAKEFLAGS=SUBMAKE=echo", *command.split())
+    assert done.returncode == 2
+    assert "needs root with CAP_SYS_ADMIN" in done.stdout + done.stderr
+    assert "passed" not in done.stdout
 
 
 @pytest.mark.parametrize("workflow", ["nightly", "release"])

@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that the tests use, and gets a containerd 2.x.
-# Can be run again, and is quick if everything is installed. It starts, enables and changes no service.
-# usage: parts.sh [DEBIAN_PACKAGE...]    additional packages to install
-#
-# RYKTE_TEST_CONTAINERD2    a containerd 2.x binary to use instead of the downloaded one
+# Installs Debian packages. Can be run again, and is quick if they are installed. It starts, enables and changes no service.
+# usage: packages.sh PACKAGE...
 set -euo pipefail
 
-packages=(chromium chromium-driver docker-registry iproute2 iptables prometheus runc serf skopeo systemd umoci util-linux zstd "$@")
-containerd2=${RYKTE_TEST_CONTAINERD2:-${RYKTE_CACHE:-$HOME/.cache/rykte}/programs/containerd-2/bin/containerd}
+packages=("$@")
 export DEBIAN_FRONTEND=noninteractive
 apt=(apt-get -o DPkg::Lock::Timeout=120 -o Acquire::Retries=6 -qq)
 
@@ -15,7 +11,7 @@ temporary=()
 trap 'rm -rf "${temporary[@]}"' EXIT
 
 fail() {
-    printf 'make setup: %s\n' "$*" >&2
+    printf 'make: %s\n' "$*" >&2
     exit 1
 }
 
@@ -61,12 +57,4 @@ install_packages() {
     disable_services_of "${missing[@]}"
 }
 
-print_versions() {
-    [ -x "$containerd2" ] || fail "$containerd2 is missing or not executable"
-    "$containerd2" --version
-    dpkg-query -W -f '${Package} ${Version}\n' chromium docker-registry serf
-}
-
 install_packages
-[ -n "${RYKTE_TEST_CONTAINERD2:-}" ] || "$(dirname "${BASH_SOURCE[0]}")/programs.sh" containerd-2
-print_versions
