@@ -17,6 +17,7 @@ PIP := flock $(VENV) $(BIN)/python -m pip --disable-pip-version-check --quiet
 SECTION := @lab/setup/section.sh
 CACHE := $(or $(RYKTE_CACHE),$(HOME)/.cache/rykte)
 VENDOR := $(CURDIR)/app/admin/http/web_ui/vendor
+MARKDOWN := *.md docs helm tests
 PYTEST := $(BIN)/python -m pytest -q
 SUBMAKE := $(MAKE) --no-print-directory
 # How many test files run at once. Tests with real programs wait for about half of their time.
@@ -125,7 +126,7 @@ test-parts:
 	$(call SIDE_BY_SIDE,$(patsubst pulls,$(PULLS),$(patsubst unit,$(UNIT_PARTS),$(PARTS))))
 
 lint: $(VENV)/.test ## check style, types and imports
-	$(SECTION) "lint" lab/setup/lint.sh
+	$(SECTION) "lint" lab/setup/lint.sh $(MARKDOWN)
 
 unit: $(VENV)/.test ## run the tests that only need Python
 	$(call SUITE,$(UNIT) -m "not helm",$(UNIT_PARTS))
@@ -257,8 +258,9 @@ ifdef TAG
 	  $(if $(findstring -,$(VERSION)),--prerelease) dist/release/*
 endif
 
-format: $(VENV)/.test ## format the code
+format: $(VENV)/.test ## format the code and the Markdown
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format .
+	@$(BIN)/mdformat $(MARKDOWN)
 
 # --- Chores. CONTRIBUTING.md lists them.
 

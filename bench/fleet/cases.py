@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from lab.docs.formatting import formatted
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB
 
@@ -30,7 +31,7 @@ def with_table(page: str, name: str, rows: Iterable[Sequence[str]]) -> str:
     """Return the page with a new table between the two marks that have this name."""
     begin, end = (f"<!-- {mark}: make bench NAME=fleet, {name} -->\n" for mark in ("begin", "end"))
     before, after = page.partition(begin)[0], page.partition(end)[2]
-    return "".join([before, begin, *(f"| {' | '.join(row)} |\n" for row in rows), end, after])
+    return formatted("".join([before, begin, *(f"| {' | '.join(row)} |\n" for row in rows), end, after]))
 
 
 def fleet_rows(results: Results) -> Iterator[list[str]]:

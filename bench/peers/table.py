@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from statistics import mean, median
 from typing import Any
 
+from lab.docs.formatting import formatted
+
 Record = Mapping[str, Any]
 Runs = Sequence[Mapping[str, Any]]
 FIGURES = {
@@ -60,7 +62,7 @@ def with_table(page: str, results: Mapping[str, Record]) -> str:
             rows.append(["" if index else title, FIGURES.get(figure, ""), *cells])
     lines = [f"| {' | '.join(row)} |" for row in rows]
     notes = [f"- {', '.join(cases)}: {text}" for text, cases in conditions.items()]
-    return page[: page.index(BEGIN)] + "\n".join([BEGIN, *lines, "", *notes, "", page[page.index(END) :]])
+    return formatted(page[: page.index(BEGIN)] + "\n".join([BEGIN, *lines, "", *notes, "", page[page.index(END) :]]))
 
 
 def _cell(runs: Runs | None, figure: str, *, with_remarks: bool) -> str:

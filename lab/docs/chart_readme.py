@@ -12,6 +12,8 @@ from typing import Any
 
 import yaml
 
+from lab.docs.formatting import formatted
+
 CHART = Path(__file__).parents[2] / "helm"
 _KEY = re.compile(r"(?P<indent> *)(?P<key>[A-Za-z]+):")
 _INTRODUCTION = CHART / "files/introduction.md"
@@ -70,9 +72,8 @@ def readme() -> str:
     rows = [
         f"| `{each.path}` | `{json.dumps(each.default, ensure_ascii=False)}` | {each.comment} |" for each in values()
     ]
-    return "\n".join(
-        [_INTRODUCTION.read_text(), "| value | default | what it does |", "| --- | --- | --- |", *rows, ""]
-    )
+    head = ["| value | default | what it does |", "| -- | -- | -- |"]
+    return formatted("\n".join([_INTRODUCTION.read_text(), *head, *rows]))
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from itertools import groupby
 
 from app.config.config import OPTIONS
 from app.config.option import Option
+from lab.docs.formatting import formatted
 
 _HEAD = """\
 # Options of `rykte serve`
@@ -26,7 +27,7 @@ def page() -> str:
     parts = [_HEAD]
     for section, options in groupby(OPTIONS.values(), key=lambda each: each.section):
         parts += [f"## {section}\n", *map(_entry, options)]
-    return "\n".join(parts)
+    return formatted("\n".join(parts))
 
 
 def _entry(each: Option) -> str:

@@ -13,6 +13,7 @@ from app.admin.http.openapi import document
 from app.cli import cli
 from app.doctor.diagnosis import FAULTS
 from app.telemetry.metrics import Metrics
+from lab.docs.formatting import formatted
 from lab.profiles.profile import PROFILES
 
 FOLDER = Path(__file__).parents[2] / "docs/reference"
@@ -158,14 +159,14 @@ def _names(names: Iterable[str]) -> str:
 
 
 def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    lines = [head, ("---",) * len(head), *rows]
+    lines = [head, ("--",) * len(head), *rows]
     return "\n".join("| " + " | ".join(" ".join(cell.split()) for cell in line) + " |" for line in lines)
 
 
 def pages() -> dict[Path, str]:
     """Return the text of each generated page."""
     paths = {FOLDER / f"{page.__name__}.md": page for page in (commands, api, metrics, findings)}
-    return {path: "\n\n".join(page()) + "\n" for path, page in (paths | {_DISTRIBUTIONS: distributions}).items()}
+    return {path: formatted("\n\n".join(page())) for path, page in (paths | {_DISTRIBUTIONS: distributions}).items()}
 
 
 if __name__ == "__main__":

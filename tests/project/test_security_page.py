@@ -8,7 +8,7 @@ from tests.project.test_architecture import ROOT
 
 _SECTION = (ROOT / "SECURITY.md").read_text().partition("## Attackers")[2].partition("\n## ")[0]
 _CELLS = [line.strip("| ").split("|") for line in _SECTION.splitlines() if line[:1] == "|"]
-ROWS = [cells for cells in _CELLS if cells[-1].strip() not in ("Test", "---")]
+ROWS = [cells for cells in _CELLS if cells[-1].strip() not in ("Test", "--")]
 
 
 def test_there_are_rows():
