@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.docs.formatting import formatted
 from lab.docs.site import DocsError, build
 
 
@@ -50,3 +51,8 @@ def test_a_page_must_be_in_the_index(tmp_path):
     """A page that docs/index.md does not list fails the build."""
     with pytest.raises(DocsError, match=r"page\.md"):
         site(tmp_path, "text", listed=False)
+
+
+def test_escapes_of_the_formatter(tmp_path):
+    """A page shows the same text after `make format` has escaped it."""
+    assert "1&lt;=x, _default" in site(tmp_path, formatted("1<=x, _default"))
