@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import mdformat
 import yaml
 
 from app import __version__ as VERSION  # noqa: N812
@@ -38,7 +39,8 @@ def main(registry: str, url: str, tag: str, output: Path) -> None:
         raise click.ClickException(f"REGISTRY={registry} must be a host with a path, such as registry.example/team")
     notes = release_notes((ROOT / "CHANGELOG.md").read_text(), VERSION, tag)
     output.mkdir(parents=True)
-    (output / "notes.md").write_text(with_absolute_links(notes, "", url))
+    # GitHub's page of a release shows each line break.
+    (output / "notes.md").write_text(mdformat.text(with_absolute_links(notes, "", url), options={"wrap": "no"}))
     with tempfile.TemporaryDirectory() as directory:
         work = Path(directory)
         source = _copy_source(work / "source")

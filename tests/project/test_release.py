@@ -59,7 +59,8 @@ def test_notes():
     """The notes are the changelog's section about the version. It needs a date only for a tag."""
     assert release_notes(CHANGELOG, "1.1.0", "v1.1.0") == NOTES
     assert release_notes(CHANGELOG, "1.2.0", "") == "- New.\n"
-    assert release_notes((ROOT / "CHANGELOG.md").read_text(), __version__, "")
+    # Artifact Hub lists only the entries below a heading.
+    assert "### " in release_notes((ROOT / "CHANGELOG.md").read_text(), __version__, "")
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,7 @@ def test_sbom(files: Path, architecture: str) -> None:
     """The SBOM lists Rykte, Debian's packages of this architecture, and the locked versions of the requirements."""
     sbom = (files / f"rykte-{__version__}-{architecture}.spdx.json").read_text()
     assert "pkg:pypi/rykte@" in sbom
-    assert re.search(rf"pkg:deb/debian/libssl3@[^\"]*arch={architecture}", sbom)
+    assert re.search(rf"pkg:deb/debian/libssl3t64@[^\"]*arch={architecture}", sbom)
     for name in names(metadata()["options"]["install_requires"]):
         assert any(f"pkg:pypi/{name}@{version}" in sbom for version in pins("run.txt")[name]), name
 
