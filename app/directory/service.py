@@ -129,6 +129,8 @@ class DirectoryService:
             with_more = names & {each.name for each in self.candidates(fingerprint)}
             if tombstones % 2 == 0:
                 found |= dict.fromkeys(names - with_more, tombstones > 0)
+            if not with_more:
+                break
             names = with_more
         return found
 
