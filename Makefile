@@ -38,6 +38,8 @@ UNIT := tests/app tests/gossip tests/fuzz tests/contracts tests/project tests/ch
 # tests/app runs in three processes, divided by the first letters of its folders.
 APP := app-a-d app-e-o app-p-z
 UNIT_PARTS := $(UNIT:tests/app=$(APP))
+# If `make test` has left ipv6 out of its PARTS, the unit tests with that mark don't run.
+UNIT_MARKS := -m "not helm$(if $(PARTS),$(if $(filter ipv6,$(PARTS)),, and not ipv6))"
 SIMULATION := $(call files_in,simulation)
 INTEGRATION := $(call files_in,integration)
 # The integration tests that `make test` runs.
@@ -123,13 +125,13 @@ test: ## run lint, unit, chart, docs and real pulls, as far as you can on this m
 test-parts:
 	$(SECTION) "set-up" $(SUBMAKE) --silent --jobs=2 \
 	  $(if $(filter pulls,$(PARTS)),setup-pulls) $(addprefix $(VENV)/.,$(filter chart docs,$(PARTS)))
-	$(call SIDE_BY_SIDE,$(patsubst pulls,$(PULLS),$(patsubst unit,$(UNIT_PARTS),$(PARTS))))
+	$(call SIDE_BY_SIDE,$(patsubst pulls,$(PULLS),$(patsubst unit,$(UNIT_PARTS),$(filter-out ipv6,$(PARTS)))))
 
 lint: $(VENV)/.test ## check style, types and imports
 	$(SECTION) "lint" lab/setup/lint.sh $(MARKDOWN)
 
 unit: $(VENV)/.test ## run the tests that only need Python
-	$(call SUITE,$(UNIT) -m "not helm",$(UNIT_PARTS))
+	$(call SUITE,$(UNIT) $(UNIT_MARKS),$(UNIT_PARTS))
 
 unit-image: image-venv
 	@$(SUBMAKE) unit VENV=$(IMAGE_VENV)
@@ -159,10 +161,10 @@ e2e: cluster-parts ## test the chart on Kubernetes clusters; FILES=tests/e2e/tes
 	$(call SUITE,$(E2E),,$(CLUSTERS))
 
 $(UNIT) $(SIMULATION): $(VENV)/.test
-	$(SECTION) "$@" $(PYTEST) -m "not helm" $@
+	$(SECTION) "$@" $(PYTEST) $(UNIT_MARKS) $@
 
 $(APP): app-%: $(VENV)/.test
-	$(SECTION) "tests/app/[$*]*" $(PYTEST) tests/app/[$*]*
+	$(SECTION) "tests/app/[$*]*" $(PYTEST) $(UNIT_MARKS) tests/app/[$*]*
 
 $(REAL): root
 	$(SECTION) "$@" $(PYTEST) $@
@@ -304,7 +306,8 @@ clean:
 $(BIN)/python:
 	@PYTHON=$(PYTHON) lab/setup/venv.sh $(VENV)
 
-$(IMAGE_VENV)/pyvenv.cfg: image/versions.sh | $(BIN)/python
+# Its Python can be in the cache, so it is made again if somebody has deleted that.
+$(IMAGE_VENV)/pyvenv.cfg: image/versions.sh $(if $(realpath $(IMAGE_VENV)/bin/python),,FORCE) | $(BIN)/python
 	@python=$$(image/python.sh) && "$$python" -m venv --clear $(IMAGE_VENV)
 
 $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/python

@@ -28,6 +28,8 @@ class DocsError(Exception):
 def build(root: Path, output: Path) -> Path:
     """Build the site of the repository `root` in `output`, and return its first page. Raises `DocsError`."""
     shutil.rmtree(output, ignore_errors=True)
+    if output.exists():
+        raise DocsError(f"can't delete the old site; if root has built it, run: sudo rm -r {output}")
     for file in _linked_files(root):
         copy = output / "source" / file.relative_to(root)
         copy.parent.mkdir(parents=True, exist_ok=True)

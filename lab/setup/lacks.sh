@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Prints what this user on this machine lacks for a part of `make test`, or nothing if the part can run. It installs nothing.
-# usage: lacks.sh chart|workflows|pulls
+# usage: lacks.sh chart|workflows|ipv6|pulls
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+. "$root/image/versions.sh"
 
 is_debian() {
     grep -qsx ID=debian /etc/os-release
@@ -20,20 +21,25 @@ can_make_namespaces() {
         ((0x$(awk '$1 == "CapEff:" { print $2 }' /proc/self/status) >> cap_net_admin & 1))
 }
 
+can_get_image_python() {
+    can_use_conda_forge || grep -qx "VERSION_CODENAME=$suite" /etc/os-release || "$root/image/python.sh" --installed &>/dev/null
+}
+
 case $1 in
 chart) { is_debian && can_use_conda_forge; } || echo "Debian on x86-64, for Helm and promtool" ;;
 workflows) can_use_conda_forge || echo "Linux on x86-64, for actionlint and zizmor" ;;
+ipv6) grep -qs '^0*1 ' /proc/net/if_inet6 || echo "the address ::1, for a few of the unit tests" ;;
 pulls)
     if [ "$(id -u)" != 0 ] || ! can_make_namespaces; then
         echo "root with CAP_SYS_ADMIN and CAP_NET_ADMIN, for real containerds (in a container: --privileged)"
     elif ! is_debian; then
         echo "Debian, for its packages of containerd and a registry"
-    elif ! can_use_conda_forge && ! "$root/image/python.sh" --installed &>/dev/null; then
-        echo "the Python of image/versions.sh, with its module venv"
+    elif ! can_get_image_python; then
+        echo "Python $python_version with venv, as in the image (name it by PYTHON=)"
     fi
     ;;
 *)
-    echo "lacks.sh: there is no part $1; choose chart, workflows or pulls" >&2
+    echo "lacks.sh: there is no part $1; choose chart, workflows, ipv6 or pulls" >&2
     exit 2
     ;;
 esac

@@ -63,7 +63,8 @@ debian() {
         -o APT::Update::Error-Mode=any -o Acquire::Retries=6
         # Accept an outdated mirror. Signatures are still checked.
         -o Acquire::Check-Valid-Until=false)
-    address=$(apt-get --print-uris update | awk -F "'|dists/" 'NR == 1 { print $2 }') # this machine's Debian mirror
+    # This machine's Debian mirror. The first source may be another vendor's, but those have no suite of updates.
+    address=$(apt-get --print-uris update | awk -F "'|dists/" 'NR == 1 || $3 ~ /^[a-z]+-updates\// { found = $2 } END { print found }')
     [ -n "$address" ] || fail "/etc/apt has no Debian mirror, so $2 can't be downloaded"
     printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s main\n' "$address" "$1" >"$work/sources.list"
     mkdir -p "$work/lists/partial"

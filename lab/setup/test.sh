@@ -7,7 +7,7 @@ set -euo pipefail
 
 parts=(unit lint docs)
 left_out=
-for part in pulls chart workflows; do
+for part in pulls chart workflows ipv6; do
     lacks=$("$(dirname "${BASH_SOURCE[0]}")/lacks.sh" "$part")
     if [ -z "$lacks" ]; then
         parts+=("$part")

@@ -169,7 +169,7 @@ def test_keys() -> None:
         node.stop()
 
 
-@pytest.mark.parametrize("family", ["IPv4", "IPv6"])
+@pytest.mark.parametrize("family", ["IPv4", pytest.param("IPv6", marks=pytest.mark.ipv6)])
 def test_bind_and_advertise_differ(family: str) -> None:
     """A node that listens on all addresses announces only `local.host`, and is reachable there."""
     host, other_host = (fresh_host(), fresh_host()) if family == "IPv4" else ("::1", "::1")

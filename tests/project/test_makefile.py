@@ -10,7 +10,7 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 NEEDS = dict(re.findall(r"^\| `make (.+?)` \|.*\| (.+) \|$", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
-#: Root on Debian, which `grep` finds, without the right to mount.
+#: Root without the right to mount. `grep` finds that the machine has Debian and IPv6.
 PLAIN_CONTAINER = {"id": "echo 0", "unshare": "exit 1", "uname": "echo Linux x86_64", "grep": "true"}
 
 
@@ -38,9 +38,10 @@ def test_without_root(tmp_path, goals):
 @pytest.mark.parametrize(
     ("machine", "parts", "left_out"),
     [
-        ({}, "unit lint docs chart workflows", ["pulls"]),
-        ({"id": "echo 1000", "unshare": "true"}, "unit lint docs chart workflows", ["pulls"]),
-        ({"uname": "echo Linux aarch64"}, "unit lint docs", ["pulls", "chart", "workflows"]),
+        ({}, "unit lint docs chart workflows ipv6", ["pulls"]),
+        ({"id": "echo 1000", "unshare": "true"}, "unit lint docs chart workflows ipv6", ["pulls"]),
+        ({"uname": "echo Linux aarch64"}, "unit lint docs ipv6", ["pulls", "chart", "workflows"]),
+        ({"grep": "false"}, "unit lint docs workflows", ["pulls", "chart", "ipv6"]),
     ],
 )
 def test_parts_that_are_left_out(tmp_path, machine, parts, left_out, status):

@@ -410,6 +410,7 @@ def test_killed_request(peers: Peers) -> None:
         assert len(peers.idle) == 0
 
 
+@pytest.mark.ipv6
 def test_a_peer_over_ipv6(peers: Peers) -> None:
     """In the `Host` header, an IPv6 address has brackets."""
     with socket.socket(socket.AF_INET6) as listener:

@@ -30,7 +30,9 @@ def test_options_of_accepted_connections(pair: Pair) -> None:
     assert server.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
-@pytest.mark.parametrize(("host", "shown"), [("", "0.0.0.0"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")])
+@pytest.mark.parametrize(
+    ("host", "shown"), [("", "0.0.0.0"), ("127.0.0.1", "127.0.0.1"), pytest.param("::1", "::1", marks=pytest.mark.ipv6)]
+)
 def test_listening_without_a_host(host: str, shown: str) -> None:
     """An empty host means all IPv4 interfaces."""
     with closing(bind((host, 0))) as listener:
