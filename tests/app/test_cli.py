@@ -21,7 +21,8 @@ CHECKS = "check.rykte.invalid", "routes.check.rykte.invalid"
 
 
 def _run(*arguments: str, **environ: str) -> Result:
-    return CliRunner(env=environ).invoke(cli, arguments, prog_name="rykte")
+    # Without an address, `serve` would report one more mistake on a machine that has no default route.
+    return CliRunner(env={"RYKTE_ADVERTISE_ADDR": "127.0.0.1", **environ}).invoke(cli, arguments, prog_name="rykte")
 
 
 def _refused(result: Result, code: int) -> str:

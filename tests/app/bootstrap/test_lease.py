@@ -206,7 +206,7 @@ def test_address_of_the_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
     membership = FakeCluster().node("n1", host="10.0.0.1")
     (tmp_path / "namespace").write_text("x")
-    given = {"bootstrap_lease_name": "rykte", "gossip_addr": ":1"}
+    given = {"bootstrap_lease_name": "rykte", "gossip_addr": ":1", "advertise_addr": "127.0.0.1"}
     options = {"open": "true", "engine": "serf", "bootstrap": "lease", "node_name": "n1", **given}
     made = lease_bootstrapper(Config.from_options(options), membership, tmp_path)
     made.stop()  # also works before the engine starts, while its address is unknown
@@ -219,6 +219,7 @@ def test_outside_of_a_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     """Outside of a pod, the error says that the variables of a pod are missing."""
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     membership = FakeCluster().node("n1")
-    config = Config.from_options({"open": "true", "bootstrap": "lease", "bootstrap_lease_name": "rykte"})
+    options = {"open": "true", "bootstrap": "lease", "bootstrap_lease_name": "rykte", "advertise_addr": "127.0.0.1"}
+    config = Config.from_options(options)
     with pytest.raises(BootstrapError, match=r"--bootstrap lease can't be used here: .*is this a pod\?"):
         lease_bootstrapper(config, membership)

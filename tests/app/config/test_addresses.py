@@ -52,7 +52,13 @@ def test_address_of_the_default_route(routes: dict[int, str], like: str | None, 
 
 @pytest.mark.parametrize(
     ("address", "expected"),
-    [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("192.0.2.1", False), ("2001:db8::1", False)],
+    [
+        ("127.0.0.1", True),
+        ("127.9.9.9", True),
+        pytest.param("::1", True, marks=pytest.mark.ipv6),
+        ("192.0.2.1", False),
+        ("2001:db8::1", False),
+    ],
 )
 def test_address_of_this_machine(address: str, expected: bool) -> None:
     """Loopback addresses belong to this machine. Addresses that are reserved for documentation don't."""
