@@ -46,8 +46,6 @@ class Query:
     entry: Entry = Entry.PLAIN  # the host of hosts.toml that the client asks
     containerd_major: int | None = None  # the major version of containerd; None for any other client
     has_range: bool = False
-    #: The GET that containerd sends if the response to its HEAD lacks the digest or the size. No other host gets it.
-    repeats_head: bool = False
 
     @property
     def is_download(self) -> bool:

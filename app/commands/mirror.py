@@ -12,6 +12,7 @@ import click
 from app.config.option import parse_all
 from app.config.values import duration, strict_registry
 from app.hosts import watch as watcher
+from app.hosts.exchange import REGISTRIES_FILE, load_registries, save_routes
 from app.hosts.files import BACKUP_DIRECTORY, WATCH_FILE, HostsChange, HostsFiles
 from app.hosts.plan import (
     DEFAULT,
@@ -118,10 +119,11 @@ _certs_dir_option = click.option(
 )
 @click.option("--header-file", type=_FILE, metavar="FILE", help="File of header fields for all mirrors, one per line.")
 @click.option(
-    "--hosts-marker",
+    "--exchange-dir",
     type=_FILE,
-    metavar="FILE",
-    help="Create this file after a success. `rykte serve` can wait for it.",
+    metavar="DIR",
+    help="The --exchange-dir of `rykte serve`. With --registry _default, each registry that the mirror lists there gets"
+    " a file of its own. Use it with --watch.",
 )
 @click.option("--replace", is_flag=True, help="Also restore the files of registries that only an earlier call named.")
 @click.option("--watch", is_flag=True, help="Keep running, and repeat this when hosts.toml files change.")
@@ -133,7 +135,7 @@ def add(
     containerd_config: Path | None,
     key_file: Path | None,
     header_file: Path | None,
-    hosts_marker: Path | None,
+    exchange_dir: Path | None,
     replace: bool,
     watch: bool,
     **settings: Any,  # fields of `Mirrors`
@@ -145,17 +147,19 @@ def add(
     changes nothing; with other options or certificates it updates the files. If the settings of a registry can't be
     kept, they are reported and not changed.
 
-    It also writes files for check.rykte.invalid and names below it. With these, containerd tells the mirror whether a
-    registry is down.
+    Pulls by tag survive an outage only if their registry has a file of its own. So name your registries beside
+    `_default`, or use --watch and --exchange-dir. The directory .rykte-checks lets containerd check whether they are
+    down.
 
     Only root and its group can read a hosts.toml with a credential or other header fields.
 
     With `--registry _default` the mirrors are also put into each directory that exists by now, since containerd ignores
     `_default` for those registries. `--watch` covers directories that are added later.
     """
-    later, is_surely_2 = _read_config(containerd_config or certs_dir.parent / "config.toml", certs_dir)
+    containerd_config = containerd_config or certs_dir.parent / "config.toml"
+    later, is_surely_2 = _read_config(containerd_config, certs_dir)
     if watch:
-        _watch(certs_dir, *later, *filter(None, (header_file, key_file)))
+        _watch(certs_dir, exchange_dir, containerd_config, *later, *filter(None, (header_file, key_file)))
     mistakes: list[str] = []
     parsed = _registries(registries, mistakes)
     options = dict(parse_all("--mirror", mirrors, parse_mirror, mistakes))
@@ -177,9 +181,12 @@ def add(
     in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, a missing directory may exist on the node
     files = HostsFiles(certs_dir, later=[each for each in later if in_pod or each.exists()])
     strict = _strict(strict_registries, prefixes)
-    _report(certs_dir, lambda: files.add(parsed, wanted, replace=replace, strict=strict, with_checks=True))
-    if hosts_marker:
-        _create_marker(hosts_marker)
+    learned = _learned(files, exchange_dir) if exchange_dir and wanted.upstream and wanted.resolve_tags else None
+    _report(
+        certs_dir, lambda: files.add(parsed, wanted, replace=replace, strict=strict, learned=learned, with_checks=True)
+    )
+    if exchange_dir:
+        _save_routes(exchange_dir, certs_dir, containerd_config)
 
 
 @mirror.command()
@@ -190,11 +197,20 @@ def remove(certs_dir: Path) -> None:
         click.echo(f"nothing to restore in {certs_dir}")
 
 
-def _create_marker(file: Path) -> None:
+def _learned(files: HostsFiles, exchange_dir: Path) -> list[str]:
+    """Return the registries that the node uses. Until a restarted mirror has listed them, the earlier ones stay."""
+    listed = load_registries(exchange_dir)
+    return files.learned() if listed is None else listed
+
+
+def _save_routes(directory: Path, certs_dir: Path, containerd_config: Path) -> None:
+    from app.doctor.containerd import find_routes
+
     try:
-        file.touch()
+        directory.mkdir(exist_ok=True)
+        save_routes(directory, find_routes(certs_dir, containerd_config))
     except OSError as error:
-        problem = f"--hosts-marker {file} can't be created ({error.strerror}): give a path that this user may write"
+        problem = f"--exchange-dir {directory} can't be written ({error.strerror}): give one that this user may write"
         raise click.ClickException(problem) from error
 
 
@@ -290,9 +306,14 @@ def _report(certs_dir: Path, change: Callable[[], Sequence[HostsChange]]) -> Seq
     return outcomes
 
 
-def _watch(certs_dir: Path, *files: Path) -> NoReturn:
+def _watch(certs_dir: Path, exchange_dir: Path | None, *files: Path) -> NoReturn:
     """Replace this process by one that runs the same command now, and again when hosts.toml files or `files` change."""
     command = [sys.executable, *(word for word in sys.orig_argv[1:] if word != "--watch")]
     program = [sys.executable, "-IS", watcher.__file__]
-    places = [certs_dir, certs_dir / BACKUP_DIRECTORY / WATCH_FILE, *files]
+    places = [
+        certs_dir,
+        certs_dir / BACKUP_DIRECTORY / WATCH_FILE,
+        exchange_dir / REGISTRIES_FILE if exchange_dir else "",
+        *files,
+    ]
     os.execv(program[0], [*program, *map(str, places), "--", *command])  # noqa: S606  # there is no shell

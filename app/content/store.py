@@ -216,6 +216,12 @@ class ContentStore:
         """Let containerd pull an image, and return its error; see `ContainerdApi.try_pull`."""
         return ""
 
+    def try_resolve(
+        self, _name: str, _timeout_s: float, _secret: PullSecret | None, _host_dir: str, _headers: Mapping[str, str], /
+    ) -> str:
+        """Let containerd resolve a name, and return its error; see `ContainerdApi.try_resolve`."""
+        return ""
+
     def locked_manifests(self) -> set[Digest]:
         """Return the manifests in download, for which other pulls must wait. Calls containerd; raises `StoreError`."""
         return set()

@@ -12,7 +12,9 @@ from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
 from app.content.containerd.api import ContainerdApi
 from app.doctor.diagnosis import Finding
+from app.hosts.files import read_routes
 from app.hosts.plan import DEFAULT_CONFIG_PATH
+from app.hosts.routes import Routes
 from app.oci.key import InvalidName, parse_registry
 
 #: The plugin that has the settings: its names since version 3 of the configuration format, in version 2, and in
@@ -152,6 +154,18 @@ def find_certs_dir(config: Config) -> Path:
     with suppress(Unreadable):
         found = found or ContainerdSettings.from_file(config.containerd_config).certs_dir
     return found or DEFAULT_CERTS_DIR
+
+
+def find_routes(certs_dir: Path, config_file: Path) -> Routes:
+    """Return the routes as this process can read them."""
+    routes = Routes(str(certs_dir.absolute()), read_routes(certs_dir))
+    try:
+        plugins = read_configuration(config_file).get("plugins", {})
+        tables = [plugins.get(name, {}).get("registry", {}).get("headers", {}) for name in reversed(_PLUGINS)]
+        return replace(routes, headers={name: ", ".join(values) for each in tables for name, values in each.items()})
+    except (Unreadable, AttributeError, TypeError, ValueError) as error:
+        is_missing = isinstance(error.__cause__, FileNotFoundError)  # containerd needs no file
+        return replace(routes, headers={}) if is_missing else routes
 
 
 def overriding_drop_in(path: Path, version: tuple[int, int], certs_dir: Path) -> Path | None:

@@ -21,7 +21,7 @@ from app.doctor.hosts import HostsInspection
 from app.doctor.network import Network, attempt
 from app.doctor.node import InspectedNode
 from app.hosts.plan import later_directories
-from app.oci.key import CHECK_REGISTRY, DOCTOR_REGISTRY
+from app.oci.key import DOCTOR_REGISTRY
 from app.registry.doctor import DOCTOR_REPOSITORY
 
 #: Attempts at the test pull if the mirror has just started. A Service leads to it only some seconds after it is ready.
@@ -51,8 +51,8 @@ class NodeInspection:
     `node` is the node's description of itself. Without it, only containerd and its files are inspected.
 
     `noted` returns the digests of the test images that containerd has requested from this node's mirror. `in_pod`: this
-    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.works`, or
-    None to judge by the files alone.
+    process runs in a pod, whose loopback addresses are not those of the node. `try_check` is `RegistryCheck.problem`,
+    or None to leave that out.
     """
 
     places: NodePaths
@@ -63,7 +63,7 @@ class NodeInspection:
     node: InspectedNode | None
     noted: Callable[[], Collection[str]]
     in_pod: bool
-    try_check: Callable[[float], bool] | None = None
+    try_check: Callable[[int], str | None] | None = None
     #: Whether containerd asked the mirror for the test image; None as long as that is not known.
     _was_asked: bool | None = field(default=None, init=False)
     #: containerd's version; (0, 0) as long as it does not respond.
@@ -133,22 +133,10 @@ class NodeInspection:
         if self.node is not None:
             yield from self.node.judge_layers(discards_layers)
         yield from self._inspect_hosts(certs_dir, later_directories(config_path, certs_dir))
-        if self.node is not None and self.node.needs_check and (problem := self._check_problem(certs_dir)):
+        needs_check = self.node is not None and self.node.needs_check and self._was_asked
+        problem = self.try_check(self._version[0]) if needs_check and self.try_check else None
+        if problem and not any(self._inspect_namespace()):  # a wrong namespace has its own finding
             yield Finding(CANNOT_CHECK, problem)
-
-    def _check_problem(self, certs_dir: Path) -> str | None:
-        """Return why containerd can't check registries. None also if it does not use the mirror at all."""
-        if not self._was_asked:
-            return None
-        with suppress(OSError):
-            if problem := HostsInspection(certs_dir, self.node, self.network, in_pod=self.in_pod).check_problem():
-                return problem
-        if self.try_check is None or self.try_check(_TEST_PULL_TIMEOUT_S):
-            return None
-        return (
-            f"a test pull from {CHECK_REGISTRY} did not reach the mirror, had a credential, or did not end; or the"
-            f" mirror may not read all of {certs_dir}, and has not received its hosts from `rykte mirror add`"
-        )
 
     def _inspect_namespace(self) -> Iterator[Finding]:
         wanted = self.places.containerd_namespace
@@ -182,7 +170,7 @@ class NodeInspection:
             except NotServed as error:
                 hint = f"For Docker, set --containerd-namespace {DOCKER_NAMESPACE}"
                 yield Skipped(Topic.TEST_PULL, f"{error}: its CRI plugin is not loaded. {hint}")
-                if node.needs_check:
+                if node.needs_check and self._version < (2, 0):
                     yield Finding(CANNOT_CHECK, "containerd's CRI plugin is not loaded")
                 return
             except NotFound:
@@ -230,7 +218,7 @@ def diagnose(
     rng: random.Random,
     node: InspectedNode | None = None,
     noted: Callable[[], Collection[str]] = tuple,
-    try_check: Callable[[float], bool] | None = None,
+    try_check: Callable[[int], str | None] | None = None,
 ) -> Diagnosis:
     """Run a `NodeInspection` of this machine. `access` signs the requests to other mirrors."""
     in_pod, docker = "KUBERNETES_SERVICE_HOST" in os.environ, DockerApi(places.docker_socket)

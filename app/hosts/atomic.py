@@ -9,6 +9,8 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
+TEMPORARY_DIRECTORY = ".rykte-tmp"
+
 
 @dataclass(frozen=True, slots=True)
 class FileSnapshot:
@@ -49,6 +51,29 @@ class Files:
         self.discard(temporary)
         self.write(temporary, wanted)
         self.rename(temporary, path)
+
+    def place_with_directory(self, path: Path, wanted: FileSnapshot, mode: int) -> None:
+        """Create a directory that has this file from its first moment."""
+        temporary = path.parent.with_name(TEMPORARY_DIRECTORY)
+        self.make_directory(temporary, mode)
+        self.place(temporary / path.name, wanted)
+        self.rename(temporary, path.parent)
+
+    def discard_with_directory(self, path: Path) -> None:
+        """Remove a directory that has only this file, both at the same moment."""
+        temporary = path.parent.with_name(TEMPORARY_DIRECTORY)
+        self.discard_tree(temporary)
+        self.rename(path.parent, temporary)
+        self.discard_tree(temporary)
+
+    def discard_tree(self, path: Path) -> None:
+        """Remove a file or a whole directory, if it exists. Links are not followed."""
+        if path.is_symlink() or not path.is_dir():
+            self.discard(path)
+            return
+        for name in self.names(path):
+            self.discard_tree(path / name)
+        self.discard_directory(path)
 
     @staticmethod
     def temporary(path: Path) -> Path:

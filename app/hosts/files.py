@@ -17,14 +17,13 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from app.hosts.atomic import Files, FileSnapshot
+from app.hosts.atomic import TEMPORARY_DIRECTORY, Files, FileSnapshot
 from app.hosts.lock import locked
 from app.hosts.plan import (
     DEFAULT,
@@ -38,16 +37,7 @@ from app.hosts.plan import (
     names_any,
     without_mirrors,
 )
-from app.hosts.routes import (
-    ROUTES_HEADER,
-    ROUTES_REGISTRY,
-    UNREADABLE,
-    Route,
-    check_settings,
-    encode_routes,
-    parse_route,
-)
-from app.oci.key import CHECK_REGISTRY, is_check_registry
+from app.hosts.routes import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END, Route, parse_route
 
 BACKUP_DIRECTORY = ".rykte-backup"
 HOSTS_FILE = "hosts.toml"
@@ -71,24 +61,23 @@ _FAILED = "failed"
 def hosts_file(certs_dir: Path, registry: Registry) -> Path:
     """Return the hosts.toml that containerd uses for a registry. It uses the first directory that exists."""
     directories = [certs_dir / name for name in (*registry.directories, DEFAULT)]
-    return next(filter(Path.is_dir, directories), directories[-1]) / HOSTS_FILE
+    return next(filter(os.path.isdir, directories), directories[-1]) / HOSTS_FILE
 
 
-def read_routes(certs_dir: Path, is_own_token: Callable[[str], bool]) -> dict[str, Route]:
+def read_routes(certs_dir: Path) -> dict[str, Route]:
     """Return the route of each directory in which containerd looks for a hosts.toml."""
-    try:
-        names = [name for name in Files().names(certs_dir) if not name.startswith(".") and name != ROUTES_REGISTRY]
-    except OSError:
-        return {DEFAULT: UNREADABLE}
-    routes = {}
-    for name in names:
-        try:
-            routes[name] = parse_route(name, (certs_dir / name / HOSTS_FILE).read_bytes(), is_own_token)
-        except (FileNotFoundError, NotADirectoryError):
-            routes[name] = UNREADABLE if hidden_link(certs_dir / name) else Route()
-        except OSError:
-            routes[name] = UNREADABLE
-    return routes
+    return {name: parse_route(name, content)[0] for name, content in _read_all(certs_dir).items()}
+
+
+def _read_all(certs_dir: Path) -> dict[str, bytes]:
+    """Return the hosts.toml of each directory. One that can't be read is empty."""
+    contents = {}
+    with suppress(OSError):
+        contents = {name: b"" for name in Files().names(certs_dir) if not name.startswith(".")}
+    for name in contents:
+        with suppress(OSError):
+            contents[name] = (certs_dir / name / HOSTS_FILE).read_bytes()
+    return contents
 
 
 def hidden_link(directory: Path) -> Path | None:
@@ -191,8 +180,10 @@ class _Directory:
         now = _State((*in_place, _digest(wanted.content)), mirrors.urls, self.is_made, by_default)
         saved = json.dumps({"version": _STATE_VERSION, **asdict(now)}, indent=1).encode()
         self._files.place(self._state_path, FileSnapshot(saved, _STATE_MODE, os.geteuid(), os.getegid()))
-        self._files.make_directory(self.path.parent, _DIRECTORY_MODE)
-        self._files.place(self.path, wanted)
+        if os.path.lexists(self.path.parent):
+            self._files.place(self.path, wanted)
+        else:  # an empty directory would hide `_default`, and running pulls would bypass the operator's cache or CA
+            self._files.place_with_directory(self.path, wanted, _DIRECTORY_MODE)
         return "written"
 
     def restore(self) -> HostsChange | None:
@@ -210,7 +201,9 @@ class _Directory:
             else:
                 kept += f"; what was there before is still in {self._backup_path}"
             return HostsChange(self.name, "kept", kept)
-        if self.original is None:
+        if self.original is None and self.is_made and self._files.names(self.path.parent) == [HOSTS_FILE]:
+            self._files.discard_with_directory(self.path)
+        elif self.original is None:
             self._files.discard(self.path)
         elif not self._is_restored:
             self._files.place(self.path, self.original)
@@ -257,6 +250,7 @@ class HostsFiles:
         self._certs_dir = certs_dir
         self._files = files or Files()
         self._later = later
+        self._links: list[tuple[Path, Path]] = []  # see `_find_links`
 
     def add(
         self,
@@ -265,6 +259,7 @@ class HostsFiles:
         *,
         replace: bool = False,
         strict: Iterable[Registry] = (),
+        learned: Iterable[str] | None = None,
         with_checks: bool = False,
     ) -> list[HostsChange]:
         """Put the mirrors first for these registries. With `replace`, remove them from all others.
@@ -273,25 +268,45 @@ class HostsFiles:
         so the mirrors are written there too. The `strict` registries then get a directory, since their files differ
         from `_default`. An error with one file does not stop the others. Raises if all failed.
 
+        With `_default`, the `learned` registries get a directory too, so that the mirror can wrap them, and those that
+        are no longer among them lose theirs. With None, such directories stay unless `replace` is given.
+
         `with_checks`: also write the files that `routes.py` describes.
         """
         with self._locked():
+            self._links = self._find_links()
             wanted = {self._name(registry): registry for registry in registries}
             named = frozenset(wanted)
+            unused: set[str] = set()
             if DEFAULT in named:  # directories that it must not cover are written before it
                 first = {self._name(registry): registry for registry in (*strict, *self._hidden_by_default())}
-                wanted = first | wanted | self._unnamed(first.keys() | named, replace=replace)
+                wanted = first | wanted
+                if learned is not None:
+                    unused = set(self.learned())
+                    used = {self._name(registry): registry for registry in (Registry(it, None) for it in learned)}
+                    new = {name for name in used if not os.path.lexists(self._certs_dir / name)}
+                    wanted |= {name: used[name] for name in sorted(used.keys() & (new | unused) - wanted.keys())}
+                wanted |= self._unnamed(wanted.keys() | unused, replace=replace)
             directories = self._by_directory(wanted)
             outcomes = []
             for name, aliases in directories.items():
                 own = mirrors.for_registries(wanted[alias] for alias in aliases)
                 put = partial(self._put, wanted[aliases[0]], own, by_default=named.isdisjoint(aliases))
                 outcomes += self._attempt(name, put)
-            if replace:
-                outcomes += self._restore_all(lambda name: name not in directories and not is_check_registry(name))
+            outcomes += self._restore_all(lambda name: name not in directories and (replace or name in unused))
             if with_checks:
-                outcomes += self._add_checks(mirrors)
+                outcomes += self._attempt(CHECKS_DIRECTORY, self._write_checks)
         return _checked(outcomes, all)
+
+    def learned(self) -> list[str]:
+        """Return the registries whose directory exists only because `add` has created it for `_default`."""
+        found = []
+        for name in _read_all(self._certs_dir):
+            with suppress(OSError):  # writing the file will fail too, and report the error
+                directory = self._open(name)
+                if directory.name == name and directory.state and directory.state.by_default and directory.is_only_ours:
+                    found.append(name)
+        return found
 
     def remove(self) -> list[HostsChange]:
         """Restore what was there before, in all directories that we wrote to. Raises if that failed for any."""
@@ -309,29 +324,25 @@ class HostsFiles:
             orphans = [name for name in self._files.names(self._certs_dir) if self._is_orphan(name)]
             outcomes = self._restore_all(lambda _name: True, more=orphans)
             self._files.discard_directory(self._certs_dir / BACKUP_DIRECTORY)
+            self._files.discard_tree(self._certs_dir / CHECKS_DIRECTORY)
         return _checked(outcomes, any)
 
-    def _add_checks(self, mirrors: Mirrors) -> list[HostsChange]:
-        """Write the files for checks. They follow from all other files, so they come last."""
-        routes = partial(read_routes, self._certs_dir, lambda token: token == mirrors.token)
-        hosts = [host for name, it in routes().items() if not is_check_registry(name) for host in it.hosts]
-        wanted = {CHECK_REGISTRY: {}, **{host.check_registry: host.trust for host in hosts}}
-        outcomes = []
-        for name, trust in wanted.items():
-            outcomes += self._attempt(name, partial(self._put_check, mirrors, trust))
-        outcomes += self._restore_all(lambda name: is_check_registry(name) and name not in {*wanted, ROUTES_REGISTRY})
-        header = {ROUTES_HEADER: encode_routes(routes())}
-        return outcomes + self._attempt(ROUTES_REGISTRY, partial(self._put_check, mirrors, {"header": header}))
-
-    def _put_check(self, mirrors: Mirrors, options: Mapping[str, Any], name: str) -> HostsChange:
-        """Write a file for checks. It keeps no other settings, and replaces an edited one too."""
-        directory = self._open(name)
-        if directory.is_orphan:
-            directory.original, directory.is_made = None, True
-        content = (HEAD + check_settings(mirrors.urls[0], mirrors.containerd, options)).encode()
-        # The options may come from files that only root may read.
-        wanted = FileSnapshot(content, _SECRET_MODE if options else _FILE_MODE, os.geteuid(), os.getegid())
-        return HostsChange(name, directory.write(wanted, mirrors, by_default=False))
+    def _write_checks(self, name: str) -> None:
+        """Write the directories for checks. They follow from all other files, and have their secrets."""
+        root = self._certs_dir / name
+        wanted: dict[str, str] = {}
+        for directory, content in _read_all(self._certs_dir).items():
+            wanted |= parse_route(directory, content)[1]
+        self._files.make_directory(root, _BACKUP_DIRECTORY_MODE)
+        for label, settings in wanted.items():
+            # The control's file comes last, since it vouches for the other one.
+            for registry, text in (DEFAULT, settings), (CONTROL_REGISTRY, f'server = "{DEAD_END}"\n[host]\n'):
+                path = root / label / registry / HOSTS_FILE
+                if not path.exists() or path.read_bytes() != text.encode():
+                    self._files.make_directory(path.parent, _BACKUP_DIRECTORY_MODE)
+                    self._files.place(path, FileSnapshot(text.encode(), _STATE_MODE, os.geteuid(), os.getegid()))
+        for label in set(self._files.names(root)) - wanted.keys():
+            self._files.discard_tree(root / label)
 
     def _unnamed(self, named: Collection[str], *, replace: bool) -> dict[str, Registry]:
         """Return the registries for which containerd ignores `_default`, by the name of their directory.
@@ -341,7 +352,7 @@ class HostsFiles:
         found = {}
         for name in self._files.names(self._certs_dir):
             path, registry = self._certs_dir / name, Registry.of_directory(name)
-            is_other = name not in named and not is_check_registry(name) and (path.is_symlink() or path.is_dir())
+            is_other = name not in named and (path.is_symlink() or path.is_dir())
             if registry is not None and is_other and self._is_free(name, replace=replace):
                 found[name] = registry
         return found
@@ -471,16 +482,20 @@ class HostsFiles:
     def _is_shared(self, directory: _Directory) -> bool:
         """Return whether containerd reads this directory's hosts.toml under several names, because of links."""
         own = Path(os.path.realpath(directory.path.parent)) / HOSTS_FILE
-        roots = [root for root in (self._certs_dir, *self._later) if _is_readable(root)]
-        others = [root / name for root in roots for name in self._files.names(root)]
-        links = [each for each in others if each.is_symlink() or os.path.islink(each / HOSTS_FILE)]  # noqa: PTH114
-        targets = {os.path.realpath(each / HOSTS_FILE) for each in links if each != directory.path.parent}
-        # A link that our file has replaced counts too, since it comes back when that registry is no longer mirrored.
-        for backup in (self._certs_dir / BACKUP_DIRECTORY).glob("*"):
-            copy, home = backup / HOSTS_FILE, self._certs_dir / backup.name
-            if copy.is_symlink() and home != directory.path.parent:
-                targets.add(os.path.realpath(home / copy.readlink()))
+        targets = {os.path.realpath(target) for home, target in self._links if home != directory.path.parent}
         return not targets.isdisjoint((str(own), os.path.realpath(own)))
+
+    def _find_links(self) -> list[tuple[Path, Path]]:
+        """Return the directories whose hosts.toml is behind a link, each with a path that leads to that file."""
+        roots = [root for root in (self._certs_dir, *self._later) if _is_readable(root)]
+        links = []
+        for home in (root / name for root in roots for name in self._files.names(root)):
+            if home.is_symlink():
+                links.append((home, home / HOSTS_FILE))
+            # A link that our file has replaced counts too: it comes back when that registry is no longer mirrored.
+            files = home / HOSTS_FILE, home.parent / BACKUP_DIRECTORY / home.name / HOSTS_FILE
+            links += [(home, home / file.readlink()) for file in filter(os.path.islink, files)]
+        return links
 
     def _source(self, registry: Registry) -> Path | None:
         """Return the directory that containerd would use without ours, or one of `later` that can't be searched."""
@@ -513,6 +528,7 @@ class HostsFiles:
         try:
             self._files.make_directory(self._certs_dir, _DIRECTORY_MODE)
             with locked(self._certs_dir / LOCK_FILE):
+                self._files.discard_tree(self._certs_dir / TEMPORARY_DIRECTORY)  # a crash may have left it
                 yield
         except OSError as error:
             raise MirrorError(_reason(error)) from error

@@ -265,7 +265,10 @@ def _tables(document: dict[str, Any], registry: Registry, mirrors: Mirrors, exis
     hosts: Hosts = ours | behind
     if mirrors.upstream and not (is_local(registry.host) or registry.host == DOCTOR_REGISTRY):
         is_alone = registry.host != DEFAULT and not existing.is_shared
-        hosts = with_entries(hosts, document, registry.host if is_alone else None)
+        wrapped = with_entries(hosts, document, registry.host if is_alone else None)
+        # The server's copy must not bring the first IPv6 address, or containerd 1.x would ignore the whole file.
+        if mirrors.is_surely_2 or _has_ipv6(hosts) or not _has_ipv6(wrapped):
+            hosts = wrapped
     # an existing file with an IPv6 address in a dotted key was written for containerd 1.x
     was_dotted = _has_ipv6(behind) and not BRACKETS.search((existing.content or b"").decode())
     if was_dotted and not mirrors.is_surely_2:
@@ -390,11 +393,14 @@ def _document(registry: Registry, mirrors: Mirrors, existing: OriginalSettings) 
 
 def _without_old_entries(hosts: Hosts, mirrors: Mirrors) -> Hosts:
     """Leave out all entries of the mirrors that get a token of Rykte, and the further entries of our own."""
-    with_token = {Entry.of_url(url)[1] for url, table in hosts.items() if _TOKEN.search(str(table.get("header")))}
+    with_token = {Entry.of_url(url)[1] for url, table in hosts.items() if has_token(table)}
     own = {entry.url(mirrors.urls[0]) for entry in Entry if entry is not Entry.PLAIN}
-    # Our second entry has the options of the plain one, which must stay.
-    hosts = {mirrors.urls[0] if url == Entry.SECOND.url(mirrors.urls[0]) else url: it for url, it in hosts.items()}
     return {url: table for url, table in hosts.items() if url not in own and Entry.of_url(url)[1] not in with_token}
+
+
+def has_token(table: Mapping[str, Any]) -> bool:
+    """Return whether the host with these options gets a token of Rykte, and so is a mirror."""
+    return _TOKEN.search(str(table.get("header"))) is not None
 
 
 def moved(value: Any, directory: str) -> Any:

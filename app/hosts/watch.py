@@ -1,4 +1,6 @@
-"""Run a command at once, and again whenever a hosts.toml changes: `watch.py CERTS_DIR MARK [PATH…] -- COMMAND…`.
+"""Run a command at once, and again whenever a hosts.toml or the mirror's list of registries changes.
+
+    watch.py CERTS_DIR MARK LIST [PATH…] -- COMMAND…
 
 `rykte mirror add --watch` replaces itself by this program. It runs on each node all the time, so it imports almost
 nothing: it takes 3 MB of memory, and the command would take 12 MB.
@@ -13,9 +15,11 @@ TYPE_CHECKING = False  # importing `typing` would take another 1 MB
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-#: How often to look for changes, in seconds.
+#: How often to look at the list of registries, in seconds. A new one needs its file before the kubelet's next attempt.
+LIST_POLL_INTERVAL_S = 1
+#: How often to look for other changes.
 HOSTS_POLL_INTERVAL_S = 5
-#: How long to wait after a run that changed files. Another program may change them back each time.
+#: How long to wait for those after a run that has undone some. Another program may change the files back each time.
 REWRITE_INTERVAL_S = 60
 
 
@@ -83,38 +87,57 @@ class Mark:
         self._descriptor = None
 
 
+def list_time(path: str) -> int | None:
+    """Return when the list of registries last changed, or None if there is none."""
+    try:
+        return os.lstat(path).st_ctime_ns
+    except OSError:
+        return None
+
+
 def watch(
-    read_times: "Callable[[], dict[str, int]]", run: "Callable[[], int]", sleep: "Callable[[float], None]", mark: Mark
+    read_times: "Callable[[], dict[str, int]]",
+    read_list_time: "Callable[[], int | None]",
+    run: "Callable[[], int]",
+    sleep: "Callable[[float], None]",
+    mark: Mark,
 ) -> int | None:
     """Call `run` now and when file times change. Return its exit code if it fails, or None after `mirror remove`.
 
-    A change is handled one poll later, and only if nothing has changed since. So other programs can finish their files.
+    It runs only if no hosts.toml has changed since the previous poll. So other programs can finish their files.
     """
-    handled = before = None
+    handled = before = handled_list = None
+    pause_s = 0
     while not mark.poll_removal():
-        now = read_times()
-        pause_s = HOSTS_POLL_INTERVAL_S
-        if before is None or now == before != handled:
-            if code := run():
-                return code
-            # Remember the state before the run, so that any change during the run causes another run. The command's own
-            # changes do so too.
-            handled, now = now, read_times()
-            if now != handled:
-                pause_s = REWRITE_INTERVAL_S
-        before = now
-        sleep(pause_s)
+        listed = read_list_time()
+        has_new_list = listed != handled_list
+        if has_new_list or pause_s <= 0:
+            now = read_times()
+            pause_s = HOSTS_POLL_INTERVAL_S
+            if before is None or (now == before and (has_new_list or now != handled)):
+                if code := run():
+                    return code
+                # Remember the state before the run, so that any change during the run causes another run. The
+                # command's own changes do so too.
+                handled_list = listed
+                handled, now = now, read_times()
+                if now != handled and not has_new_list:
+                    pause_s = REWRITE_INTERVAL_S
+            before = now
+        sleep(LIST_POLL_INTERVAL_S)
+        pause_s -= LIST_POLL_INTERVAL_S
     return None
 
 
 def main(arguments: list[str]) -> int:
     """Return the exit code. Ends at once on SIGTERM, even as process 1 of a container."""
     end = arguments.index("--")
-    (certs_dir, mark, *others), command = arguments[:end], arguments[end + 1 :]
+    (certs_dir, mark, registries, *others), command = arguments[:end], arguments[end + 1 :]
     for number in (_signal.SIGINT, _signal.SIGTERM):
         _signal.signal(number, lambda *_: sys.exit())
     code = watch(
         lambda: change_times(certs_dir, os.path.dirname(mark), others),
+        lambda: list_time(registries),
         lambda: os.spawnv(os.P_WAIT, command[0], command),
         time.sleep,
         Mark(mark),

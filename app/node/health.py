@@ -11,6 +11,7 @@ from app.config.addresses import default_route_address, is_own_address
 from app.config.config import Config
 from app.content.store import ContentStore
 from app.directory.service import DirectoryService
+from app.hosts.exchange import ROUTES_FILE
 from gossip.membership import Engine
 
 log = structlog.get_logger()
@@ -64,7 +65,7 @@ class NodeHealth:
             return "starting or stopping"
         if reason := self.not_alive() or self.bootstrap.not_connected():
             return reason
-        if (marker := self.config.hosts_marker) and not os.path.exists(marker):  # noqa: PTH110 - never raises
+        if (directory := self.config.exchange_dir) and not os.path.exists(directory / ROUTES_FILE):  # noqa: PTH110 - never raises
             return "hosts.toml is not written yet: see the output of `rykte mirror add` (chart: the log of watch-hosts)"
         # Pods start on a new node as soon as it is ready. Without the peers' filters, they would use the registry.
         self._knows_peers = self._knows_peers or self.directory.wait_synchronised(0.0)

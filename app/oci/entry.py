@@ -13,14 +13,10 @@ class Entry(Enum):
 
     #: Comes before the registry, and serves content. Other mirrors and other clients use this path too.
     PLAIN = ""
-    #: Has no token, and serves nothing. It redirects to the registry, which containerd then asks with the pod's secret.
-    FIRST = "/first"
-    #: The same for a registry without TLS.
-    FIRST_HTTP = "/first-http"
-    #: Follows a first entry, and serves content.
-    SECOND = "/second"
     #: Follows all other hosts. It only resolves names, since `PLAIN` has had its turn for the content.
     LAST = "/last"
+    #: Like `PLAIN`, on a node whose files can't have a last entry. Bottlerocket sorts their hosts by name.
+    SINGLE = "/single"
 
     @classmethod
     def of_path(cls, path: str) -> tuple["Entry", str]:
@@ -38,14 +34,6 @@ class Entry(Enum):
     def url(self, mirror: str) -> str:
         """Return the host's name in a hosts.toml."""
         return mirror if self is Entry.PLAIN else f"{mirror}{self.value}/v2"
-
-    @property
-    def redirects(self) -> bool:
-        return self in (Entry.FIRST, Entry.FIRST_HTTP)
-
-    @property
-    def is_after_registry(self) -> bool:
-        return self in (Entry.SECOND, Entry.LAST)
 
 
 _BY_PREFIX = {each.value: each for each in Entry}

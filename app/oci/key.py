@@ -12,9 +12,6 @@ from functools import cached_property, lru_cache
 from ipaddress import IPv6Address
 from typing import Self
 
-#: containerd pulls from this registry to check another one for the mirror (`app/upstream`). Its only host is the
-#: mirror, which redirects to the real tag. No DNS server may know the name (RFC 6761).
-CHECK_REGISTRY = "check.rykte.invalid"
 #: The doctor lets containerd pull from this registry; see `app/registry/doctor.py`.
 DOCTOR_REGISTRY = "rykte.invalid"
 #: The algorithms that containerd accepts (opencontainers/go-digest), and how many hex digits each digest has.
@@ -154,11 +151,6 @@ def parse_registry(text: str) -> str:
         except ValueError as error:
             raise InvalidName("registry", text) from error
     return text
-
-
-def is_check_registry(registry: str) -> bool:
-    """Return whether this is `CHECK_REGISTRY`, or a name below it."""
-    return f".{registry}".endswith(f".{CHECK_REGISTRY}")
 
 
 def canonical(registry: str) -> str:

@@ -26,8 +26,8 @@ from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_LISTING_TIMEOUT_S, RES
 #: first ones stay, and a pull's own request comes milliseconds after its lease. So a flood of requests can't displace
 #: it.
 _MAX_REQUESTS = 256
-#: Minimum time between two listings for resolve requests. All requests that arrive meanwhile share the next one. Such a
-#: request needs no token, so an unauthenticated client could otherwise keep containerd busy.
+#: Minimum time between two listings for resolve requests. All requests that arrive meanwhile share the next one. With
+#: `--open`, any client could otherwise keep containerd busy.
 _LISTING_INTERVAL_S = 0.01
 #: Maximum number of images that are looked up when a lease ends. For further names, the event of the image must do.
 _MAX_LOOKUPS = 32
@@ -228,7 +228,7 @@ class Leases:
         containerd stores the image before it ends the lease, but on a busy node the event can be seconds late. Without
         this lookup, a pull that has succeeded would count as failed.
         """
-        # Look up only the first names. One of them is the lease's own, and an unauthenticated client can add many more.
+        # Look up only the first names. One of them is the lease's own, and with `--open` any client can add many more.
         for key in list(lease.requests)[:_MAX_LOOKUPS]:
             with suppress(NotFound):
                 self._on_image(key, self._store.look_up(key))

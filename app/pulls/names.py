@@ -27,8 +27,7 @@ class PullNames:
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:
-        #: The latest request of each name. Resolve requests need no token, so those without a living lease are evicted
-        #: first.
+        #: The latest request of each name. Those without a living lease are evicted first.
         self._requests: LimitedDict[Key, ResolveRequest] = LimitedDict(_MAX_REQUESTS, _has_living_lease)
 
     def record_request(self, query: Query) -> None:
@@ -40,11 +39,6 @@ class PullNames:
     def latest_request(self, name: Key) -> ResolveRequest:
         """Return the latest resolve request for this name, or a new one if none is known."""
         return self._requests.get(name) or ResolveRequest(name, self.clock())
-
-    def has_begun_since(self, content: Key, at: float) -> bool:
-        """Return whether a pull of this content's repository has begun after this time, and may still be running."""
-        requests = (each for each in self._requests.values() if each.key.repository_name == content.repository_name)
-        return any(lease.is_alive and lease.created_at > at for each in requests for lease in each.leases)
 
     def pop_request(self, name: Key, stored_at: float) -> ResolveRequest | None:
         """Remove and return the request that has led to an image, which containerd has stored at this time."""

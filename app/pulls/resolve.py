@@ -62,8 +62,3 @@ class ResolveRequest:
     def lists(self, digest: Digest) -> bool:
         """Return whether one of its living leases lists this digest."""
         return any(each.is_alive and digest in each.digests for each in self.leases)
-
-    @property
-    def may_be_resolving(self) -> bool:
-        """Whether one of its leases is alive, and shows no sign of a digest."""
-        return any(each.is_alive and not (each.digests or each.awaited) for each in self.leases)

@@ -76,13 +76,6 @@ class OciError(Exception):
         return OciResponse(status, [*self.headers, API_VERSION, *kind], (body,))
 
 
-def redirect_or_404(target: str | None) -> OciResponse:
-    """Return a response without a body that redirects to `target`, or a 404 if there is none."""
-    if target is None:
-        return OciResponse("404 NOT FOUND", [("Content-Length", "0")])
-    return OciResponse("307 TEMPORARY REDIRECT", [("Location", target), ("Content-Length", "0")])
-
-
 def unknown(kind: Kind, detail: str = "") -> OciError:
     """Return the error for content that is missing or must not be served. containerd goes to the next host at once."""
     return OciError(OciFault.MANIFEST_UNKNOWN if kind is Kind.MANIFEST else OciFault.BLOB_UNKNOWN, detail)

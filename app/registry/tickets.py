@@ -7,7 +7,7 @@ There are two reasons to send containerd away, and have it come back:
   it has received: its usual one, followed by the ticket. A Basic challenge would not do, since the password would
   replace the usual token for the rest of the pull.
 - **The decision takes long.** From 2.3 on, containerd waits only 30 s for a response. So the mirror redirects the
-  request to the same entry, with the ticket in the query.
+  request to the same entry, with the ticket in the query. That is the only redirect that containerd follows.
 
 Sources: the token authentication of the distribution project, and containerd's `remotes/docker/authorizer.go`.
 """
@@ -27,7 +27,7 @@ from gevent.pool import Group
 from gevent.queue import Empty, Queue
 
 from app.content.values import PullSecret
-from app.registry.oci import OciResponse, redirect_or_404
+from app.registry.oci import OciResponse
 from app.source import Query
 
 #: Time between two redirects of a waiting request. Go follows ten redirects, which covers `MAX_WAIT_S`.
@@ -92,7 +92,8 @@ class Tickets:
             if not ticket.awaits_login:
                 return response
         except Empty:
-            response = redirect_or_404(f"?{urlencode({'ns': query.key.registry, 'ticket': ticket.id})}")
+            target = f"?{urlencode({'ns': query.key.registry, 'ticket': ticket.id})}"
+            response = OciResponse("307 TEMPORARY REDIRECT", [("Location", target), ("Content-Length", "0")])
         self._away[ticket.id] = ticket, decision, self._greenlets.spawn(self._expire, ticket.id)
         return response
 

@@ -113,7 +113,7 @@ def create_app(content: ContentHandler, *, metrics: Metrics, node_name: str, dia
 
 
 class _VerbatimResponse(Response):
-    """Does not percent-encode `Location`, which has a sentence; see `app/upstream/hints.py`."""
+    """Does not percent-encode `Location`, which has a sentence; see `hints.py`."""
 
     def get_wsgi_headers(self, environ: dict[str, Any]) -> Headers:
         return self.headers if self.location else super().get_wsgi_headers(environ)

@@ -175,7 +175,12 @@ class RegistryHealth:
 
     def hangs(self, name: Key, now: float) -> bool:
         """Return whether the checks without a secret show an outage, and the latest one was slow."""
-        streak = self._streak(name, ANONYMOUS, now) or self._streak(None, ANONYMOUS, now)
+        general = self._streak(None, ANONYMOUS, now)
+        # A cache whose own upstream hangs still resolves the tags that it has. Checks of random names can't see that,
+        # so a single pull of a missing tag would keep all others from the cache.
+        if general and general.last_report.is_for_random_name and not general.last_report.accepts_no_connection:
+            general = None
+        streak = self._streak(name, ANONYMOUS, now) or general
         return bool(streak and streak.duration_s > SHORT_CHECK_TIMEOUT_S) and self.is_down(name, ANONYMOUS, now)
 
     def drops_packets(self, name: Key, now: float) -> bool:

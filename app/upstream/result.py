@@ -5,7 +5,7 @@ The texts are those of containerd 1.6 to 2.4, and of Go's HTTP client. `tests/in
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from http.client import responses
 
@@ -17,13 +17,14 @@ class CheckResult(Enum):
     ERRS = auto()  # an error that is not understood
     DENIES = auto()  # it demands a credential
     LACKS = auto()  # 404
+    RESPONDS = auto()  # 404 for a random name, which says nothing about the real one
     LIMITS = auto()  # 429
     UNTRUSTED = auto()  # this node does not accept its certificate
     EXPIRED = auto()  # its certificate has expired
     FAILS = auto()  # 5xx
     UNREACHABLE = auto()
     SILENT = auto()  # no response in time
-    UNKNOWN = auto()  # containerd did not get as far as the registry
+    UNKNOWN = auto()  # nothing shows that containerd has asked the registry
 
     @property
     def is_failure(self) -> bool:
@@ -46,6 +47,7 @@ class CheckReport:
     result: CheckResult
     error: str = ""
     has_failing_host: bool = False  # this is one host's refusal, and the result of another one is a failure
+    is_for_random_name: bool = field(default=False, compare=False)
 
     @property
     def has_vote(self) -> bool:
@@ -70,30 +72,51 @@ OWN_TIMEOUT = "context deadline exceeded"
 _DIAL_TIMEOUT = "i/o timeout"
 _NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
 EXPIRED_ERROR = "x509: certificate has expired"
-#: Patterns for containerd's error; the first match counts. The error contains the image's name, but a tenant can't
-#: choose the result with it: each pattern has a space, and a name has none.
-_ERRORS = {
-    r": 40[13]\b|pull access denied|no basic auth credentials": CheckResult.DENIES,
-    r": 429\b": CheckResult.LIMITS,
-    r"rejecting \d+ byte manifest": CheckResult.WORKS,
-    rf"{OWN_TIMEOUT}|: i/o timeout$|: timeout awaiting response headers$": CheckResult.SILENT,
+#: The errors of the steps that follow when the registry has given a digest.
+_RESOLVED = re.compile(
+    r"unable to initialize unpacker: no unpack platforms defined"
+    r"|image verifier \S+ blocked pull of |blocking pull of \S+ with digest \S+ image verifier "
+)
+#: The steps that containerd and Go name before the cause of an error in resolving.
+_STEPS = re.compile(
+    r'(rpc error: code = \w+ desc = |failed to pull and unpack image "[^"]*": )*'
+    r'failed to resolve (image|reference "[^"]*"): '
+    r'((failed to (do request|authorize|authorize redirect|fetch (anonymous|oauth) token)|(Head|Get|Post) "[^"]*"): )*'
+)
+_STATUS = r"(unexpected status( from [A-Z]+ request to \S+)?|pulling from host \S+ failed with status code \[[^]]*]): "
+_DIAL = r"(proxyconnect tcp: )?dial tcp"
+_LOOKUP = rf"{_DIAL}: lookup \S+( on \S+)?:( (dial|read|write) (udp|tcp) \S+)?"
+_NO_WAY = r"(connect|read|write): (connection (refused|timed out)|no route to host|host is down|network is unreachable)"
+_BROKEN = (
+    r"(proxyconnect tcp: |net/http: HTTP/1.x transport connection broken: )?"
+    r"((read|write) tcp \S+ (read|write): (connection (reset by peer|timed out)|broken pipe)|(unexpected )?EOF)$"
+)
+_X509 = r"(tls: failed to verify certificate: )?"
+#: Patterns for the start of the cause; the first match counts. Those of failures spell out the whole text, since a new
+#: one may only look alike: containerd's destination policy refuses a connection with "dial tcp" too.
+_CAUSES = {
+    rf"{_STATUS}429\b": CheckResult.LIMITS,
+    rf"{_STATUS}5\d\d\b": CheckResult.FAILS,
+    r"rejecting \d+ byte manifest": CheckResult.WORKS,  # the check has named a large layer
+    r"\S+: not found$": CheckResult.LACKS,
+    rf"({_DIAL} \S+|{_LOOKUP}) i/o timeout$": CheckResult.SILENT,
+    r"(net/http|http2): timeout awaiting response headers$": CheckResult.SILENT,
     # The pattern requires "is after", because Go uses the same first words for a certificate that is not valid yet.
     # Such an error points to a wrong clock, and would otherwise count as an outage.
-    rf": {EXPIRED_ERROR} or is not yet valid: current time \S+ is after": CheckResult.EXPIRED,
-    r": x509: ": CheckResult.UNTRUSTED,
-    r": 5\d\d\b": CheckResult.FAILS,
-    r": (dial tcp|proxyconnect tcp|net/http: TLS handshake timeout)": CheckResult.UNREACHABLE,
+    rf"{_X509}{EXPIRED_ERROR} or is not yet valid: current time \S+ is after \S+$": CheckResult.EXPIRED,
+    rf"{_X509}x509: ": CheckResult.UNTRUSTED,
+    rf"({_DIAL} \S+|{_LOOKUP}) {_NO_WAY}$|{_BROKEN}|net/http: TLS handshake timeout$": CheckResult.UNREACHABLE,
+    rf"{_LOOKUP} (no such host|server misbehaving|Temporary failure in name resolution|Try again)$": (
+        CheckResult.UNREACHABLE
+    ),
     # Go reports a proxy's refusal to connect with only the reason phrase.
-    r": (Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
-    # The atomic group keeps the time linear if a registry's text repeats these words.
-    r"\A(?>.*?failed to resolve ).*(: not found$|unsupported protocol scheme)": CheckResult.LACKS,
+    r"(Forbidden|Internal Server Error|Bad Gateway|Service Unavailable|Gateway Time-?out)$": CheckResult.UNREACHABLE,
 }
-#: The error of a step after the registry has given a digest. An image verifier, for example, can't reach the check's
-#: invented registry. Its "dial tcp" would count as an outage.
-_LATER_STEP = re.compile(r'[^"]*failed to pull and unpack image "[^"]*": (?!failed to resolve )')
-_BROKEN = r": (read tcp|write tcp|(unexpected )?EOF$)"
+#: A refusal counts in any wording. If it were missed, `--stale-tags` would give an image to a refused secret.
+_DENIAL = re.compile(r" 40[13]\b|pull access denied|no basic auth credentials")
 #: The usual errors that have no status. The first one that containerd's text contains is reported.
 _PHRASES = (
+    "destination policy",
     "x509: certificate signed by unknown authority",
     "x509: certificate has expired or is not yet valid",
     *_NO_TLS_ERRORS,
@@ -116,17 +139,19 @@ _PHRASES = (
 _DEFAULT_ERRORS = {CheckResult.UNTRUSTED: "x509: certificate not accepted", CheckResult.SILENT: "timeout"}
 
 
-def read_error(text: str, *, wants_certificate: bool = False) -> CheckResult:
-    """Return what the registry has done, by the error of a check that has reached its redirect.
-
-    A check has no client certificate, and a host that `wants_certificate` may just close the connection. For such a
-    host, a broken connection counts as a demand for a credential. Otherwise a working registry would count as down.
-    """
-    if _LATER_STEP.match(text):
+def read_error(text: str) -> CheckResult:
+    """Return what the registry has done, by the error of a check. A text that is not known is never a failure."""
+    if text == OWN_TIMEOUT:
+        return CheckResult.SILENT
+    if _RESOLVED.match(text):
         return CheckResult.WORKS
-    errors = _ERRORS | {_BROKEN: CheckResult.DENIES if wants_certificate else CheckResult.UNREACHABLE}
-    otherwise = CheckResult.ERRS if "failed to resolve" in text else CheckResult.WORKS
-    return next((result for error, result in errors.items() if re.search(error, text)), otherwise)
+    steps = _STEPS.match(text)
+    for pattern, result in _CAUSES.items():
+        if steps and re.match(pattern, text[steps.end() :]):
+            return result
+    if _DENIAL.search(text):
+        return CheckResult.DENIES
+    return CheckResult.ERRS if steps else CheckResult.UNKNOWN
 
 
 def report(result: CheckResult, text: str) -> CheckReport:
@@ -147,7 +172,7 @@ def may_refuse_secret(text: str) -> bool:
     pod with an outdated first secret would then get an old image, and one with an invented secret a private image. If
     the token service or the proxy is down, a check without a secret shows that.
     """
-    return bool(re.search(f"failed to authorize|{OWN_TIMEOUT}|{_BROKEN}", text))
+    return bool(re.search(rf"failed to (authorize|fetch \w+ token)|{OWN_TIMEOUT}|{_BROKEN}", text))
 
 
 def combine(reports: Sequence[CheckReport]) -> CheckReport:

@@ -34,8 +34,6 @@ _HANGS = CheckReport(CheckResult.SILENT, f"a pull has waited more than {CHECK_TI
 @dataclass(slots=True)
 class _Watched:
     has_holder: bool
-    #: Whether the registry may have refused the pull. If the first entry has redirected it, containerd would say so.
-    may_be_refused: bool = False
     has_check: bool = False
 
 
@@ -57,22 +55,12 @@ class PullWatcher:
         self._task.stop()
         self._checks.kill()
 
-    def record_redirect(self, request: ResolveRequest, *, has_holder: bool) -> bool:
-        """Watch a pull that the first entry has redirected. Return whether it is a new one.
-
-        Anybody can send such a request. So it needs a lease, and only a name that some node may have can cause a check.
-        Otherwise an unauthenticated client could make containerd send requests to any host.
-        """
-        is_new = bool(request.leases) and request not in self._watched
-        if is_new:
-            self._add(request, _Watched(has_holder))
-        return is_new
-
     def record_decline(self, request: ResolveRequest, *, has_holder: bool) -> None:
-        """Watch a pull that an entry with the token has left to the registry."""
+        """Watch a pull that the mirror has left to the registry."""
+        if not self._watched:
+            self._task.wake()
         if request not in self._watched:
-            self._add(request, _Watched(has_holder))
-        self._watched[request].may_be_refused = True
+            self._watched[request] = _Watched(has_holder)
 
     def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
@@ -80,11 +68,6 @@ class PullWatcher:
             if self._advance(request, watched):
                 del self._watched[request]
         return LEASE_INTERVAL_S if self._watched else inf
-
-    def _add(self, request: ResolveRequest, watched: _Watched) -> None:
-        if not self._watched:
-            self._task.wake()
-        self._watched[request] = watched
 
     def _advance(self, request: ResolveRequest, watched: _Watched) -> bool:
         """Do what is due for this pull. Return whether nothing is left to do."""
@@ -96,7 +79,7 @@ class PullWatcher:
             return True
         if age_s < CHECK_DELAY_S:
             return False
-        if not watched.has_check and _lacks_digest(request, watched):
+        if not watched.has_check and _lacks_digest(request):
             if len(self._checks) < _MAX_CHECKS:
                 watched.has_check = True
                 self._checks.spawn(self._check, request)
@@ -115,8 +98,6 @@ class PullWatcher:
             log.exception("checking a registry failed")
 
 
-def _lacks_digest(request: ResolveRequest, watched: _Watched) -> bool:
+def _lacks_digest(request: ResolveRequest) -> bool:
     """Return whether a check is worthwhile. It is not if the pull only waits for a download slot, or for a manifest."""
-    if not watched.may_be_refused:
-        return watched.has_holder and request.may_be_resolving
     return not request.leases or any(each.may_lack_digest for each in request.leases)

@@ -2,23 +2,14 @@
 #
 #   [[settings.container-registry.mirrors]]
 #   registry = "*"
-#   endpoint = ["http://127.0.0.1:7950/first/v2", "http://127.0.0.1:7950/second/v2"]
+#   endpoint = ["http://127.0.0.1:7950/single/v2"]
 #
-#   [settings.network]
-#   hosts = [["127.0.0.2", ["check.rykte.invalid"]]]
-#
-# The first endpoint redirects a tag to the registry. containerd comes to the second one if that request has failed.
-#
-# The last two lines are for outages. containerd checks a registry for the mirror by a pull from `check.rykte.invalid`. After
-# the mirror, it tries this name itself, which must fail at once, also while no name server responds. If you have set
-# `https-proxy`, add the name to `no-proxy`. A check can't reach a registry that has a CA of its own, unless the node trusts
-# this CA (`settings.pki`).
+# Bottlerocket sorts the endpoints by their text, so the mirror can't have its usual entry behind the registry. The path `/single`
+# tells it so. In an outage, a pod then starts at its second attempt. It does not start if the registry fails only behind its login,
+# or has another endpoint, such as a cache. `staleTags` has no effect.
 #
 # `*` does not apply to a registry that has its own entry in `mirrors` or `credentials`. Give each of these an entry in
-# `mirrors`, with the two endpoints above. For a registry without TLS, write `first-http` instead of `first`.
-#
-# If a registry has another endpoint, such as a cache, name the mirror only once there, as `http://127.0.0.1:7950`. The redirect
-# would bypass the cache. `staleTags` then has no effect on this registry, and the first attempt in its outage fails.
+# `mirrors`, with the endpoint above.
 podSecurityContext:
   # SELinux hides /etc/containerd from ordinary pods. Without the hosts.toml files, the mirror notices no outage.
   seLinuxOptions: {user: system_u, role: system_r, type: control_t, level: s0}

@@ -48,7 +48,7 @@ Kubernetes stops these last: it could write the files again after the uninstall 
     {{- if $v.containerd.hosts.headerSecret }}
     - --header-file=/etc/rykte/mirrors/headers
     {{- end }}
-    - --hosts-marker=/etc/rykte/hosts/written
+    - --exchange-dir=/etc/rykte/exchange
     - --watch
   # If the files can't be written, the pod's status has the reason.
   terminationMessagePolicy: FallbackToLogsOnError
@@ -67,7 +67,7 @@ Kubernetes stops these last: it could write the files again after the uninstall 
       mountPath: {{ $v.containerd.hosts.certsDir }}
     {{- with include "rykte.laterCertsMounts" . }}{{ . | trim | nindent 4 }}{{ end }}
     {{- include "rykte.keyMount" . | nindent 4 }}
-    - {name: hosts-marker, mountPath: /etc/rykte/hosts}
+    - {name: exchange, mountPath: /etc/rykte/exchange}
     {{- if $v.containerd.hosts.headerSecret }}
     - name: mirror-headers
       mountPath: /etc/rykte/mirrors

@@ -254,7 +254,7 @@ list of kinds, as it does in `helm install`, Flux and Argo CD.
 {{- include "rykte.variable" (list "RYKTE_CONTAINERD_CONFIG" (include "rykte.configFile" .)) }}
 {{- include "rykte.variable" (list "RYKTE_CERTS_DIR" $v.containerd.hosts.certsDir) }}
 {{- if $v.containerd.hosts.write }}
-{{- include "rykte.variable" (list "RYKTE_HOSTS_MARKER" "/etc/rykte/hosts/written") }}
+{{- include "rykte.variable" (list "RYKTE_EXCHANGE_DIR" "/etc/rykte/exchange") }}
 {{- end }}
 {{- include "rykte.variable" (list "RYKTE_ENGINE" $v.gossip.engine) }}
 {{- include "rykte.variable" (list "RYKTE_KEY_FILE" "/etc/rykte/cluster-key/keys") }}

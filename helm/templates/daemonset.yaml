@@ -158,7 +158,7 @@ spec:
               mountPath: {{ $v.containerd.hosts.certsDir }}
               readOnly: true
             {{- with include "rykte.laterCertsMounts" . }}{{ . | trim | nindent 12 }}{{ end }}
-            - {name: hosts-marker, mountPath: /etc/rykte/hosts, readOnly: true}
+            - {name: exchange, mountPath: /etc/rykte/exchange}
             {{- end }}
             {{- include "rykte.keyMount" . | nindent 12 }}
         {{- if $v.containerd.hosts.write }}
@@ -175,7 +175,7 @@ spec:
           hostPath: {path: {{ . | quote }}, type: DirectoryOrCreate}
         {{- end }}
         {{- if $v.containerd.hosts.write }}
-        - name: hosts-marker
+        - name: exchange
           emptyDir: {medium: Memory}
         - name: certs
           hostPath: {path: {{ $v.containerd.hosts.certsDir | quote }}, type: DirectoryOrCreate}

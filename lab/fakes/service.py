@@ -29,7 +29,7 @@ from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
 from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import make_retries, make_tag_rule
+from lab.fakes.upstream import make_tag_rule
 
 
 def blob_of(size: int) -> bytes:
@@ -68,7 +68,7 @@ class FakeService:
             make_doctor_filter(),
             make_uploads(metrics),
             rule,
-            make_retries(rule),
+            rule.registries,
             NoMonitor(),
             Tickets(),
         )

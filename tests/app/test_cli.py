@@ -1,7 +1,6 @@
 """The command line: output and exit codes."""
 
 import base64
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -16,8 +15,6 @@ from app.access.access import containerd_token, http_key
 from app.access.key_file import parse_keys
 from app.cli import cli
 from app.config.config import OPTIONS
-
-CHECKS = "check.rykte.invalid", "routes.check.rykte.invalid"
 
 
 def _run(*arguments: str, **environ: str) -> Result:
@@ -154,7 +151,7 @@ def test_mirror_add_and_remove(tmp_path: Path) -> None:
     """`mirror add` and `mirror remove` print what they did in each directory."""
     add = ["mirror", "add", "--certs-dir", str(tmp_path), "--mirror", "http://127.0.0.1:5000"]
     both = [*add, "--registry", "https://docker.io", "--registry", "_default", "--no-resolve-tags"]
-    names = ["docker.io", "_default", *CHECKS]
+    names = ["docker.io", "_default"]
     assert _run(*both).stdout.splitlines() == [f"written {tmp_path}/{name}" for name in names]
     assert '"resolve"' not in (tmp_path / "docker.io" / "hosts.toml").read_text()
     assert _run(*both).stdout.splitlines() == [f"unchanged {tmp_path}/{name}" for name in names]
@@ -182,7 +179,7 @@ def test_mirror_add_for_strict_registries(tmp_path: Path, strict: str, without_r
     result = _run(*add, "--replace", "--strict-registry", strict)
     files = tmp_path.glob("*/hosts.toml")
     found = {file.parent.name for file in files if '"resolve"' not in file.read_text()}
-    assert found - {*CHECKS} == without_resolve
+    assert found == without_resolve
     assert ("still asks the mirror for tags" in result.stderr) == (not without_resolve)
     _run(*add, "--replace")
     files = tmp_path.glob("*/hosts.toml")
@@ -215,15 +212,12 @@ def test_mirror_add_keeps_other_registries(tmp_path: Path) -> None:
         "_default",
         "a.test",
         "rykte.invalid",
-        *CHECKS,
     }
     lines = _run(*add, "_default", "--replace").stdout.splitlines()
     assert lines == [
         f"unchanged {tmp_path}/_default",
         f"removed {tmp_path}/a.test",
         f"removed {tmp_path}/rykte.invalid",
-        f"unchanged {tmp_path}/check.rykte.invalid",
-        f"written {tmp_path}/routes.check.rykte.invalid",
     ]
 
 
@@ -236,7 +230,7 @@ def test_mirror_add_with_an_invalid_file(tmp_path: Path) -> None:
     )
     assert (result.exit_code, result.stdout.splitlines()) == (
         0,
-        [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io", *(f"written {tmp_path}/{it}" for it in CHECKS)],
+        [f"written {tmp_path}/_default", f"kept {tmp_path}/docker.io"],
     )
     assert f"note: {tmp_path}/docker.io/hosts.toml is left as it is" in result.stderr
 
@@ -246,7 +240,12 @@ def test_mirror_add_with_a_second_mirror(tmp_path: Path) -> None:
     mirrors = ["--mirror", "http://127.0.0.1:1", "--mirror", "https://harbor.test/v2/hub {skip_verify = true}"]
     assert _run("mirror", "add", "--certs-dir", str(tmp_path), "--registry", "a.test", *mirrors).exit_code == 0
     hosts = tomllib.loads((tmp_path / "a.test" / "hosts.toml").read_text())["host"]
-    assert list(hosts) == ["http://127.0.0.1:1/first/v2", "http://127.0.0.1:1/second/v2", "https://harbor.test/v2/hub"]
+    assert list(hosts) == [
+        "http://127.0.0.1:1",
+        "https://harbor.test/v2/hub",
+        "https://a.test",
+        "http://127.0.0.1:1/last/v2",
+    ]
     assert hosts["https://harbor.test/v2/hub"]["override_path"] is True
     assert hosts["https://harbor.test/v2/hub"]["skip_verify"] is True
     assert [url for url, table in hosts.items() if "skip_verify" in table] == ["https://harbor.test/v2/hub"]
@@ -259,27 +258,6 @@ def test_mirror_add_covers_the_doctors_image(tmp_path: Path) -> None:
     text = (tmp_path / "rykte.invalid" / "hosts.toml").read_text()
     assert 'server = "http://127.0.0.1:5000"' in text
     assert text.count("[host.") == 1
-
-
-def test_the_file_for_checks_has_only_the_mirror(tmp_path: Path) -> None:
-    """The hosts.toml for checks has no credential and no other host, neither from options nor from `_default`."""
-    certs, key, header = tmp_path / "certs.d", tmp_path / "key", tmp_path / "header"
-    (certs / "_default").mkdir(parents=True)
-    (certs / "_default/hosts.toml").write_text('header = {a = "secret"}\n[host."https://cache.test"]\n')
-    key.write_text(_run("keygen").stdout)
-    header.write_text("X-Key: secret\n")
-    add = ["mirror", "add", f"--certs-dir={certs}", "--registry=_default", "--replace", f"--key-file={key}"]
-    add += ["--mirror=http://[::1]:7950", "--mirror=https://second.test", f"--header-file={header}"]
-    file = certs / "check.rykte.invalid/hosts.toml"
-    for _ in ("at first", "after the backups were lost"):
-        assert _run(*add).exit_code == 0
-        entries = tomllib.loads(file.read_text())
-        assert entries == {"server": "http://[::1]:7950/last/v2", "host": {"http://[::1]:7950": {}}}
-        assert file.stat().st_mode & 0o777 == 0o644
-        shutil.rmtree(certs / ".rykte-backup")
-    _run(*add)
-    _run("mirror", "remove", f"--certs-dir={certs}")
-    assert not file.parent.exists()
 
 
 def test_mirror_remove_keeps_an_edited_file(tmp_path: Path) -> None:
@@ -349,7 +327,7 @@ def test_mirror_add_with_a_key_file(tmp_path: Path) -> None:
     assert _run(*add).exit_code == 0
     hosts = tomllib.loads((certs / "a.test" / "hosts.toml").read_text())["host"]
     token = containerd_token(http_key(lines[0].encode()))
-    assert hosts["http://127.0.0.1:1/second/v2"]["header"] == {"Authorization": token}
+    assert hosts["http://127.0.0.1:1"]["header"] == {"Authorization": token}
     assert "header" not in hosts["https://cache.test"]
     keys.write_text("c2VjcmV0")
     error = _refused(_run(*add), 2)
@@ -375,9 +353,9 @@ def test_mirror_add_with_a_header_file(tmp_path: Path) -> None:
     assert _run(*add, "--header-file", str(secret)).exit_code == 0
     written = tmp_path / "d" / "a.test" / "hosts.toml"
     assert written.stat().st_mode & 0o777 == 0o640
-    first, second = tomllib.loads(written.read_text())["host"].values()
-    assert "header" not in first
-    assert second["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
+    first, registry, last = tomllib.loads(written.read_text())["host"].values()
+    assert "header" not in registry
+    assert first["header"] == last["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
     secret.write_text("X-A: b\nBasic c2VjcmV0\n")
     error = _refused(_run(*add, "--header-file", str(secret)), 2)
     assert "has no header field in line 2" in error

@@ -81,7 +81,7 @@ def test_a_node_with_only_ipv6(render):
 
 
 def test_containerds_directories(render):
-    """The directory of the socket is mounted, so that it works after a restart of containerd. No mount is writable."""
+    """The socket's directory is mounted, which outlasts a restart of containerd. No path of the node is writable."""
     spec, _, mirror = pod(render, {"containerd.socket": "/run/k3s/containerd/containerd.sock"})
     run = {"name": "containerd-run", "mountPath": "/run/k3s/containerd", "readOnly": True}
     content = "/var/lib/containerd/io.containerd.content.v1.content"
@@ -91,7 +91,7 @@ def test_containerds_directories(render):
     ]
     assert {"name": "containerd-content", "mountPath": content, "readOnly": True} in mirror["volumeMounts"]
     assert len(mirror["volumeMounts"]) == 7
-    assert all(each["readOnly"] for each in mirror["volumeMounts"])
+    assert [each["name"] for each in mirror["volumeMounts"] if not each.get("readOnly")] == ["exchange"]
 
 
 def test_configuration_for_the_doctor(render):
@@ -152,16 +152,16 @@ def test_probes(render):
 
 
 def test_the_mirror_waits_for_hosts_toml(render):
-    """Both containers start at once, and share the marker. A new pod does not see that of its predecessor."""
+    """Both containers start at once, and share a directory. A new pod does not see that of its predecessor."""
     spec, installer, mirror = pod(render)
     assert "initContainers" not in spec
     assert "startupProbe" not in mirror
-    marker = variables(mirror)["RYKTE_HOSTS_MARKER"]
-    assert f"--hosts-marker={marker}" in installer["args"]
-    mount = {"name": "hosts-marker", "mountPath": marker.rpartition("/")[0]}
+    directory = variables(mirror)["RYKTE_EXCHANGE_DIR"]
+    assert f"--exchange-dir={directory}" in installer["args"]
+    mount = {"name": "exchange", "mountPath": directory}
     assert mount in installer["volumeMounts"]
-    assert mount | {"readOnly": True} in mirror["volumeMounts"]
-    assert {"name": "hosts-marker", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
+    assert mount in mirror["volumeMounts"]
+    assert {"name": "exchange", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
 
 
 def test_hosts_toml(render):
@@ -182,7 +182,7 @@ def test_hosts_toml(render):
         "--containerd=2",
         "--containerd-config=/etc/cri/conf.d/config.toml",
         KEYS,
-        "--hosts-marker=/etc/rykte/hosts/written",
+        "--exchange-dir=/etc/rykte/exchange",
         "--watch",
     ]
     assert {"name": "certs", "hostPath": {"path": "/etc/cri/conf.d/hosts", "type": "DirectoryOrCreate"}} in spec[
@@ -235,7 +235,7 @@ def test_hosts_toml_can_be_switched_off(render):
     """Without `containerd.hosts.write`, the pod has no access to the hosts.toml files."""
     spec, _, mirror = pod(render, {"containerd.hosts.write": False})
     assert spec["containers"] == [mirror]
-    assert "RYKTE_HOSTS_MARKER" not in variables(mirror)
+    assert "RYKTE_EXCHANGE_DIR" not in variables(mirror)
     assert "certs" not in {each["name"] for each in (*spec["volumes"], *mirror["volumeMounts"])}
 
 

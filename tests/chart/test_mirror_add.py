@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from app.access.access import containerd_token, http_key
 from app.cli import cli
 from app.commands.keygen import new_key
+from app.hosts.exchange import ROUTES_FILE, save_registries
 from tests.chart.conftest import Render, only
 from tests.chart.matrix import MATRIX, NODE_PORT
 
@@ -33,14 +34,15 @@ def run(render: Render, values: dict[str, Any], certs_dir: Path, host_ip: str = 
     header_file.write_text(_SECRET)
     key_file.write_text(_KEY)
     places = {"--certs-dir": certs_dir, "--header-file": header_file, "--key-file": key_file}
-    places["--hosts-marker"] = marker = certs_dir.parent / "marker"
+    places["--exchange-dir"] = certs_dir.parent
+    save_registries(certs_dir.parent, ["used.test"])
     arguments = []
     for each in given["args"]:
         option, _, value = each.replace("$(HOST_IP)", host_ip).partition("=")
         arguments.append(f"{option}={places.get(option, value)}" if value else option)
     arguments.remove("--watch")
     done = CliRunner().invoke(cli, [*given["command"][1:], *arguments])
-    assert marker.exists(), done.output
+    assert (certs_dir.parent / ROUTES_FILE).exists(), done.output
     assert done.exit_code == 0, done.output
 
 
@@ -59,22 +61,23 @@ def test_all_options_are_accepted(render, tmp_path, name):
 
 
 def entries(address):
-    return [f"http://{address}/{name}/v2" for name in ("first", "second")]
+    return [f"http://{address}", "https://used.test", f"http://{address}/last/v2"]
 
 
 def test_default_hosts(render, tmp_path):
     """By default the mirror comes first for all registries, and containerd still asks the registry at the end."""
     run(render, {}, tmp_path / "certs.d")
     found = hosts_toml(tmp_path / "certs.d")
-    assert list(found["host"]) == entries("127.0.0.1:7950")
-    assert [table.get("header") for table in found["host"].values()] == [None, {"Authorization": _TOKEN}]
+    assert list(found["host"]) == ["http://127.0.0.1:7950"]
+    assert list(hosts_toml(tmp_path / "certs.d", "used.test")["host"]) == entries("127.0.0.1:7950")
+    assert [table.get("header") for table in found["host"].values()] == [{"Authorization": _TOKEN}]
     assert "server" not in found
 
 
 def test_strict_registries(render, tmp_path):
     """A strict registry gets a directory in which the mirror resolves no tags. It still does for all others."""
     run(render, {"strictRegistries": ["reg.test:5000"]}, tmp_path / "certs.d")
-    for registry, capabilities in (("reg.test:5000", [["pull"]]), ("_default", [["pull", "resolve"]] * 2)):
+    for registry, capabilities in (("reg.test:5000", [["pull"]]), ("_default", [["pull", "resolve"]])):
         tables = hosts_toml(tmp_path / "certs.d", registry)["host"].values()
         assert [table["capabilities"] for table in tables] == capabilities
 
@@ -82,7 +85,9 @@ def test_strict_registries(render, tmp_path):
 def test_open_mirrors_need_no_credential(render, tmp_path):
     """If the mirrors are open, hosts.toml contains no credential."""
     run(render, {"access.open": True}, tmp_path / "certs.d")
-    assert ["header" in table for table in hosts_toml(tmp_path / "certs.d")["host"].values()] == [False, False]
+    assert ["header" in table for table in hosts_toml(tmp_path / "certs.d", "used.test")["host"].values()] == [
+        False
+    ] * 3
 
 
 def test_no_upstream_with_credentials(render, tmp_path):
@@ -114,7 +119,7 @@ def test_ipv6_address(render, tmp_path, major):
     """An IPv6 address of the node is written in the notation that the node's containerd version reads."""
     values = {"access.hostIP": "", "containerd.hosts.containerdVersion": major}
     run(render, values, tmp_path / "certs.d", host_ip="fd00::7")
-    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == entries("[fd00::7]:7950")
+    assert list(hosts_toml(tmp_path / "certs.d", "used.test")["host"]) == entries("[fd00::7]:7950")
     text = (tmp_path / "certs.d/_default/hosts.toml").read_text()
     assert ('[host."http://[fd00::7]:7950' in text) == (major == 2)
 
@@ -123,4 +128,4 @@ def test_ipv6_address(render, tmp_path, major):
 def test_node_port_uses_the_nodes_own_address(render, tmp_path, host_ip, host):
     """With a NodePort, hosts.toml has the node's own address. Otherwise the content could cross the network twice."""
     run(render, NODE_PORT, tmp_path / "certs.d", host_ip)
-    assert list(hosts_toml(tmp_path / "certs.d")["host"]) == entries(f"{host}:30050")
+    assert list(hosts_toml(tmp_path / "certs.d", "used.test")["host"]) == entries(f"{host}:30050")

@@ -52,7 +52,7 @@ WITHOUT_VALUE = {
     "--bootstrap-lease-name": "the Lease has the name of the release, as in the Role",
     "--serf-rpc-addr": "the agent in the sidecar listens at the default address",
     "--serf-rpc-auth-file": "only this pod can reach the agent's RPC",
-    "--hosts-marker": "the chart sets it if it writes hosts.toml",
+    "--exchange-dir": "the chart sets it if it writes hosts.toml",
     "--key-file": "the chart mounts the Secret with the keys",
 }
 #: Options whose default in the chart is different, and the reasons.

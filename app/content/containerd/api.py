@@ -6,14 +6,15 @@ client works with containerd 1.6 to 2.x.
 
 Any client of containerd can set names, media types and labels. An invalid value affects only its image or blob.
 
-Only `link`, `adopt`, `save_confirmation`, `collect_garbage` and the pulls change something in containerd. Two calls do
-harm, so no method can make them: `Content/Update` without a field mask removes all labels, and with them an image's
-config and snapshots. `Images/Update` without a target crashes containerd.
+Only `link`, `adopt`, `save_confirmation`, `collect_garbage`, `try_resolve` and the pulls change something in
+containerd. Two calls do harm, so no method can make them: `Content/Update` without a field mask removes all labels, and
+with them an image's config and snapshots. `Images/Update` without a target crashes containerd.
 """
 
 import errno
 import json
 import re
+import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -23,11 +24,14 @@ from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
+import gevent
 import grpc
 import grpc._common
 import grpc.experimental.gevent
 from gevent import socket
 from gevent.lock import BoundedSemaphore
+from gevent.queue import Queue
+from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
@@ -54,8 +58,6 @@ from app.oci.key import Digest
 _SIGNAL_INTERVAL_S = 30.0
 _GRPC_TIMEOUT_S = 5.0
 _GRPC_LIST_TIMEOUT_S = 60.0
-# After this time, and then less and less often, `try_pull` looks whether its pull has begun to download.
-_MIN_PULL_POLL_INTERVAL_S = 0.05
 # Each waiting call takes one of the ten threads of gevent's pool, which the verifier and DNS look-ups need too.
 _PARALLEL_CALLS = 8
 # containerd sends a few MiB in one message. Larger requests would only use more memory here.
@@ -87,9 +89,13 @@ _CONFIRMED_LABEL = "rykte.confirmed."
 _CONFIRMATION = re.compile(rf"{re.escape(_CONFIRMED_LABEL)}([0-9a-f]{{16}})=([0-9]{{1,12}}\.[0-9]{{3}})")
 _PULL_IMAGE = "/runtime.v1.ImageService/PullImage"
 _LEASE = "rykte-collect-garbage"
+_CHECK_LEASE = "rykte-check-"
+_EXPIRY_LABEL = "containerd.io/gc.expire"
+_CREDENTIALS, _REFRESH = 1, 2  # of containerd's AuthType
 _SNAPSHOTTER = "io.containerd.snapshotter.v1"
 #: The snapshotters that only unpack the layers that containerd has downloaded.
 _UNPACKERS = ("overlayfs", "fuse-overlayfs", "native", "btrfs", "zfs", "aufs", "devmapper", "blockfile", "erofs")
+_Metadata = tuple[tuple[str, str], ...]
 Reply = TypeVar("Reply", bound=Message)
 
 
@@ -248,12 +254,13 @@ class ContainerdApi:
 
     def leases(self) -> dict[str, float]:
         """See `ContentStore.leases`. Those from before containerd's start were left by a crash."""
-        request = pb.Filters(filters=['labels."containerd.io/gc.expire"'])
+        request = pb.Filters(filters=[f'labels."{_EXPIRY_LABEL}"'])
         reply = self._call("leases.v1.Leases/List", request, pb.ListLeasesResponse)
         started_at = self.started_at()
         if inf > started_at > time.time():  # the clock was set back since, so every new lease would look older
             started_at = -inf
-        return {each.id: at for each in reply.leases if (at := _seconds(each.created_at)) >= started_at}
+        of_pulls = (each for each in reply.leases if not each.id.startswith(_CHECK_LEASE))
+        return {each.id: at for each in of_pulls if (at := _seconds(each.created_at)) >= started_at}
 
     def leased(self, lease: str) -> set[Digest]:
         """See `ContentStore.leased`."""
@@ -269,7 +276,7 @@ class ContainerdApi:
     def collect_garbage(self) -> None:
         """Run containerd's garbage collector, and wait for it. Only the deletion of something can start it."""
         with suppress(StoreUnavailable):  # the lease exists if an earlier call was interrupted
-            self._call("leases.v1.Leases/Create", StringValue(value=_LEASE), Empty)
+            self._call("leases.v1.Leases/Create", pb.Lease(id=_LEASE), Empty)
         self._call("leases.v1.Leases/Delete", pb.DeleteLeaseRequest(id=_LEASE, sync=True), Empty, _GRPC_LIST_TIMEOUT_S)
 
     def read(self, digest: Digest, count: int, offset: int) -> bytes:
@@ -329,30 +336,85 @@ class ContainerdApi:
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:
         """Like `pull`, but return containerd's error, or "". Raises `StoreUnavailable` if it does not try the pull.
 
-        Without `secret`, the pull has no credential, not even one of containerd's configuration. Any number of these
-        calls may wait at once: as futures, they share one thread.
-
-        It ends as soon as containerd has resolved the name, which must have a digest. From 2.1 on, the manifest's
-        download would then wait for one of the slots that all pulls share, for as long as other pulls hold them.
+        Without `secret`, the pull has no credential, not even one of containerd's configuration.
         """
         request = pb.CriPullRequest(image=StringValue(value=name), auth=_to_auth(secret))
+        return self._error_of(_PULL_IMAGE, request, timeout_s, self._metadata)
+
+    def try_resolve(
+        self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str, headers: Mapping[str, str]
+    ) -> str:
+        """Let the transfer service resolve a name with the hosts.toml files in `host_dir`, and return its error.
+
+        It asks to unpack a platform that does not exist, so it fails before the first download, and waits for no slot.
+        Raises `StoreUnavailable` if containerd does not try it, or no longer responds afterwards.
+        """
+        if self.version(_GRPC_TIMEOUT_S).lstrip("v").startswith("1."):
+            raise NotServed(
+                "the transfers of containerd 1.x ignore hosts.toml, and have another HTTP client than pulls"
+            )
+        # A lease would create a misspelled namespace, and the doctor could then no longer report it.
+        if (found := self.namespaces()) and self.namespace not in found:
+            raise NotServed(f"containerd has no namespace {self.namespace}")
+        nothing = pb.UnpackConfiguration(platform=pb.Platform(os="none", architecture="none"), snapshotter="none")
+        with self._check_lease(timeout_s) as metadata, self._auth_stream(secret, metadata, timeout_s) as stream:
+            resolver = pb.RegistryResolver(auth_stream=stream, headers=headers, host_dir=host_dir)
+            request = pb.TransferRequest(
+                source=_pack("types.transfer.OCIRegistry", pb.OCIRegistry(reference=name, resolver=resolver)),
+                destination=_pack("types.transfer.ImageStore", pb.ImageStore(unpacks=[nothing])),
+            )
+            return self._error_of(_SERVICES + "transfer.v1.Transfer/Transfer", request, timeout_s, metadata)
+
+    @contextmanager
+    def _check_lease(self, timeout_s: float) -> Iterator[_Metadata]:
+        """Yield the metadata for calls under a new lease. Without one, containerd would never free a stream."""
+        name = _CHECK_LEASE + secrets.token_hex(8)
+        expiry = Timestamp(seconds=int(time.time() + timeout_s + _GRPC_LIST_TIMEOUT_S))  # in case the mirror is killed
+        label = pb.Label(key=_EXPIRY_LABEL.encode(), value=expiry.ToJsonString().encode())
+        try:
+            self._call("leases.v1.Leases/Create", pb.Lease(id=name, labels=[label]), Empty)
+            yield (*self._metadata, ("containerd-lease", name))
+        finally:
+            with suppress(NotFound):
+                self._call("leases.v1.Leases/Delete", pb.DeleteLeaseRequest(id=name), Empty)
+
+    @contextmanager
+    def _auth_stream(self, secret: PullSecret | None, metadata: _Metadata, timeout_s: float) -> Iterator[str]:
+        """Yield the name of a stream on which containerd gets this secret whenever it asks, or "" if there is none."""
+        if secret is None or secret.is_empty:
+            yield ""
+            return
+        name = f"rykte-{secrets.token_hex(16)}"
+        outgoing: Queue[Packed | None] = Queue()
+        outgoing.put(_pack("services.streaming.v1.StreamInit", StringValue(value=name)))
+        with self._translated():
+            stream: Any = self._channel.stream_stream(
+                _SERVICES + "streaming.v1.Streaming/Stream", Packed.SerializeToString, Packed.FromString
+            )(iter(outgoing.get, None), timeout=timeout_s + _GRPC_TIMEOUT_S, metadata=metadata)
+            try:
+                next(stream, None)  # containerd confirms that it knows the stream
+                gevent.spawn(_send_secret, secret, stream, outgoing)  # it ends with the stream
+                yield name
+            finally:
+                outgoing.put(None)
+                stream.cancel()
+
+    def _error_of(self, method: str, request: Message, timeout_s: float, metadata: _Metadata) -> str:
+        """Return the error of a call, or "". Any number of these may wait at once: as futures, they share a thread."""
         with self._translated():
             call = self._channel.unary_unary(
-                _PULL_IMAGE,
-                request_serializer=pb.CriPullRequest.SerializeToString,
-                response_deserializer=Empty.FromString,
-            ).future(request, timeout=timeout_s, metadata=self._metadata)
+                method, request_serializer=type(request).SerializeToString, response_deserializer=Empty.FromString
+            ).future(request, timeout=timeout_s, metadata=metadata)
             try:
-                pause_s = _MIN_PULL_POLL_INTERVAL_S
-                while not _has_ended(call, pause_s) and not self.ingests(name.rpartition("@")[2]):
-                    pause_s *= 1.5
+                call.result()
             except grpc.RpcError as failure:
                 # The call is its own exception. Its traceback would keep this frame, and so the secret, in a cycle.
                 failure.__traceback__ = None
                 if call.code().name in ("UNAVAILABLE", "CANCELLED", "UNIMPLEMENTED"):
                     raise
-                # containerd's own timeouts have this code too, but name the request. For ours, use Go's words.
-                is_ours = call.code().name == "DEADLINE_EXCEEDED" and "failed to resolve" not in call.details()
+                # containerd's own timeouts have this code too, but name another cause. For ours, use Go's words.
+                names_cause = "failed to resolve" in call.details() and "deadline exceeded" not in call.details()
+                is_ours = call.code().name == "DEADLINE_EXCEEDED" and not names_cause
                 return "context deadline exceeded" if is_ours else call.details()
             finally:
                 call.cancel()
@@ -580,9 +642,16 @@ def _to_auth(secret: PullSecret | None) -> pb.CriAuth | None:
     return pb.CriAuth(username=secret.username, password=secret.password, identity_token=secret.identity_token)
 
 
-def _has_ended(call: "grpc.Future[Empty]", wait_s: float) -> bool:
-    """Wait for a call, and raise its error."""
-    with suppress(grpc.FutureTimeoutError):
-        call.result(wait_s)
-        return True
-    return False
+def _pack(kind: str, message: Message) -> Packed:
+    return Packed(type_url=f"containerd.{kind}", value=message.SerializeToString())
+
+
+def _send_secret(secret: PullSecret, requests: Iterable[Packed], responses: "Queue[Packed | None]") -> None:
+    login = pb.AuthResponse(auth_type=_CREDENTIALS, username=secret.username, secret=secret.password)
+    if secret.identity_token:
+        login = pb.AuthResponse(auth_type=_REFRESH, secret=secret.identity_token)
+    try:
+        for _ in requests:
+            responses.put(_pack("types.transfer.AuthResponse", login))
+    except grpc.RpcError as end:
+        end.__traceback__ = None  # see `_error_of`

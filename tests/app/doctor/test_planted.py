@@ -10,8 +10,8 @@ from app.content.containerd.api import NotServed
 from app.content.values import StoreUnavailable
 from app.doctor.diagnosis import FAULTS, Diagnosis, Skipped, Topic
 from app.doctor.network import Identity
-from app.hosts.plan import HEAD, INCLUDES
-from app.hosts.routes import check_settings
+from app.hosts.files import HostsFiles
+from app.hosts.plan import HEAD, INCLUDES, Mirrors, Registry
 from tests.app.doctor.scene import MIRROR, Scene
 
 Plant = Callable[[Scene], None]
@@ -117,19 +117,18 @@ def _closed_with_a_cache(scene: Scene) -> None:
     scene.write_hosts("_default", f'server = "https://cache.test"\n{hosts}')
 
 
-def _single_entry(scene: Scene) -> None:
-    scene.write_hosts("_default", f'[host."{MIRROR}"]\n', as_it_is=True)
+def _default_as_it_is(text: str) -> Plant:
+    return lambda scene: scene.write_hosts("_default", text, as_it_is=True)
 
 
-def _only_first_entry(scene: Scene) -> None:
-    scene.write_hosts("_default", f'[host."{MIRROR}/first/v2"]\n', as_it_is=True)
-
-
-def _redirecting(scene: Scene) -> None:
+def _learned(scene: Scene) -> None:
+    """Let `mirror add` write the files, for the registries of the node's images."""
     scene.network.credential = "Bearer new"
-    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR, 2))
-    second = f'[host."{MIRROR}/second/v2".header]\nAuthorization = "Bearer new"\n'
-    scene.write_hosts("_default", f'[host."{MIRROR}/first/v2"]\n{second}')
+    scene.write_hosts("_default", "[host]")
+    mirrors = Mirrors((MIRROR,), token="Bearer new")
+    HostsFiles(scene.certs).add(
+        [Registry.parse("_default")], mirrors, learned=scene.containerd.images_of, with_checks=True
+    )
 
 
 def _behind_harbor(text: str, **options: tuple[str, ...]) -> Plant:
@@ -145,8 +144,9 @@ def _behind_harbor(text: str, **options: tuple[str, ...]) -> Plant:
 _AS_SERVER = f'server = "https://harbor.test:8443/v2/hub"\n[host."{MIRROR}"]\n'
 _AS_HOST = f'[host."{MIRROR}"]\n[host."https://harbor.test"]\n'
 _NO_TAGS = 'capabilities = ["pull"]\n'
-_FIRST = f'[host."{MIRROR}/second/v2"]\n[host."{MIRROR}/first/v2"]\n'
-_WRONG_REDIRECT = "hosts-wrong-redirect", "a.test/hosts.toml: its first entry", ()
+_SINGLE = f'[host."{MIRROR}/single/v2"]\n'
+_SORTED = f'[host."{MIRROR}"]\n[host."{MIRROR}/last/v2"]\n[host."https://a.test"]\n'
+
 _BEHIND = ("registry-behind-other-name", "leads docker.io to harbor.test", ())
 
 
@@ -336,7 +336,6 @@ def _after_add(name: str, settings: str = "") -> Plant:
 def _not_mounted(scene: Scene) -> None:
     _after_add("README")(scene)
     (scene.certs / "_default").rename(scene.certs / "docker.io")
-    scene.write_hosts("check.rykte.invalid", check_settings(MIRROR, 2))
     scene.containerd.images_of, scene.in_pod = ["docker.io"], True
     scene.network.identities["10.0.0.1", 5000] = scene.network.identities["127.0.0.1", 5000]
 
@@ -388,23 +387,17 @@ _SYMPTOM = "mirror-not-asked"
 _EXPOSED = "strict-tags-exposed"
 
 
-#: For each case: how to plant the fault, its name, a part of the finding's text, and the other faults that follow.
-def _check_file(text: str | None) -> Plant:
-    return _own_directory("check.rykte.invalid", text)
-
-
 def _check_fails(scene: Scene) -> None:
-    scene.check_works = False
+    scene.check_problem = "its settings are not read"
 
 
 def _needs_no_check(scene: Scene) -> None:
     _check_fails(scene)
-    _check_file(None)(scene)
     scene.more["needs_check"] = False
 
 
 _UNNOTICED = "outages-unnoticed"
-_TOKEN = 'header = {Authorization = "Bearer a"}\n'
+#: For each case: how to plant the fault, its name, a part of the finding's text, and the other faults that follow.
 PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     "alone": (_status(ready=False, reason="looking for members"), "not-ready", "looking for members", ()),
     "lost": (lambda scene: scene.more.update(search_problem="no DNS"), "cluster-not-found", "no DNS", ()),
@@ -487,10 +480,9 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
         *_BEHIND,
     ),
     "strict registry as a host": (_behind_harbor(_AS_HOST, strict=("harbor.test/hub/",)), *_BEHIND),
-    "first entry with a CA": (_own_directory("a.test", f'{_FIRST}ca = "a.crt"\n'), *_WRONG_REDIRECT),
-    "first entry before a cache": (_own_directory("a.test", f'{_FIRST}[host."https://b.test"]\n'), *_WRONG_REDIRECT),
-    "single entry": (_single_entry, "hosts-single-entry", "_default/hosts.toml", ()),
-    "first entry without a second": (_only_first_entry, "hosts-single-entry", "_default/hosts.toml", ()),
+    "last entry before the registry": (_default_as_it_is(_SORTED), "hosts-wrong-order", "_default/hosts.toml", ()),
+    "only _default": (_default_as_it_is(f'[host."{MIRROR}"]'), "hosts-single-entry", "reg.test:5000 (", ()),
+    "single entry and a cache": (_default_as_it_is(f"{_SINGLE}[host.cache]"), "hosts-single-entry", "docker.io (", ()),
     "unseen file": (_link("a.test/hosts.toml"), "hosts-left", "a.test/hosts.toml is a link to /unseen", ()),
     "unseen directory": (_link("a.test"), "hosts-left", "a.test is a link to /unseen", ()),
     "no host table": (_own_directory("a.test", 'server = "b.test"\n'), "hosts-left", "add the line [host]", ()),
@@ -520,11 +512,7 @@ PLANTED: Mapping[str, tuple[Plant, str, str, tuple[str, ...]]] = {
     ),
     "another node": (_elsewhere, "mirror-elsewhere", "answered by n2", ()),
     "mirror down": (_mirror_down, "mirror-silent", "Connection refused", (_SYMPTOM,)),
-    "no lines for checks": (_check_file(None), _UNNOTICED, "check.rykte.invalid/hosts.toml names no mirror", ()),
-    "broken lines for checks": (_check_file("server = 1"), _UNNOTICED, "`server` has to be a URL", ()),
-    "token in checks": (_check_file(f'server = "{MIRROR}"\n{_TOKEN}[host]\n'), _UNNOTICED, "a credential", ()),
-    "token of _default": (_hosts(f'[host."{MIRROR}"]\n{_TOKEN}'), _UNNOTICED, "_default/hosts.toml gives", ()),
-    "check fails": (_check_fails, _UNNOTICED, "did not reach the mirror", ()),
+    "check fails": (_check_fails, _UNNOTICED, "its settings are not read", ()),
     "never asked": (_not_asked, "mirror-not-asked", "something else has responded", ()),
     "port shut": (_member(http="5001"), "peer-registry-unreachable", "n2 (port 5001: Connection refused)", ()),
     "another program": (_other_program, "peer-registry-unreachable", "n2 (port 5000: another program responds)", ()),
@@ -681,10 +669,9 @@ def _not_to_be_mirrored(scene: Scene) -> None:
     [
         _own_directory("unused.test", None),
         _own_with_mirror,
-        _redirecting,
+        _learned,
         _behind_harbor(_AS_SERVER + _NO_TAGS, strict=("harbor.test/", "docker.io/")),
         _all_strict_behind_harbor,
-        _check_file(HEAD + check_settings(MIRROR, 2)),
         _needs_no_check,
         _strict("reg.test/team/"),
         _after_add("_default/ca.crt", 'ca = ["ca.crt"]\n'),
@@ -788,7 +775,6 @@ def test_other_program_on_the_nodes_loopback(scene: Scene) -> None:
     scene.network.credential = "Bearer new"
     ours = f'{HEAD}[host."http://127.0.0.1:7999".header]\nAuthorization = "Bearer new"\n'
     scene.write_hosts("_default", f'{ours}[host."http://127.0.0.1:65001"]\n')
-    scene.write_hosts("check.rykte.invalid", check_settings("http://127.0.0.1:7999", 2))
     scene.network.identities["10.0.0.1", 5000] = Identity("n1", "0.1.0", 0.0)
     assert scene.found() == []
 
@@ -829,8 +815,11 @@ def test_docker_is_stopped(scene: Scene) -> None:
 
 
 def test_containerd_without_cri(scene: Scene) -> None:
-    """Without its CRI plugin, containerd can't be tested. That is a fault only if the node needs checks."""
+    """Without its CRI plugin, containerd can't be tested. That is a fault only if version 1 has to check."""
     scene.containerd.pull_error = NotServed("unknown service runtime.v1.ImageService")
+    _not_asked(scene)
+    assert scene.found() == []
+    _healthy_1x(scene)
     _not_asked(scene)
     assert scene.found() == [_UNNOTICED]
     scene.more["needs_check"] = False
@@ -838,3 +827,13 @@ def test_containerd_without_cri(scene: Scene) -> None:
     assert diagnosis.findings == ()
     assert isinstance(diagnosis.skipped[0], Skipped)
     assert "CRI plugin is not loaded" in diagnosis.skipped[0].reason
+
+
+def test_only_registries_without_a_file_are_named(scene: Scene) -> None:
+    """A registry on localhost needs no file, and neither does any behind Bottlerocket's single entry."""
+    _learned(scene)
+    scene.network.credential = None
+    scene.containerd.images_of = ("docker.io", "new.test", "localhost:5000")
+    assert [each.what for each in scene.diagnose().findings] == [f"new.test ({scene.certs}/_default/hosts.toml)"]
+    scene.write_hosts("_default", _SINGLE)
+    assert scene.found() == []

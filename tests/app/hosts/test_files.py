@@ -47,8 +47,11 @@ def _write(path: Path, content: bytes, mode: int = 0o644) -> None:
 
 
 def _hosts(path: Path) -> list[str]:
-    """Return the hosts in order. All entries of a mirror count as one; `test_layouts.py` has their order."""
-    return list(dict.fromkeys(Entry.of_url(url)[1] for url in tomllib.loads((path / "hosts.toml").read_text())["host"]))
+    """Return the hosts in order, without the last entry and the copy of a server that has no settings."""
+    document = tomllib.loads((path / "hosts.toml").read_text())
+    plain = [url for url in document["host"] if Entry.of_url(url)[0] is Entry.PLAIN]
+    has_bare_copy = len(plain) < len(document["host"]) and document.keys() == {"host"}
+    return plain[:-1] if has_bare_copy else plain
 
 
 @pytest.fixture
@@ -151,7 +154,7 @@ def test_new_directory_copies_the_default(certs: Path) -> None:
     files = HostsFiles(certs)
     for _ in range(2):
         files.add([_DEFAULT, _PORT, Registry.parse("empty.test")], _MIRRORS)
-        assert _hosts(certs / "reg.test:5000") == [_URL, "https://all.test"]
+        assert _hosts(certs / "reg.test:5000") == [_URL, "https://all.test", _PORT.server]
         assert _hosts(certs / "empty.test") == [_URL]
     written = tomllib.loads((certs / "reg.test:5000" / "hosts.toml").read_text())
     assert written["host"]["https://all.test"]["ca"] == "../_default/all.crt"
@@ -162,7 +165,7 @@ def test_directory_with_underscores(certs: Path) -> None:
     """If there is a directory with underscores, it is used, since containerd looks for it first."""
     (certs / "reg.test_5000_").mkdir()
     HostsFiles(certs).add([_PORT], _MIRRORS)
-    assert _hosts(certs / "reg.test_5000_") == [_URL]
+    assert _hosts(certs / "reg.test_5000_") == [_URL, _PORT.server]
     assert not (certs / "reg.test:5000").exists()
 
 
@@ -265,7 +268,7 @@ def test_new_directory_copies_an_edited_default(certs: Path) -> None:
     with (certs / "_default" / "hosts.toml").open("a") as file:
         file.write('[host."https://all.test"]\n')
     HostsFiles(certs).add([_PORT], _MIRRORS)
-    assert _hosts(certs / "reg.test:5000") == [_URL, "https://all.test"]
+    assert _hosts(certs / "reg.test:5000") == [_URL, "https://all.test", _PORT.server]
 
 
 def test_remove_without_add(certs: Path, tmp_path: Path) -> None:
@@ -369,7 +372,7 @@ def test_add_adds(certs: Path) -> None:
 # Directories as installers and operators create them, and the hosts that are asked after the mirror.
 _OWN_DIRECTORIES: dict[str, tuple[str, bytes | None, list[str]]] = {
     "kubespray": ("quay.test", b'server = "https://quay.test"\n[host."https://quay.test"]\n', ["https://quay.test"]),
-    "server only": ("a.test", b'server = "http://a.test"\n', []),
+    "server only": ("a.test", b'server = "http://a.test"\n', ["http://a.test"]),
     "k3s": (
         "b.test",
         b'[host]\n[host."https://c.test/v2"]\n[host."https://c.test/v2".rewrite]\n"a" = "b"\n',

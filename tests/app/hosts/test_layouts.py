@@ -1,4 +1,4 @@
-"""The order of the hosts in a hosts.toml, and what a first entry must never have."""
+"""The order of the hosts in a hosts.toml."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from app.hosts.layouts import resolves, with_entries
 from app.oci.entry import Entry
 
 MIRROR, REGISTRY, CACHE = "http://127.0.0.1:5000", "https://a.test", "https://cache.test"
-FIRST, FIRST_HTTP, SECOND, LAST = (f"{MIRROR}/{name}/v2" for name in ("first", "first-http", "second", "last"))
+LAST = f"{MIRROR}/last/v2"
 BOTH = ["pull", "resolve"]
 OWN = {"capabilities": BOTH, "dial_timeout": "200ms", "header": {"Authorization": "Bearer token"}}
 PULLS, CA = {"capabilities": ["pull"]}, {"ca": "ca.crt"}
@@ -20,18 +20,13 @@ OPTIONS = [CA, {"client": "c.crt"}, {"skip_verify": True}, {"header": {"X": "1"}
 @pytest.mark.parametrize(
     ("registry", "server", "others", "order"),
     [
-        # redirect
-        ("a.test", {}, {}, [FIRST, SECOND]),
-        (None, {}, {}, [FIRST, SECOND]),
-        ("a.test", {"server": f"{REGISTRY}/v2/", "skip_verify": False}, {}, [FIRST, SECOND]),
-        ("a.test", {"server": "http://a.test"}, {}, [FIRST_HTTP, SECOND]),
-        ("docker.io", {"server": "https://registry-1.docker.io"}, {}, [FIRST, SECOND]),
-        ("a.test", {}, {CACHE: PULLS | CA}, [FIRST, SECOND, CACHE]),
-        ("a.test", {"server": REGISTRY}, {REGISTRY: {}}, [FIRST, SECOND, REGISTRY]),
         # wrap
-        ("a.test", {}, {CACHE: {}}, [MIRROR, CACHE, FIRST, LAST]),
-        (None, {}, {CACHE: {}}, [MIRROR, CACHE, FIRST, LAST]),
-        ("a.test", {}, {"http://a.test": {}}, [MIRROR, "http://a.test", FIRST, LAST]),
+        ("a.test", {}, {}, [MIRROR, REGISTRY, LAST]),
+        ("a.test", {"server": "http://a.test"}, {}, [MIRROR, "http://a.test", LAST]),
+        ("a.test", {}, {CACHE: PULLS | CA}, [MIRROR, CACHE, REGISTRY, LAST]),
+        ("a.test", {"server": REGISTRY}, {REGISTRY: {}}, [MIRROR, REGISTRY, LAST]),
+        ("a.test", {}, {CACHE: {}}, [MIRROR, CACHE, REGISTRY, LAST]),
+        ("a.test", {}, {"http://a.test": {}}, [MIRROR, "http://a.test", REGISTRY, LAST]),
         ("a.test", CA, {}, [MIRROR, REGISTRY, LAST]),
         ("docker.io", CA, {}, [MIRROR, "https://registry-1.docker.io", LAST]),
         ("a.test", {"server": CACHE}, {}, [MIRROR, CACHE, LAST]),
@@ -39,8 +34,9 @@ OPTIONS = [CA, {"client": "c.crt"}, {"skip_verify": True}, {"header": {"X": "1"}
         ("a.test", {"server": REGISTRY, **CA}, {REGISTRY: CA}, [MIRROR, REGISTRY, LAST]),  # as k3s writes it
         ("a.test", {"server": REGISTRY}, {REGISTRY: CA}, [MIRROR, REGISTRY, LAST]),
         ("a.test", PULLS, {CACHE: {}}, [MIRROR, CACHE, LAST]),
-        ("a.test", {}, {CACHE: {}, REGISTRY: PULLS}, [MIRROR, CACHE, REGISTRY, FIRST, LAST]),
         # single
+        ("a.test", {}, {CACHE: {}, REGISTRY: PULLS}, [MIRROR, CACHE, REGISTRY]),
+        (None, {}, {}, [MIRROR]),
         (None, CA, {}, [MIRROR]),
         (None, CA, {CACHE: {}}, [MIRROR, CACHE]),
         ("a.test", CA, {REGISTRY: {}}, [MIRROR, REGISTRY]),
@@ -54,14 +50,14 @@ def test_layouts(registry: str | None, server: dict[str, Any], others: dict[str,
 
 @pytest.mark.parametrize("option", OPTIONS)
 def test_a_registry_with_options(option: dict[str, Any]) -> None:
-    """A redirect would lose them, so the registry becomes a host that has them."""
+    """The copy of the server has them too, and a short timeout for connecting."""
     hosts = with_entries({MIRROR: OWN}, {"server": REGISTRY, **option}, "a.test")
-    assert hosts == {MIRROR: OWN, REGISTRY: {"capabilities": BOTH, **option}, LAST: OWN}
+    assert hosts == {MIRROR: OWN, REGISTRY: {"capabilities": BOTH, "dial_timeout": "1500ms", **option}, LAST: OWN}
 
 
 @pytest.mark.parametrize(
     ("url", "own"),
-    [("https://mirror.test", OWN), (f"{MIRROR}/path", OWN), (MIRROR, OWN | PULLS), (MIRROR, OWN | CA)],
+    [("https://mirror.test", OWN), (f"{MIRROR}/path", OWN), (MIRROR, OWN | PULLS)],
 )
 def test_a_mirror_that_keeps_its_single_entry(url: str, own: dict[str, Any]) -> None:
     """One with TLS or a path does, and one that resolves no tags."""
@@ -76,16 +72,16 @@ _URLS = st.sampled_from([REGISTRY, "http://a.test", CACHE])
 
 @given(_TABLES, st.dictionaries(_URLS, _TABLES), _TABLES, st.none() | _URLS, st.sampled_from([None, "a.test"]))
 def test_any_file(own: Any, others: Any, options: Any, server: str | None, registry: str | None) -> None:
-    """No token or TLS option reaches a first entry, other hosts stay, and a shared file gets no registry's name."""
+    """Only the mirror gets the token, other hosts stay, and a shared file gets no registry's name."""
     own = own | {"header": OWN["header"]}
     hosts = with_entries({MIRROR: own, **others}, options | ({"server": server} if server else {}), registry)
     assert [(url, table) for url, table in hosts.items() if url in others] == list(others.items())
     for url, table in hosts.items():
         entry, address = Entry.of_url(url)
-        if entry.redirects:
-            assert table == {"capabilities": BOTH, "dial_timeout": "1500ms"}
+        if entry is Entry.LAST:
+            assert url == list(hosts)[-1]
             assert resolves(own)
-        elif address == MIRROR:
+        if address == MIRROR:
             assert table == own
         else:
             assert "Bearer" not in str(table)

@@ -24,7 +24,8 @@ from app.hosts.plan import (
 )
 
 _URL = "http://127.0.0.1:5000"
-_FIRST, _SECOND, _LAST = (f"{_URL}/{name}/v2" for name in ("first", "second", "last"))
+_LAST = f"{_URL}/last/v2"
+_COPY = "https://registry-1.docker.io"
 _MIRRORS = Mirrors((_URL,))
 _HUB = Registry.parse("https://docker.io")
 
@@ -34,17 +35,24 @@ def _parsed(registry: Registry = _HUB, mirrors: Mirrors = _MIRRORS, **existing: 
 
 
 def test_the_file_for_docker_hub() -> None:
-    """The whole file for Docker Hub: both entries of the mirror. Then containerd finds the API's host by itself."""
+    """The whole file for Docker Hub: the mirror, the host of the registry's API, and the mirror again."""
     assert hosts_toml(_HUB, _MIRRORS, OriginalSettings()).decode().splitlines() == [
         "# Written by `rykte mirror add`. `rykte mirror remove` gives back what was here before.",
-        '[host."http://127.0.0.1:5000/first/v2"]',
+        '[host."http://127.0.0.1:5000"]',
+        "capabilities = [",
+        '    "pull",',
+        '    "resolve",',
+        "]",
+        'dial_timeout = "200ms"',
+        "",
+        '[host."https://registry-1.docker.io"]',
         "capabilities = [",
         '    "pull",',
         '    "resolve",',
         "]",
         'dial_timeout = "1500ms"',
         "",
-        '[host."http://127.0.0.1:5000/second/v2"]',
+        '[host."http://127.0.0.1:5000/last/v2"]',
         "capabilities = [",
         '    "pull",',
         '    "resolve",',
@@ -190,7 +198,7 @@ def test_ipv4_address_in_brackets() -> None:
 def test_mirrors_keep_their_order() -> None:
     """The mirrors keep their order."""
     urls = ("http://b.test:1", "http://a.test:1", "http://c.test:1")
-    assert tuple(_parsed(mirrors=Mirrors(urls))["host"]) == (f"{urls[0]}/first/v2", f"{urls[0]}/second/v2", *urls[1:])
+    assert tuple(_parsed(mirrors=Mirrors(urls))["host"]) == (*urls, _COPY, f"{urls[0]}/last/v2")
 
 
 def test_no_resolve_tags() -> None:
@@ -214,13 +222,13 @@ def test_further_mirrors_serve_digests_only(options: str, upstream: bool, capabi
     url, given = parse_mirror(f"https://harbor.test/v2/hub{options}")
     mirrors = Mirrors((_URL, url), upstream=upstream, options={url: given})
     hosts = _parsed(Registry.parse("private.test"), mirrors)["host"]
-    assert hosts[_SECOND if upstream and capabilities == ["pull"] else _URL]["capabilities"] == ["pull", "resolve"]
+    assert hosts[_URL]["capabilities"] == ["pull", "resolve"]
     assert hosts[url]["capabilities"] == capabilities
 
 
 def test_headers() -> None:
     """A header is part of the mirror's entry."""
-    entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_SECOND]
+    entry = _parsed(mirrors=Mirrors((_URL,), header={"Authorization": "Basic eA=="}))["host"][_URL]
     assert entry["header"] == {"Authorization": "Basic eA=="}
 
 
@@ -269,7 +277,7 @@ def test_existing_host_is_a_mirror() -> None:
     """If a mirror is already in the file, it moves to the front and keeps its other settings."""
     old = b'[host."https://a.test"]\n[host."http://127.0.0.1:5000"]\nca = "x.crt"\ncapabilities = ["push"]\n'
     new = _parsed(path="p", content=old)
-    assert list(new["host"]) == [_URL, "https://a.test"]
+    assert list(new["host"]) == [_URL, "https://a.test", _COPY, _LAST]
     assert new["host"][_URL] == {"ca": "x.crt", "capabilities": ["pull", "resolve"], "dial_timeout": "200ms"}
 
 
@@ -381,7 +389,7 @@ def test_all_settings_are_kept(root: dict[str, Any], hosts: dict[str, dict[str, 
         return  # a lone surrogate can't be in a file
     new = hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", old))
     parsed = tomllib.loads(new.decode())
-    assert next(iter(parsed["host"])) in (_URL, _FIRST)
+    assert next(iter(parsed["host"])) == _URL
     assert {key: parsed[key] for key in root} == root
     assert {url: parsed["host"][url] for url in hosts if url != _URL} == {u: t for u, t in hosts.items() if u != _URL}
     assert hosts_toml(_HUB, _MIRRORS, OriginalSettings("p", new)) == new
@@ -451,15 +459,15 @@ def test_the_mirrors_of_other_nodes_are_replaced(header: str) -> None:
     assert list(_parsed(mirrors=mirrors, content=content.encode())["host"]) == [
         _URL,
         "https://cache.test",
-        _FIRST,
+        _COPY,
         _LAST,
     ]
 
 
 def test_both_entries_of_another_mirror_are_replaced() -> None:
-    """The boot recipe names a peer twice. Its first entry has no token, and would redirect before our own."""
+    """The boot recipe names a peer twice. Only the copy of the server between these entries stays."""
     boot = hosts_toml(_HUB, Mirrors(("http://10.0.0.1:7950",), token=containerd_token(b"old")), OriginalSettings())
-    assert list(_parsed(content=boot)["host"]) == [_FIRST, _SECOND]
+    assert list(_parsed(content=boot)["host"]) == [_URL, _COPY, _LAST]
 
 
 @pytest.mark.parametrize("content", [None, b'[host."https://cache.test"]\n'])
@@ -469,10 +477,17 @@ def test_ipv6_entries_for_containerd_1(content: bytes | None) -> None:
     old, new = (hosts_toml(_HUB, each, OriginalSettings("x", content)).decode() for each in mirrors)
     assert not any(line.startswith("[") and "fd00" in line for line in old.splitlines())
     assert list(tomllib.loads(old)["host"]) == list(tomllib.loads(new)["host"])
-    assert "/first/v2" in old
+    assert "/last/v2" in old
 
 
 @pytest.mark.parametrize("registry", ["localhost:5000", "rykte.invalid"])
 def test_registries_with_a_single_entry(registry: str) -> None:
-    """The mirror redirects neither to localhost nor for the doctor's test image."""
+    """The cluster resolves no tag of localhost or of the doctor's test image, so they need no last entry."""
     assert list(_parsed(Registry.parse(registry))["host"]) == [_URL]
+
+
+@pytest.mark.parametrize("is_surely_2", [False, True])
+def test_a_registry_with_an_ipv6_address(is_surely_2: bool) -> None:
+    """It is wrapped only for containerd 2, since version 1 would ignore a file with such a host."""
+    hosts = _parsed(Registry.parse("[fd00::1]:5000"), Mirrors((_URL,), is_surely_2=is_surely_2))["host"]
+    assert (_LAST in hosts) is is_surely_2

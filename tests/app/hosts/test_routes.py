@@ -5,146 +5,118 @@ from pathlib import Path
 
 import pytest
 
+from app.access.access import containerd_token
+from app.doctor.containerd import find_routes
 from app.hosts.files import HostsFiles, read_routes
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.routes import ROUTES_HEADER, ROUTES_REGISTRY, check_settings, decode_routes, parse_route
-from app.oci.entry import Entry
-from app.oci.key import CHECK_REGISTRY, parse_image_name
-from lab.fakes.upstream import make_registry_check
+from app.hosts.routes import CHECKS_DIRECTORY, DEAD_END, Route, Routes, parse_route
 
-OURS, TOKEN = "http://127.0.0.1:7950", "Bearer ours"
+OURS = "http://127.0.0.1:7950"
+TOKEN = containerd_token(b"key")
+PLAIN = f'[host."{OURS}".header]\nAuthorization = "{TOKEN}"\n'
+LAST = f'[host."{OURS}/last/v2"]\n'
+SINGLE = f'[host."{OURS}/single/v2"]\n'
+COPY = '[host."https://a.test"]\ndial_timeout = "1s"\n'
+CACHE = '[host."http://c"]\n'
+PULLS = 'capabilities = ["pull"]\n'
 
 
 def write_hosts(certs: Path, name: str, text: str) -> None:
-    (certs / name).mkdir()
+    (certs / name).mkdir(parents=True, exist_ok=True)
     (certs / name / "hosts.toml").write_text(text)
 
 
-def apis(registry: str, certs: Path) -> list[str]:
-    """Return where the checks of this registry are redirected to."""
-    urls = []
-
-    def pull(name: str, _timeout_s: float, _secret: object) -> str:
-        environ = {"REQUEST_METHOD": "HEAD", "PATH_INFO": name.replace("@", "/manifests/")}
-        urls.append(check.redirect(environ, Entry.PLAIN, 2) or "")
-        return "status: 502 Bad Gateway"
-
-    check = make_registry_check(pull, certs, TOKEN)
-    check(parse_image_name(f"{registry}/app:v1"), 1.0)
-    return [url.partition("/app/")[0] for url in urls if "/app/" in url]
-
-
 @pytest.mark.parametrize(
-    ("text", "hosts"),
+    ("text", "apis", "has_one_host"),
     [
-        (f'server = "r.test"\n[host."{OURS}"]\n[host."http://c/v2/"]', f"{OURS}/v2 http://c/v2 https://r.test/v2"),
-        (f'[host."{OURS}/first/v2"]\n[host."{OURS}/second/v2"]', "https://a.test/v2"),
-        ('[host."http://c/v2/hub"]\noverride_path = true', "http://c/v2/hub https://a.test/v2"),
-        ('server = "http://r"\n[host."http://r"]\n[host."http://c"]', "http://c/v2 http://r/v2"),
-        ('[host."http://c"]\ncapabilities = ["pull"]', "https://a.test/v2"),
-        ('capabilities = ["pull"]\n[host."http://c"]\ncapabilities = ["Resolve"]', "http://c/v2"),
-        (f'[host."{OURS}".header]\nAuthorization = "{TOKEN}"', "https://a.test/v2"),
-        (f'server = "{OURS}"\nheader.Authorization = "{TOKEN}"', ""),
-        (f'[host."{OURS}".header]\nAuthorization = ["Basic x"]', f"{OURS}/v2 https://a.test/v2"),
-        *(
-            (text, "https://a.test/v2")
-            for text in ("[host", "host = 7\nserver = 7", "host.x = 7", 'server = "http://["')
-        ),
+        (PLAIN + COPY + LAST, "https://a.test/v2", True),
+        (f'[host."{OURS}"]\n{COPY}{LAST}', "https://a.test/v2", True),
+        (SINGLE, "https://a.test/v2", True),
+        (f'server = "r.test"\n{PLAIN}[host."http://c/v2/"]', "http://c/v2 https://r.test/v2", False),
+        ('[host."http://c/v2/hub"]\noverride_path = true', "http://c/v2/hub https://a.test/v2", False),
+        (COPY + CACHE, "http://c/v2 https://a.test/v2", False),
+        (COPY + "skip_verify = true", "https://a.test/v2 https://a.test/v2", False),
+        (CACHE + PULLS, "https://a.test/v2", False),
+        (f'{PULLS}{CACHE}Capabilities = ["Resolve"]', "http://c/v2", False),
+        (f'server = "{OURS}"\n{PLAIN}', "", False),
+        (f'[host."{OURS}".header]\nAuthorization = ["Basic x"]', f"{OURS}/v2 https://a.test/v2", False),
+        *((text, "", False) for text in ("", "[host", "host = 7", "host.x = 7", f'server = "http://["\n{PLAIN}')),
     ],
 )
-def test_the_hosts_of_a_registry(tmp_path: Path, text: str, hosts: str) -> None:
-    """The hosts are those that containerd asks for tags. Without a usable hosts.toml, the only host is the registry."""
-    write_hosts(tmp_path, "a.test", text)
-    assert apis("a.test", tmp_path) == hosts.split()
+def test_the_hosts_of_a_registry(text: str, apis: str, has_one_host: bool) -> None:
+    """The hosts are those that containerd asks for tags, without the mirror. An invalid file has none."""
+    route, files = parse_route("a.test", text.encode())
+    assert [api for host in route.hosts for api in tomllib.loads(files[host.label])["host"]] == apis.split()
+    assert route.has_one_host is has_one_host
 
 
 def test_where_the_hosts_are_looked_up(tmp_path: Path) -> None:
-    """The hosts.toml is looked up by containerd's rules."""
-    assert apis("docker.io", tmp_path / "missing") == ["https://registry-1.docker.io/v2"]
-    assert apis("short", tmp_path / "missing") == ["https://short/v2"]  # `ctr` allows such names
-    write_hosts(tmp_path, "_default", 'server = "http://default"')
-    assert apis("r.test:5000", tmp_path) == ["http://default/v2"]
-    write_hosts(tmp_path, "r.test_5000_", 'server = "http://own"')
-    assert apis("r.test:5000", tmp_path) == ["http://own/v2"]
-    assert apis("R.test:5000", tmp_path) == ["http://default/v2"]
-    (tmp_path / "docker.io").mkdir()
-    assert apis("docker.io", tmp_path) == ["https://registry-1.docker.io/v2"]
+    """The first directory that exists counts, as in containerd, even if its file can't be read."""
+    for number, name in enumerate(("_default", "r.test_5000_", "r.test:5000")):
+        write_hosts(tmp_path, name, f"[host.c{number}]")
+    (tmp_path / "a.test/hosts.toml").mkdir(parents=True)  # even root can't read a directory
+    found = read_routes(tmp_path)
+    routes = [Routes("", found).of(name) for name in ("r.test:5000", "R.test:5000", "a.test")]
+    assert routes == [found["r.test_5000_"], found["_default"], Route()]
+    assert read_routes(tmp_path / "missing") == {}
 
 
-def test_an_unreadable_file(tmp_path: Path) -> None:
-    """If the mirror can't read the file, it does not guess the hosts."""
-    (tmp_path / "a.test" / "hosts.toml").mkdir(parents=True)  # even root can't read a directory
-    assert apis("a.test", tmp_path) == []
-
-
-def test_what_a_host_is_sent() -> None:
-    """Only other hosts than the registry get `ns`. No URL has userinfo, and a client certificate is noted."""
-    route = parse_route("a.test", b'client = "node.pem"\n[host."http://user:secret@cache"]', TOKEN.__eq__)
-    key = parse_image_name("a.test/app:v1")
-    assert [(each.url(key, "manifests"), each.wants_certificate) for each in route.hosts] == [
-        ("http://cache/v2/app/manifests/v1?ns=a.test", False),
-        ("https://a.test/v2/app/manifests/v1", True),
-    ]
+@pytest.mark.parametrize(
+    ("name", "text", "address"),
+    [
+        ("a.test", PLAIN + CACHE + COPY + LAST, "127.0.0.1:7950"),
+        ("a.test", PLAIN + COPY + LAST + CACHE + PULLS, "127.0.0.1:7950"),
+        ("a.test", COPY + LAST.replace("127.0.0.1", "[::1]"), "[::1]:7950"),
+        ("a.test", COPY + LAST.replace("127.0.0.1", "127.0.0.1.test"), None),
+        ("a.test", PLAIN + LAST + COPY, None),
+        ("a.test", PLAIN + COPY + LAST + CACHE, None),
+        ("a.test", PLAIN + COPY + PULLS + LAST, None),
+        ("a.test", SINGLE, None),
+        ("_default", PLAIN + COPY + LAST, None),
+    ],
+)
+def test_where_the_mirror_may_ask_for_a_secret(name: str, text: str, address: str | None) -> None:
+    """That needs a last entry on loopback, which the pull reaches only after each host that a check asks."""
+    assert parse_route(name, text.encode())[0].secret_address == address
 
 
 def add(certs: Path) -> None:
     HostsFiles(certs).add([Registry.parse("_default")], Mirrors((OURS,), token=TOKEN), replace=True, with_checks=True)
 
 
-def test_a_check_trusts_what_the_pull_trusts(tmp_path: Path) -> None:
-    """Each host's CAs get a name of their own, without its secrets. The name goes when no host needs it."""
-    write_hosts(tmp_path, "a.test", 'CA = "ca.crt"\nclient = "a.pem"\n[host.c]\nskip_verify = true\nheader.Key = "x"')
+def test_a_check_has_the_options_of_the_pull(tmp_path: Path) -> None:
+    """Each host's file has its whole table, is only for root, and goes when no host needs it."""
+    options = 'header.Key = "secret"\nrewrite."^a" = "b"\ndial_timeout = "1ms"'
+    write_hosts(tmp_path, "a.test", f'CA = "ca.crt"\nclient = [["a.pem", "/a.key"]]\n{CACHE}{options}')
     add(tmp_path)
-    routes = read_routes(tmp_path, TOKEN.__eq__)
-    hosts = routes["a.test"].hosts + routes["_default"].hosts
-    files = [tomllib.loads((tmp_path / each.check_registry / "hosts.toml").read_text()) for each in hosts]
-    assert files == [
-        {"server": f"{OURS}/last/v2", "host": {OURS: it}}
-        for it in ({"skip_verify": True}, {"ca": "../a.test/ca.crt"}, {})
+    route = read_routes(tmp_path)["a.test"]
+    files = [tmp_path / CHECKS_DIRECTORY / each.label / "_default/hosts.toml" for each in route.hosts]
+    tables = {
+        "http://c/v2": {"header": {"Key": "secret"}, "rewrite": {"^a": "b"}},
+        "https://a.test/v2": {"ca": "../../../a.test/ca.crt", "client": [["../../../a.test/a.pem", "/a.key"]]},
+    }
+    assert [tomllib.loads(each.read_text()) for each in files] == [
+        {"server": DEAD_END, "host": {api: table | {"override_path": True}}} for api, table in tables.items()
     ]
-    (tmp_path / "a.test/hosts.toml").write_text("[host]")
+    assert {each.stat().st_mode & 0o777 for each in files} == {0o600}
+    assert "secret" not in repr(route)
+    write_hosts(tmp_path, "a.test", "[host]")
     add(tmp_path)
-    assert {each.name for each in tmp_path.glob("*.invalid")} == {CHECK_REGISTRY, ROUTES_REGISTRY}
-
-
-def test_the_routes_of_many_registries(tmp_path: Path) -> None:
-    """The header has the routes of all directories and no secret, and is small enough for the mirror's parser."""
-    for number in range(100):
-        write_hosts(
-            tmp_path, f"r{number}.test", f'ca = "a.crt"\n[host."https://u:secret@c{number}"]\nheader.K = "secret"'
-        )
-    add(tmp_path)
-    text = tomllib.loads((tmp_path / ROUTES_REGISTRY / "hosts.toml").read_text())["host"][OURS]["header"][ROUTES_HEADER]
-    assert len(text) < 8000
-    assert decode_routes(text) == read_routes(tmp_path, TOKEN.__eq__)
-    assert "secret" not in str(decode_routes(text))
-    assert decode_routes(text[1:]) is None
-
-
-@pytest.mark.parametrize("containerd", [1, 2])
-@pytest.mark.parametrize(
-    ("host", "is_loopback"),
-    [("127.0.0.1", True), ("[::1]", True), ("localhost", True), ("10.0.0.1", False), ("127.0.0.1.test", False)],
-)
-def test_the_loopback_address(containerd: int, host: str, is_loopback: bool) -> None:
-    """The file that the mirror writes for checks has one only if the mirror is on loopback."""
-    route = parse_route(CHECK_REGISTRY, check_settings(f"http://{host}:7950", containerd).encode(), TOKEN.__eq__)
-    assert route.loopback_address == (f"{host}:7950" if is_loopback else None)
+    assert not any(each.parents[1].exists() for each in files)
 
 
 @pytest.mark.parametrize(
-    "rest",
+    ("text", "headers"),
     [
-        'ca = "a.crt"',
-        'CA = "a.crt"',
-        'client = "a.pem"',
-        "skip_verify = false",
-        f'[host."{OURS}"]\nSkip_Verify = true',
-        '[host."http://cache"]',
-        '[host."http://127.0.0.1:5000"]',
-        "[host",
+        (None, {}),
+        ('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]', {"K": "a, b"}),
+        ('version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]', {"K": "a"}),
+        ("[plugins", None),
+        ("plugins.cri.registry.headers = 7", None),
     ],
 )
-def test_a_file_that_could_leak_a_secret(rest: str) -> None:
-    """A file with a TLS option, with another host or with a mistake has no loopback address."""
-    assert parse_route(CHECK_REGISTRY, f'server = "{OURS}"\n{rest}'.encode(), TOKEN.__eq__).loopback_address is None
+def test_the_headers_for_all_registries(tmp_path: Path, text: str | None, headers: dict[str, str] | None) -> None:
+    """They come from containerd's configuration, and are unknown if that can't be read."""
+    if text:
+        (tmp_path / "config.toml").write_text(text)
+    assert find_routes(tmp_path / "certs.d", tmp_path / "config.toml").headers == headers

@@ -9,7 +9,7 @@ import pytest
 
 from app.hosts.files import BACKUP_DIRECTORY, HOSTS_FILE, WATCH_FILE, HostsFiles
 from app.hosts.plan import Mirrors, Registry
-from app.hosts.watch import HOSTS_POLL_INTERVAL_S, REWRITE_INTERVAL_S, Mark, change_times, watch
+from app.hosts.watch import HOSTS_POLL_INTERVAL_S, REWRITE_INTERVAL_S, Mark, change_times, list_time, watch
 
 MIRROR = "http://127.0.0.1:7950"
 THEIRS = '[host."https://cache.test"]\n'
@@ -28,9 +28,10 @@ class Node:
     def __init__(self, certs_dir: Path) -> None:
         self.certs_dir = certs_dir
         self.key_file = certs_dir.with_name("key")
-        self.pauses_s: list[float] = []
-        #: For each call of `add`: the number of all pauses before it.
-        self.runs: list[int] = []
+        self.list_time: int | None = None
+        self.now_s = 0.0
+        #: The time of each call of `add`.
+        self.runs: list[float] = []
         self._changes: list[Callable[[], object]] = []
 
     def write(self, registry: str, text: str = THEIRS) -> None:
@@ -50,18 +51,20 @@ class Node:
 
     def add(self) -> int:
         """Add the mirror, like `rykte mirror add`. Return the exit code."""
-        self.runs.append(len(self.pauses_s))
+        self.runs.append(self.now_s)
         HostsFiles(self.certs_dir).add([Registry.parse("_default")], Mirrors((MIRROR,)), replace=True)
         return 0
 
     def watch(self, *changes: Callable[[], object], run: Callable[[], int] | None = None) -> int | None:
-        """Make one of `changes` in each pause. Raises `TestOver` some pauses after the last one."""
-        self._changes = [*changes, *[lambda: None] * 5]
+        """Make one of `changes` in each poll interval. Raises `TestOver` some time after the last one."""
+        self._changes = [*changes, *[lambda: None] * 20]
         with closing(Mark(str(self.certs_dir / BACKUP_DIRECTORY / WATCH_FILE))) as mark:
-            return watch(self.read_times, run or self.add, self._sleep, mark)
+            return watch(self.read_times, lambda: self.list_time, run or self.add, self._sleep, mark)
 
     def _sleep(self, seconds: float) -> None:
-        self.pauses_s.append(seconds)
+        self.now_s += seconds
+        if self.now_s % HOSTS_POLL_INTERVAL_S:
+            return
         if not self._changes:
             raise TestOver
         self._changes.pop(0)()
@@ -88,7 +91,7 @@ def test_runs_at_the_start(node: Node) -> None:
     with pytest.raises(TestOver):
         node.watch()
     assert node.is_mirrored("_default")
-    assert node.runs == [0, 1]
+    assert node.runs == [0, REWRITE_INTERVAL_S]
 
 
 def _k3s_restarts(node: Node) -> None:
@@ -119,7 +122,7 @@ def test_later_changes_are_covered(written: Node, change: Callable[[Node], None]
 
     with pytest.raises(TestOver):
         written.watch(happen)
-    assert written.runs[:2] == [0, 2]
+    assert written.runs[:2] == [0, 2 * HOSTS_POLL_INTERVAL_S]
     assert all(written.is_mirrored(file.parent.name) for file in written.certs_dir.glob("*/hosts.toml"))
     HostsFiles(written.certs_dir).remove()
     assert theirs
@@ -130,29 +133,29 @@ def test_changed_key_file(written: Node) -> None:
     """The command also runs again when its key file changes."""
     with pytest.raises(TestOver):
         written.watch(lambda: written.key_file.write_text("new"))
-    assert written.runs == [0, 2]
+    assert written.runs == [0, 2 * HOSTS_POLL_INTERVAL_S]
 
 
 def test_waits_for_the_end_of_a_change(written: Node) -> None:
     """A file is not changed while another program is still writing it."""
     with pytest.raises(TestOver):
         written.watch(lambda: written.write("reg.test", ""), lambda: written.write("reg.test"))
-    assert written.runs[:2] == [0, 3]
+    assert written.runs[:2] == [0, 3 * HOSTS_POLL_INTERVAL_S]
     assert "cache.test" in (written.certs_dir / "reg.test" / HOSTS_FILE).read_text()
 
 
 def test_a_program_that_always_writes_again(written: Node) -> None:
     """If another program always restores its files, there is a long pause after each run."""
     with pytest.raises(TestOver):
-        written.watch(*[lambda: written.write("reg.test")] * 10)
-    waited_s = sum(written.pauses_s[: written.runs[-1]])
+        written.watch(*[lambda: written.write("reg.test"), lambda: None] * 30)
+    waited_s = written.runs[-1]
     assert len(written.runs) <= 2 + waited_s / REWRITE_INTERVAL_S
 
 
 def test_writes_nothing_after_remove(written: Node) -> None:
     """The watch ends when `mirror remove` has restored the files."""
     assert written.watch(HostsFiles(written.certs_dir).remove) is None
-    assert written.pauses_s == [HOSTS_POLL_INTERVAL_S]
+    assert written.now_s == HOSTS_POLL_INTERVAL_S
     assert written.runs == [0]
     assert (written.certs_dir / "k3s.test" / HOSTS_FILE).read_text() == GENERATED
 
@@ -241,9 +244,28 @@ def test_later_directory_changes(written: Node) -> None:
     written.certs_dir.with_name("later.d").joinpath("a.test").mkdir(parents=True)
     with pytest.raises(TestOver):
         written.watch(lambda: written.write("../later.d/a.test"))
-    assert written.runs == [0, 2]
+    assert written.runs == [0, 2 * HOSTS_POLL_INTERVAL_S]
 
 
 def test_command_fails(written: Node) -> None:
     """If the command fails, the watch ends with its exit code."""
     assert written.watch(run=lambda: 2) == 2
+
+
+def test_the_long_pause_delays_no_new_list(written: Node) -> None:
+    """Each new list of registries causes a run at once, also just after a run has undone another program's change."""
+
+    def list_registries() -> None:
+        written.list_time = int(written.now_s)
+
+    with pytest.raises(TestOver):
+        written.watch(lambda: written.write("reg.test"), lambda: None, list_registries, list_registries)
+    assert written.runs == [polls * HOSTS_POLL_INTERVAL_S for polls in (0, 2, 3, 4)]
+
+
+def test_the_time_of_the_list(tmp_path: Path) -> None:
+    """A list has no time before the mirror has written it, or without `--exchange-dir`."""
+    file = tmp_path / "registries"
+    assert list_time(str(file)) is list_time("") is None
+    file.touch()
+    assert list_time(str(file)) == file.stat().st_ctime_ns

@@ -93,7 +93,7 @@ class Scene:
     def simulate(self, scenario: Scenario) -> Outcome:
         outcome = self._simulator.run(scenario)
         print(*outcome.log, sep="\n")  # pytest shows it if the test fails
-        assert not outcome.errors
+        assert not outcome.errors, outcome.errors
         return outcome
 
     def enter_pod(self) -> FakeKubernetes:

@@ -265,7 +265,7 @@ def test_directory_of_hosts_files(tmp_path: Path) -> None:
         config.write_text("version = 2")
         node = make_node(tmp_path, 1, containerd_config=str(file), **more)
         config.write_text('version = 2\n[plugins."io.containerd.grpc.v1.cri".registry]\nconfig_path = "/srv/hosts"\n')
-        found.append(node._registries.check.certs_dir())
+        found.append(Path(node._registries.check.routes().certs_dir))
         node.stop()
     assert found == [Path("/etc/containerd/certs.d"), Path("/srv/hosts"), Path("/given")]
 

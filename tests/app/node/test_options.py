@@ -88,12 +88,12 @@ def joined(scene: Scene, options: Options) -> str:
     return "".join(each["node"] for each in api(node, "members")["members"] if each["node"] != "node")
 
 
-def waits_for_marker(scene: Scene, options: Options) -> bool:
-    """Return whether the node gets ready only when the file `marker` exists."""
-    (scene.folder / "marker").touch()
+def waits_for_routes(scene: Scene, options: Options) -> bool:
+    """Return whether the node gets ready only when the file `routes.json` exists."""
+    (scene.folder / "routes.json").touch()
     node = scene.start(options)
     wait(lambda: node.not_ready() is None)
-    (scene.folder / "marker").unlink()
+    (scene.folder / "routes.json").unlink()
     return "hosts.toml is not written" in (node.not_ready() or "")
 
 
@@ -248,7 +248,7 @@ ROWS = {
     "--keep-layers": Row("false", store_says("kept_bytes"), True, False, _ANY_DISK),
     "--min-free-disk": Row("100", store_says("dropped_layers"), False, True, _ANY_DISK),
     "--certs-dir": Row("/other/path", doctor_reads_other_path, False, True),
-    "--hosts-marker": Row("{folder}/marker", waits_for_marker, False, True),
+    "--exchange-dir": Row("{folder}", waits_for_routes, False, True),
     "--engine": Row("serf", agent_used, "none", "open"),
     "--serf-rpc-addr": Row(f"{{other}}:{RPC_PORT}", agent_used, "open", "refused", _AGENT),
     "--serf-rpc-auth-file": Row("{folder}/key", agent_used, "refused", "locked", _LOCKED_AGENT),

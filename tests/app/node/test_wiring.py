@@ -37,7 +37,6 @@ from lab.simulation.pulls.scenario import (
     Fault,
     Host,
     Image,
-    Layout,
     Mishap,
     Outcome,
     Pull,
@@ -381,8 +380,8 @@ def test_gossip_writes_to_the_log(scene: Scene) -> None:
 def test_registry_that_has_never_responded(scene: Scene) -> None:
     """The doctor lists a registry as unreachable, and not as an outage, if no node has an image from it."""
     faults = [Fault(Mishap.BLOCK, 0, 70, host=0)]
-    scenario = Scenario([Host()], _SMALL, [Pull(0, "app", 1, by_tag=True)], faults, looks_s=[65], patience_s=60)
-    found = scene.simulate(scenario).inspected[65, "n0"]["doctor"]
+    scenario = Scenario([Host()], _SMALL, [Pull(0, "app", 1, by_tag=True)], faults, looks_s=[68], patience_s=60)
+    found = scene.simulate(scenario).inspected[68, "n0"]["doctor"]
     assert (found["outages"], found["unreachable"]) == ([], [registry.NAME])
 
 
@@ -515,15 +514,6 @@ def test_unseen_download_is_counted(scene: Scene) -> None:
     outcome = scene.simulate(scenario)
     assert scraped(outcome.inspected[8, "n0"], "registry_bytes_total") == 3 * MB
     assert [each["state"] for each in outcome.seen[8, "n0"]["finished"]] == ["done"]
-
-
-def test_mirror_does_not_check_itself(scene: Scene) -> None:
-    """A hosts.toml may list the mirror like any other host. The mirror knows it by its token, and leaves it out."""
-    pulls = [Pull(0, "app", by_tag=True), Pull(0, "app", 3, by_tag=True)]
-    scenario = Scenario([Host(layout=Layout.WRAP)], _SMALL, pulls, registry_faults=[RegistryFault(503, 2, 100)])
-    outcome = scene.simulate(scenario)
-    assert logged(outcome, "n0", f"has checked a registry url=https://{registry.NAME}/")
-    assert not logged(outcome, "n0", "has checked a registry url=http://127.0.0.1")
 
 
 # -- kept layers --

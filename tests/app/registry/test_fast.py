@@ -18,7 +18,7 @@ from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
 from lab.fakes.permissive import NoMonitor, NoPeers, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import build_image
 from tests.app.registry.iterable import iterable
 
@@ -69,7 +69,7 @@ def make_handler(**more: Any) -> tuple[ContentHandler, Metrics]:
         "tickets": Tickets(),
         **more,
     }
-    settings["retries"] = make_retries(settings["tag_rule"])
+    settings["registries"] = settings["tag_rule"].registries
     return ContentHandler(
         [make_local_source(store, Verifier(store, metrics))], NoPeers(), recorder, **settings
     ), metrics

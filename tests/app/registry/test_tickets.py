@@ -3,7 +3,6 @@
 import gc
 import json
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,8 +21,8 @@ from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.registry.test_entries import IMAGE, TAG, TOKEN, Port
 
-TAG_PATH = "/second/v2/app/manifests/v1?ns=a.test"
-BLOB_PATH = f"/second/v2/app/blobs/{IMAGE.config.digest}?ns=a.test"
+TAG_PATH = "/last/v2/app/manifests/v1?ns=a.test"
+BLOB_PATH = f"/v2/app/blobs/{IMAGE.config.digest}?ns=a.test"
 FORM = b"grant_type=password&username=user&password=hunter2"
 QUERY = Query(Kind.MANIFEST, TAG, begins_pull=True, containerd_major=2)
 DONE = OciResponse("200 OK", [])
@@ -45,8 +44,8 @@ def realm_path(challenge: str) -> str:
 class LoginPort(Port):
     """The port of a node whose registry hangs for the secret in `FORM`, and refuses everybody else."""
 
-    def __init__(self, certs: Path, *, is_open: bool = False) -> None:
-        super().__init__(certs, is_open=is_open)
+    def __init__(self, *, is_open: bool = False) -> None:
+        super().__init__(is_open=is_open)
         self.upstream.result = CheckResult.DENIES
         self.upstream.logins["hunter2"] = CheckResult.SILENT
         self._token = {} if is_open else TOKEN
@@ -71,9 +70,9 @@ Make = Callable[..., LoginPort]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> Iterator[Make]:
+def make() -> Iterator[Make]:
     ports: list[LoginPort] = []
-    yield lambda **more: ports.append(LoginPort(tmp_path, **more)) or ports[-1]
+    yield lambda **more: ports.append(LoginPort(**more)) or ports[-1]
     for each in ports:
         each.stop()
 
@@ -209,3 +208,9 @@ def test_a_long_decision() -> None:
     is_due.set()
     gevent.idle()
     assert (tickets.respond(QUERY, environ_of(path), decide), len(runs)) == (DONE, 1)
+
+
+@pytest.mark.parametrize(("ns", "status"), [("b.test", 401), ("strict.test", 307)])
+def test_no_secret_of_a_strict_registry(make: Make, ns: str, status: int) -> None:
+    """The mirror asks for a secret to find the cause of a failure, but never for a name that it may not serve."""
+    assert make().ask("/last", "manifests/v1", ns=ns, Host=MIRROR_ADDRESS).status == status

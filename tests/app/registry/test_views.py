@@ -28,7 +28,7 @@ from app.transfer.uploads import Uploads
 from app.upstream.rule import TagRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_doctor_filter, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_retries, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_tag_rule
 from lab.images import TestImage, build_image
 from tests.app.registry.iterable import iterable
 
@@ -139,7 +139,7 @@ class Registry:
             make_doctor_filter(exclusion),
             self.uploads or make_uploads(self.metrics),
             rule,
-            make_retries(rule),
+            rule.registries,
             NoMonitor(),
             Tickets(),
         )
@@ -367,7 +367,7 @@ def test_warning_about_chunks(registry: Registry, version: str, warnings: int) -
 
 @pytest.mark.parametrize(
     ("agent", "status", "has_body"),
-    [("containerd/1.6.20", 307, False), ("buildkit/v0.25", 404, False), ("skopeo/1.9.3", 404, True)],
+    [("containerd/1.6.20", 424, False), ("buildkit/v0.25", 404, False), ("skopeo/1.9.3", 404, True)],
 )
 def test_body_of_a_miss(registry: Registry, agent: str, status: int, has_body: bool) -> None:
     """Only containerd gets a hint. Clients with its code get no body, so that they keep their connection."""

@@ -1,143 +1,95 @@
-"""The check with a fake containerd: what it is redirected to, and which of its errors count."""
+"""The check with a fake containerd: which hosts it asks, with which secret, and which errors count."""
 
-from collections.abc import Callable, Mapping
+import shutil
+import tomllib
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
 from app.content.values import PullSecret, StoreUnavailable
-from app.hosts.routes import check_settings
-from app.oci.entry import Entry
-from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
-from app.upstream.check import RESOLVED
-from app.upstream.result import CheckResult
-from lab.fakes.upstream import MIRROR_ADDRESS, make_registry_check
+from app.hosts.files import HostsFiles, hosts_file, read_routes
+from app.hosts.plan import Mirrors, Registry
+from app.hosts.routes import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END, Routes
+from app.oci.key import Digest, Key, parse_image_name
+from app.upstream.check import RegistryCheck
+from app.upstream.result import OWN_TIMEOUT, CheckResult
+from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.hosts.test_routes import write_hosts
 
 TAG = parse_image_name("a.test/team/app:v1")
-LATE, REFUSED = "context deadline exceeded", 'Head "http://a.test/v2": dial tcp 10.0.0.1:80: connection refused'
 SECRET = PullSecret("id", "user", "hunter2")
-CHECK_FILE = check_settings(f"http://{MIRROR_ADDRESS}", 2)
+NO_SECRET = PullSecret("id")
+API = "https://a.test/v2"
+CACHE_API = "http://cache/v2"
+CACHE = f'[host."{CACHE_API}"]'
+FAILED = "failed to resolve image"
+
+
+def refused(api: str) -> str:
+    return f'{FAILED}: failed to do request: Head "{api}/app": dial tcp 10.0.0.1:80: connect: connection refused'
+
+
 ERRORS = {
-    "200": "failed to copy: not found",
-    "401": "status: 401 Unauthorized",
-    "404": 'failed to resolve reference "x": x: not found',
-    "429": "status: 429 Too Many Requests",
-    "closed": REFUSED,
-    "502": "status: 502 Bad Gateway",
+    "200": "unable to initialize unpacker: no unpack platforms defined",
+    "404": f"{FAILED}: x: not found",
+    "closed": refused(API),
+    "token": f"{FAILED}: failed to authorize: unexpected status: 502 {SECRET.password}",
+    "hangs": f"{FAILED}: net/http: timeout awaiting response headers",
+    "broken": f"{FAILED}: EOF",
+    "late": OWN_TIMEOUT,
+    "mirror": refused(f"http://{MIRROR_ADDRESS}/v2"),
+    "dead end": refused(DEAD_END),
+    **{status: f"{FAILED}: unexpected status: {status} {SECRET.password}" for status in ("401", "429", "502")},
 }
 
 
 class Containerd:
-    """Sends a HEAD request with `headers` to the mirror, and ends with the error that `respond` makes of the URL."""
+    """Reads the files that `mirror add` makes of `original`. Like the real one, it ignores a missing directory."""
 
-    def __init__(self, certs: Path, respond: Callable[[str], str], headers: Mapping[str, str] = {}) -> None:
-        self.check = make_registry_check(self._pull, certs)
-        self.targets: list[str | None] = []
-        self.secrets: list[PullSecret | None] = []
-        self.environ: dict[str, str] = {}
-        self._respond, self._headers = respond, headers
+    def __init__(self, certs: Path, original: str = "[host]", major: int = 2, mirror: str = MIRROR_ADDRESS) -> None:
+        write_hosts(certs, "a.test", original)
+        HostsFiles(certs).add([Registry.parse("_default")], Mirrors((f"http://{mirror}",)), with_checks=True)
+        self.routes = Routes(str(certs), read_routes(certs), {"X-Gateway": "key"})
+        self.check = RegistryCheck(self, lambda: self.routes)
+        self.errors = {API: "502", CACHE_API: "502"}  # for `TAG`
+        self.random_error = "404"  # for other names
+        self.reaches_mirror = True
+        self.has_cri = True
+        self.transfers: list[tuple[str, PullSecret | None]] = []
+        self.pulls: list[tuple[Key, PullSecret | None]] = []
+        self._major = major
 
-    def request(self, method: str, kind: str, entry: Entry = Entry.PLAIN) -> str | None:
-        environ = self.environ | {"REQUEST_METHOD": method}
-        return self.check.redirect(environ | {"PATH_INFO": environ["PATH_INFO"].replace("manifests", kind)}, entry, 2)
+    def result(self, secret: PullSecret | None = None, key: Key = TAG) -> str:
+        return self.check(key, 0.02, secret).result.name
 
-    def _pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
-        self.secrets.append(secret)
+    def try_resolve(
+        self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str, headers: Mapping[str, str]
+    ) -> str:
+        if self._major < 2:
+            raise StoreUnavailable("UNIMPLEMENTED")
+        assert headers == {"X-Gateway": "key"}
+        registry = name.partition("/")[0]
+        file = hosts_file(Path(host_dir), Registry(registry, None))
+        settings = tomllib.loads(file.read_text()) if host_dir and file.exists() else {}
+        api = next(iter(settings.get("host", ())), settings.get("server", f"https://{registry}/v2"))
+        if name != TAG.image_name:
+            assert secret is None
+            return refused(api) if registry == CONTROL_REGISTRY else ERRORS[self.random_error]
+        self.transfers.append((api, secret))
+        return ERRORS[self.errors[api]]
+
+    def try_pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
+        if not self.has_cri:
+            raise StoreUnavailable("UNIMPLEMENTED")
         key = parse_image_name(name)
-        path = f"/v2/{key.repository}/manifests/{key.reference}"
-        self.environ = {"PATH_INFO": path, "HTTP_HOST": "mirror", "HTTP_ACCEPT": "*/*", **self._headers}
-        assert self.check.is_running(self.environ)
-        self.targets.append(target := self.request("HEAD", "manifests"))
-        return self._respond(target or "").replace("OWN", f"http://mirror{path}")
-
-
-def test_the_redirect(tmp_path: Path) -> None:
-    """containerd is sent to the real tag, also a second time, but only while the check runs."""
-    again: list[str | None] = []
-
-    def respond(_url: str) -> str:
-        again.extend(containerd.request("HEAD", kind) for kind in ("manifests", "blobs"))
-        return ERRORS["401"]
-
-    containerd = Containerd(tmp_path, respond)
-    assert containerd.check(TAG, 1.0).result is CheckResult.DENIES
-    assert again == ["https://a.test/v2/team/app/manifests/v1", "end:"]
-    assert containerd.request("HEAD", "manifests") is None
-    assert not containerd.check.is_running(containerd.environ)
-
-
-def test_a_digest_may_be_a_blob(tmp_path: Path) -> None:
-    """If the registry has no manifest with a digest, containerd is sent to the blob."""
-    key = parse_image_name(f"a.test/app@sha256:{'a' * 64}")
-    containerd = Containerd(tmp_path, lambda _url: str(containerd.targets.append(containerd.request("HEAD", "blobs"))))
-    containerd.check(key, 1.0)
-    assert containerd.targets[-1] == f"https://a.test/v2/app/blobs/{key.reference}"
-
-
-@pytest.mark.parametrize("field", ["AUTHORIZATION", "PROXY_AUTHORIZATION", "COOKIE", "X_API_KEY"])
-def test_a_credential_is_never_redirected(tmp_path: Path, field: str) -> None:
-    """A request with a header that containerd does not send by itself gets no redirect. Its check says nothing."""
-    containerd = Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "secret"})
-    assert containerd.check(TAG, 1.0).result is CheckResult.UNKNOWN
-    assert not containerd.check.works()
-    assert set(containerd.targets) == {None}
-
-
-@pytest.mark.parametrize(
-    ("error", "control", "result"),
-    [
-        (REFUSED, "", CheckResult.UNREACHABLE),
-        (LATE, "unsupported protocol scheme", CheckResult.SILENT),
-        (LATE, LATE, CheckResult.UNKNOWN),
-        ('Head "OWN?ns=x": read tcp 127.0.0.1:1->127.0.0.1:7950: reset', "", CheckResult.UNKNOWN),
-    ],
-)
-def test_whose_failure(tmp_path: Path, error: str, control: str, result: CheckResult) -> None:
-    """A failure of containerd itself, or of its way to the mirror, is not one of the registry."""
-    assert (
-        Containerd(tmp_path, lambda url: control if url in ("end:", RESOLVED) else error).check(TAG, 1.0).result
-        is result
-    )
-
-
-def test_a_verifier_that_hangs(tmp_path: Path) -> None:
-    """If a control check that gets a digest times out too, the timeout is not the registry's."""
-    containerd = Containerd(tmp_path, lambda url: "unsupported protocol scheme" if url == "end:" else LATE)
-    assert containerd.check(TAG, 1.0).result is CheckResult.UNKNOWN
-    assert containerd.targets[1:] == ["end:", RESOLVED]
-
-
-@pytest.mark.parametrize("entry", [Entry.SECOND, Entry.LAST])
-def test_an_entry_behind_the_registry(tmp_path: Path, entry: Entry) -> None:
-    """A check that uses `_default` comes there with the token. It gets no second redirect, and keeps its result."""
-    later = []
-
-    def respond(_url: str) -> str:
-        containerd.environ["HTTP_AUTHORIZATION"] = "token"
-        later.extend(containerd.request(method, "manifests", entry) for method in ("HEAD", "GET"))
-        return REFUSED
-
-    containerd = Containerd(tmp_path, respond)
-    assert (containerd.check(TAG, 1.0).result, later) == (CheckResult.UNREACHABLE, ["end:", "end:"])
-
-
-def test_a_request_for_the_manifest(tmp_path: Path) -> None:
-    """If containerd requests the manifest, the registry has given a digest, whatever happens afterwards."""
-    containerd = Containerd(tmp_path, lambda _url: containerd.request("GET", "manifests") or LATE)
-    assert containerd.check(TAG, 1.0).result is CheckResult.WORKS
-
-
-def test_without_cri(tmp_path: Path) -> None:
-    """If containerd can't pull over CRI, a check says nothing."""
-
-    def refuse(_name: str, _timeout_s: float, _secret: object) -> str:
-        raise StoreUnavailable("UNIMPLEMENTED")
-
-    check = make_registry_check(refuse, tmp_path)
-    assert check(TAG, 1.0).result is CheckResult.UNKNOWN
-    assert not check.works()
+        self.pulls.append((key, secret))
+        assert not self.check.record_request(TAG, MIRROR_ADDRESS)
+        if self.reaches_mirror:
+            assert self.check.record_request(key, MIRROR_ADDRESS)
+        return ERRORS[self.random_error]
 
 
 @pytest.mark.parametrize(
@@ -158,108 +110,134 @@ def test_without_cri(tmp_path: Path) -> None:
 )
 def test_a_cache_before_the_registry(tmp_path: Path, cache: str, registry: str, result: CheckResult) -> None:
     """The registry is down only if no host may deliver the image."""
-    (tmp_path / "a.test").mkdir()
-    (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://cache"]')
-    containerd = Containerd(tmp_path, lambda url: ERRORS[cache if "cache" in url else registry])
-    assert containerd.check(TAG, 1.0).result is result
+    containerd = Containerd(tmp_path, CACHE)
+    containerd.errors = {CACHE_API: cache, API: registry}
+    assert containerd.result() == result.name
 
 
-@pytest.mark.parametrize(("registry", "result"), [("closed", CheckResult.UNREACHABLE), ("200", CheckResult.WORKS)])
-def test_an_open_mirror_does_not_check_itself(tmp_path: Path, registry: str, result: CheckResult) -> None:
-    """Without a token, the mirror looks like any host of hosts.toml. Still, no check is redirected to it."""
-    (tmp_path / "a.test").mkdir()
-    (tmp_path / "a.test" / "hosts.toml").write_text('[host."http://mirror"]')
-    containerd = Containerd(tmp_path, lambda url: ERRORS[registry if url else "404"])
-    assert containerd.check(TAG, 1.0).result is result
-    assert set(containerd.targets) == {None, "https://a.test/v2/team/app/manifests/v1"}
+def test_only_the_hosts_of_the_file_are_asked(tmp_path: Path) -> None:
+    """Neither the mirror nor the host in the image's name gets a request, and the server gets only one."""
+    containerd = Containerd(tmp_path, f'server = "{CACHE_API}"\n[host]')
+    assert containerd.result(SECRET) == "FAILS"
+    assert (containerd.transfers, containerd.pulls) == ([(CACHE_API, SECRET)], [])
+    assert containerd.check.problem(2) is None
 
 
 @pytest.mark.parametrize(
-    ("field", "text", "result"),
-    [
-        ("X_META_SOURCE_CLIENT", "[host]", CheckResult.UNREACHABLE),
-        ("X_KEY", 'host.mirror.Header.X-Key = "secret"', CheckResult.UNKNOWN),
-        ("AUTHORIZATION", "[host]", CheckResult.UNKNOWN),
-    ],
+    "option", [f'server = "{CACHE_API}"', 'server = "http://a.test"', 'header.K = "v"', 'ca = "a"']
 )
-def test_a_header_for_all_registries(tmp_path: Path, field: str, text: str, result: CheckResult) -> None:
-    """A header that is not from hosts.toml goes to every registry anyway, so it does not stop a check."""
-    (tmp_path / "_default").mkdir()
-    (tmp_path / "_default/hosts.toml").write_text(text)
-    assert Containerd(tmp_path, lambda _url: REFUSED, {f"HTTP_{field}": "value"}).check(TAG, 1.0).result is result
+def test_a_directory_that_containerd_does_not_read(tmp_path: Path, option: str) -> None:
+    """There is no transfer, since it would take the secret to the image's public name, without the host's options."""
+    containerd = Containerd(tmp_path, f"{option}\n[host]")
+    containerd.routes = replace(containerd.routes, certs_dir=str(tmp_path / "only in the pod"))
+    assert (containerd.result(SECRET), containerd.transfers) == ("RESPONDS", [])
+    assert f"a.test in {CHECKS_DIRECTORY}" in containerd.check.problem(2)
 
 
-def test_a_long_name_can_be_checked(tmp_path: Path) -> None:
-    """The name of a check is valid, also if that of the image has nearly the maximum length."""
-    names = []
+@pytest.mark.parametrize(("original", "result"), [("[host]", "FAILS"), (CACHE, "UNKNOWN")])
+def test_a_plain_registry_needs_no_directory(tmp_path: Path, original: str, result: str) -> None:
+    """But its failure is no result beside a cache that can't be asked."""
+    containerd = Containerd(tmp_path, original)
+    shutil.rmtree(tmp_path / CHECKS_DIRECTORY)
+    assert (containerd.result(), containerd.transfers, containerd.pulls) == (result, [(API, None)], [])
 
-    def pull(image: str, _timeout_s: float, _secret: object) -> str:
-        names.append(image.partition("@")[0])
-        return ""
 
-    make_registry_check(pull, tmp_path)(Key.parse("r.io", "a" * 234 + "/service", "v1"), 1.0)
-    assert names == ["check.rykte.invalid/" + "a" * 234]
+def test_unknown_headers(tmp_path: Path) -> None:
+    """Without the headers of config.toml there is no transfer, since a gateway might respond 502 to it."""
+    containerd = Containerd(tmp_path)
+    containerd.routes = replace(containerd.routes, headers=None)
+    assert (containerd.result(), containerd.transfers) == ("RESPONDS", [])
+    assert "registry.headers" in containerd.check.problem(2)
+    assert containerd.check.problem(1) is None
+
+
+def test_without_routes(tmp_path: Path) -> None:
+    """The mirror does not guess the hosts."""
+    containerd = Containerd(tmp_path)
+    containerd.routes = Routes()
+    assert (containerd.result(), containerd.transfers, containerd.pulls) == ("UNKNOWN", [], [])
+    assert "no hosts.toml" in containerd.check.problem(1)
 
 
 @pytest.mark.parametrize(
-    ("error", "result"),
+    ("error", "random_error", "result"),
+    [("late", "late", "SILENT"), ("late", "404", "UNKNOWN"), ("dead end", "404", "UNKNOWN")],
+)
+def test_whose_failure(tmp_path: Path, error: str, random_error: str, result: str) -> None:
+    """Neither a slow image verifier nor the last host of a check's file counts as a failure of the registry."""
+    containerd = Containerd(tmp_path)
+    containerd.errors[API] = error
+    containerd.random_error = random_error
+    assert containerd.result() == result
+
+
+@pytest.mark.parametrize("key", [TAG, replace(TAG, reference=Digest.of(b""))])
+@pytest.mark.parametrize(("error", "result"), [("502", "FAILS"), ("404", "RESPONDS"), ("mirror", "UNKNOWN")])
+def test_containerd_1(tmp_path: Path, key: Key, error: str, result: str) -> None:
+    """It pulls a random name of the same kind and repository, which the mirror knows only while the check runs."""
+    containerd = Containerd(tmp_path, major=1)
+    containerd.random_error = error
+    assert [containerd.result(key=key) for _ in range(2)] == [result] * 2
+    (first, _), (second, _) = containerd.pulls
+    assert len({key, first, second}) == 3
+    assert (first.repository_name, type(first.reference)) == (key.repository_name, type(key.reference))
+    assert not containerd.check.record_request(second, MIRROR_ADDRESS)
+
+
+@pytest.mark.parametrize("why", ["a cache", "no CRI", "another hosts.toml"])
+def test_a_pull_that_shows_nothing(tmp_path: Path, why: str) -> None:
+    """A pull counts only if it has used the file that the mirror knows, and that has one host."""
+    containerd = Containerd(tmp_path, CACHE if why == "a cache" else "[host]", major=1)
+    containerd.random_error = "closed"
+    containerd.has_cri = why != "no CRI"
+    containerd.reaches_mirror = why != "another hosts.toml"
+    assert containerd.result() == "UNKNOWN"
+
+
+@pytest.mark.parametrize(("error", "result"), [("502", "FAILS"), ("mirror", "DENIES")])
+def test_a_pod_without_a_secret(tmp_path: Path, error: str, result: str) -> None:
+    """Only a pull has the credentials of config.toml, so a transfer decides only if the pull has no result."""
+    containerd = Containerd(tmp_path)
+    containerd.errors[API] = "401"
+    containerd.random_error = error
+    assert containerd.result(NO_SECRET) == result
+    assert [secret for _, secret in containerd.pulls] == [NO_SECRET]
+
+
+@pytest.mark.parametrize("major", [1, 2])
+@pytest.mark.parametrize(
+    ("error", "without", "result"),
     [
-        (ERRORS["502"], CheckResult.FAILS),
-        (ERRORS["401"], CheckResult.DENIES),
-        ("net/http: timeout awaiting response headers", CheckResult.SILENT),
-        (f"failed to authorize: {ERRORS['502']}", CheckResult.ERRS),
-        (LATE, CheckResult.ERRS),
+        ("502", "FAILS", "FAILS"),
+        ("401", "DENIES", "DENIES"),
+        ("hangs", "SILENT", "SILENT"),
+        ("token", "FAILS", "ERRS"),
+        ("late", "SILENT", "ERRS"),
+        ("broken", "UNREACHABLE", "ERRS"),
     ],
 )
-def test_a_check_with_a_secret(tmp_path: Path, error: str, result: CheckResult) -> None:
-    """An error that may be the token service's is no failure. No log or report has a secret that the error quotes."""
-    write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
-    containerd = Containerd(tmp_path, lambda _url: f"{SECRET.password}: {error}")
+def test_a_check_with_a_secret(tmp_path: Path, major: int, error: str, without: str, result: str) -> None:
+    """An error that may refuse the secret is no failure. No log or report has a secret that the error quotes."""
+    containerd = Containerd(tmp_path, major=major)
+    containerd.errors[API] = containerd.random_error = error
     with capture_logs() as lines:
-        report = containerd.check(TAG, 1.0, SECRET)
-    assert (report.result, containerd.secrets) == (result, [SECRET])
+        report = containerd.check(TAG, 0.02, SECRET)
+    assert (containerd.result(), report.result.name) == (without, result)
     assert lines
     assert SECRET.password not in repr((lines, report, SECRET))
 
 
-def test_a_token_service_that_is_down(tmp_path: Path) -> None:
-    """Its error is a failure if a check without a secret gets it."""
-    containerd = Containerd(tmp_path, lambda _url: f"failed to authorize: {ERRORS['502']}")
-    assert containerd.check(TAG, 1.0).result is CheckResult.FAILS
-
-
 @pytest.mark.parametrize("address", [MIRROR_ADDRESS, "127.0.0.1:30021", "10.0.0.2:7950", ""])
 def test_where_containerd_may_send_a_secret(tmp_path: Path, address: str) -> None:
-    """Only the address in the check's file is safe. Another one may be a NodePort, or another node's mirror."""
-    write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
-    assert Containerd(tmp_path, str).check.protects_secret(TAG, address) is (address == MIRROR_ADDRESS)
+    """Only the address of the last entry is safe. Another one may be a NodePort, or another node's mirror."""
+    check = Containerd(tmp_path, 'ca = "a.crt"\n[host]').check
+    assert check.protects_secret(TAG, address) is (address == MIRROR_ADDRESS)
 
 
-@pytest.mark.parametrize(
-    ("name", "text"),
-    [
-        ("a.test", 'server = "http://a.test"'),
-        ("a.test", '[host."http://cache"]'),
-        ("a.test", 'ca = "a.crt"'),
-        ("a.test", 'client = "a.pem"'),
-        ("a.test", "skip_verify = true"),
-        ("a.test", None),
-        ("_default", '[host."http://cache"]'),
-        (CHECK_REGISTRY, f'ca = "a.crt"\n{CHECK_FILE}'),
-        (CHECK_REGISTRY, 'server = "http://10.0.0.2:7950"'),
-        (CHECK_REGISTRY, ""),
-        (CHECK_REGISTRY, None),
-    ],
-)
-def test_files_that_allow_no_secret(tmp_path: Path, name: str, text: str | None) -> None:
-    """The mirror neither asks for a secret nor uses one if it could be read on its way, or if a file is unreadable."""
-    if name != CHECK_REGISTRY:
-        write_hosts(tmp_path, CHECK_REGISTRY, CHECK_FILE)
-    if text is None:
-        (tmp_path / name / "hosts.toml").mkdir(parents=True)
-    else:
-        write_hosts(tmp_path, name, text)
-    containerd = Containerd(tmp_path, lambda _url: ERRORS["502"])
-    assert not containerd.check.protects_secret(TAG, MIRROR_ADDRESS)
-    assert containerd.check(TAG, 1.0, SECRET).result is CheckResult.UNKNOWN
-    assert not any(containerd.secrets)
+@pytest.mark.parametrize(("registry", "mirror"), [("a.test", "10.0.0.2:7950"), ("other.test", MIRROR_ADDRESS)])
+def test_files_that_allow_no_secret(tmp_path: Path, registry: str, mirror: str) -> None:
+    """Without a last entry on loopback, the mirror neither asks for a secret nor uses one."""
+    containerd = Containerd(tmp_path, mirror=mirror)
+    key = replace(TAG, registry=registry)
+    assert not containerd.check.protects_secret(key, mirror)
+    assert (containerd.result(SECRET, key), containerd.transfers, containerd.pulls) == ("UNKNOWN", [], [])

@@ -9,6 +9,7 @@ import pytest
 from app.oci.entry import Entry
 from app.upstream.decision import Facts, SecretState, TagAction, TagRequest, TagSetting, decide
 from app.upstream.result import CheckReport, CheckResult
+from app.upstream.rule import RESOLVERS
 
 IMMUTABLE, STALE = ({"setting": TagSetting[name]} for name in ("IMMUTABLE", "STALE"))
 HANGS = {"registry_is_suspect": True, "registry_hangs": True}
@@ -23,35 +24,32 @@ def checked(result: str, secret: str = "NOT_ASKED", *, has_failing_host: bool = 
 @pytest.mark.parametrize(
     ("entry", "known", "facts", "action"),
     [
-        ("FIRST", IMMUTABLE | HANGS | {"begins_pull": False}, Facts(), "REDIRECT"),
-        ("FIRST", IMMUTABLE, Facts(), "DECLINE"),
-        ("FIRST", HANGS, Facts(), "DECLINE"),
-        ("FIRST", {"registry_is_suspect": True}, Facts(), "REDIRECT"),
-        ("FIRST_HTTP", {}, Facts(), "REDIRECT"),
         ("PLAIN", IMMUTABLE, Facts(), "RESOLVE_IMMUTABLE"),
-        ("SECOND", IMMUTABLE, Facts(), "RESOLVE_IMMUTABLE"),
         ("LAST", IMMUTABLE, Facts(), "DECLINE"),
-        ("SECOND", {"has_holder": False}, Facts(), "DECLINE"),
-        ("SECOND", {}, Facts(), "CHECK"),
+        ("LAST", {"has_holder": False}, Facts(), "DECLINE"),
         ("LAST", {}, Facts(), "CHECK"),
-        ("SECOND", HANGS, Facts(), "CHECK"),
-        ("PLAIN", {"registry_is_suspect": True}, Facts(), "CHECK"),
+        ("PLAIN", HANGS, Facts(), "CHECK"),
+        ("PLAIN", {"registry_is_suspect": True}, Facts(), "DECLINE"),
+        ("SINGLE", {"registry_is_suspect": True}, Facts(), "DECLINE"),
+        ("SINGLE", {"registry_is_suspect": True, "is_single": True}, Facts(), "CHECK"),
+        ("SINGLE", {"is_single": True}, Facts(), "DECLINE"),
+        ("LAST", {}, checked("RESPONDS"), "ASK_FOR_SECRET"),
         ("PLAIN", {}, Facts(), "DECLINE"),
-        ("SECOND", {"begins_pull": False}, Facts(), "DECLINE"),
-        ("SECOND", STALE, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
-        ("SECOND", {}, checked("FAILS", "PRESENT", is_outage=True), "RESOLVE_OUTAGE"),
+        ("LAST", {"begins_pull": False}, Facts(), "DECLINE"),
+        ("LAST", STALE, checked("WORKS", is_outage=True, **RETRY), "DECLINE"),
+        ("LAST", {}, checked("FAILS", "PRESENT", is_outage=True), "RESOLVE_OUTAGE"),
         ("PLAIN", {}, checked("SILENT", is_outage=True), "RESOLVE_OUTAGE"),
-        ("SECOND", STALE, checked("FAILS", **RETRY), "REPEAT_CHECK"),
-        ("SECOND", STALE | HANGS, checked("DENIES", **RETRY), "DECLINE"),
-        ("SECOND", {}, checked("DENIES"), "ASK_FOR_SECRET"),
+        ("LAST", STALE, checked("FAILS", **RETRY), "REPEAT_CHECK"),
+        ("PLAIN", STALE | HANGS, checked("DENIES", **RETRY), "DECLINE"),
+        ("LAST", {}, checked("DENIES"), "ASK_FOR_SECRET"),
         ("LAST", {}, checked("LACKS"), "ASK_FOR_SECRET"),
-        ("SECOND", STALE, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
-        ("SECOND", {}, checked("LIMITS", "PRESENT", **RETRY), "DECLINE"),
-        ("SECOND", STALE, checked("DENIES", "PRESENT", **RETRY), "DECLINE"),
+        ("LAST", STALE, checked("LIMITS", **RETRY), "ASK_FOR_SECRET"),
+        ("LAST", {}, checked("LIMITS", "PRESENT", **RETRY), "DECLINE"),
+        ("LAST", STALE, checked("DENIES", "PRESENT", **RETRY), "DECLINE"),
         ("LAST", STALE, checked("DENIES", "PRESENT", has_failing_host=True, **RETRY), "RESOLVE_STALE"),
-        ("SECOND", STALE, checked("DENIES", "ABSENT", **RETRY), "RESOLVE_STALE"),
-        ("SECOND", STALE, checked("LIMITS", "PRESENT", **RETRY), "RESOLVE_STALE"),
-        ("SECOND", STALE, checked("LIMITS", "PRESENT", earlier_failure_age_s=7.9), "RECORD_FAILURE"),
+        ("LAST", STALE, checked("DENIES", "ABSENT", **RETRY), "RESOLVE_STALE"),
+        ("LAST", STALE, checked("LIMITS", "PRESENT", **RETRY), "RESOLVE_STALE"),
+        ("LAST", STALE, checked("LIMITS", "PRESENT", earlier_failure_age_s=7.9), "RECORD_FAILURE"),
     ],
 )
 def test_rows(entry: str, known: dict[str, Any], facts: Facts, action: str) -> None:
@@ -69,7 +67,7 @@ def inputs_for(*actions: TagAction) -> list[tuple[Entry, TagRequest, Facts]]:
 def _inputs() -> Iterator[tuple[Entry, TagRequest, Facts]]:
     checks = [CheckReport(*each) for each in product(CheckResult, [""], BOTH)]
     facts = [Facts(*each) for each in product(checks, SecretState, BOTH, (0.0, 8.0))]
-    for entry, *fields in product(Entry, TagSetting, BOTH, BOTH, BOTH, BOTH):
+    for entry, *fields in product(Entry, TagSetting, BOTH, BOTH, BOTH, BOTH, BOTH):
         request = TagRequest(*fields)
         yield entry, request, Facts()
         if decide(entry, request, Facts()) is TagAction.CHECK:
@@ -94,13 +92,16 @@ def test_only_an_outage_needs_no_option() -> None:
 def test_who_is_asked_for_a_secret() -> None:
     """Only a pull that has failed is asked, only once, and only after a check without a secret was refused."""
     for entry, request, facts in inputs_for(TagAction.ASK_FOR_SECRET):
-        assert all((entry.is_after_registry, request.begins_pull, request.has_holder))
+        assert all((entry is Entry.LAST, request.begins_pull, request.has_holder))
         assert facts.secret is SecretState.NOT_ASKED
-        assert facts.check.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.LIMITS)
+        assert facts.check.result in (CheckResult.DENIES, CheckResult.LACKS, CheckResult.RESPONDS, CheckResult.LIMITS)
 
 
-def test_the_first_entry_reveals_no_holder() -> None:
-    """It only redirects or declines, whether or not a node has the name."""
-    for setting, begins_pull, *rest in product(TagSetting, BOTH, BOTH, BOTH):
-        actions = {decide(Entry.FIRST, TagRequest(setting, begins_pull, each, *rest), Facts()) for each in BOTH}
-        assert actions in ({TagAction.REDIRECT}, {TagAction.DECLINE})
+def test_the_cluster_resolves_only_for_a_failed_request() -> None:
+    """The only exceptions are an immutable tag, a proved hang, and a single entry after another pull has failed."""
+    for entry, request, facts in inputs_for(*RESOLVERS):
+        has_failed = entry is Entry.LAST and request.begins_pull
+        if not has_failed and request.setting is not TagSetting.IMMUTABLE:
+            assert request.registry_hangs or (request.is_single and request.registry_is_suspect), (entry, request)
+            assert facts.is_outage
+            assert facts.check.result.is_failure

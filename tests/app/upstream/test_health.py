@@ -154,3 +154,11 @@ def test_an_outage_behind_the_login_is_reported() -> None:
     assert [health.outage_report(at + FAILURE_TTL_S) for at in (14, 15)] == [CheckReport(FAILS), None]
     health.record_pull(TAG, 16)
     assert (health.outage_report(16), health.is_down(TAG, "a", 16)) == (None, False)
+
+
+@pytest.mark.parametrize(("error", "others_hang"), [("timeout", False), ("i/o timeout", True)])
+def test_a_random_name_that_hangs(error: str, others_hang: bool) -> None:
+    """A cache may hang only for tags that it lacks. Other pulls skip it only if it accepts no connections."""
+    health = failing()
+    health.record_check(TAG, ANONYMOUS, CheckReport(SILENT, error, is_for_random_name=True), 0, 60)
+    assert (health.hangs(TAG, 60), health.hangs(OTHER, 60)) == (True, others_hang)

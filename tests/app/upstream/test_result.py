@@ -2,9 +2,22 @@
 
 import pytest
 
-from app.upstream.result import UNKNOWN, WORKS, CheckReport, CheckResult, combine, may_refuse_secret, read_error, report
+from app.upstream.result import (
+    OWN_TIMEOUT,
+    UNKNOWN,
+    WORKS,
+    CheckReport,
+    CheckResult,
+    combine,
+    may_refuse_secret,
+    read_error,
+    report,
+)
 
 _HEAD = 'failed to resolve reference "x": failed to do request: Head "https://a.test/v2/app/manifests/{}"'
+_LOOKUP = "dial tcp: lookup a.test on [::1]:53"
+_STATUS = "unexpected status from HEAD request to https://a.test/v2/app/manifests/v1"
+_STARTS = ["failed to resolve image", 'failed to pull and unpack image "x": failed to resolve reference "x"']
 _DATES = "x509: certificate has expired or is not yet valid: current time 2026-06-01T00:00:00Z"
 
 
@@ -17,8 +30,20 @@ _DATES = "x509: certificate has expired or is not yet valid: current time 2026-0
         ("proxyconnect tcp: dial tcp 10.0.0.1:3128: connect: connection refused", CheckResult.UNREACHABLE),
         ("Service Unavailable", CheckResult.UNREACHABLE),
         ("read tcp 10.0.0.2:1->10.0.0.1:443: read: connection reset by peer", CheckResult.UNREACHABLE),
-        ("522 ", CheckResult.FAILS),
-        ("403 Forbidden - Server message: upstream: 502 Bad Gateway", CheckResult.DENIES),
+        ("unexpected status: 522 ", CheckResult.FAILS),
+        ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", CheckResult.DENIES),
+        ("dial tcp [fd00::1]:443: connect: network is unreachable", CheckResult.UNREACHABLE),
+        ("dial tcp: lookup a.test: no such host", CheckResult.UNREACHABLE),
+        ("dial tcp: lookup a.test: Temporary failure in name resolution", CheckResult.UNREACHABLE),
+        ("dial tcp: lookup a.test: i/o timeout", CheckResult.SILENT),
+        (f"{_LOOKUP}: server misbehaving", CheckResult.UNREACHABLE),
+        (f"{_LOOKUP}: read udp [::1]:4->[::1]:53: read: connection refused", CheckResult.UNREACHABLE),
+        (f"{_LOOKUP}: dial udp [::1]:53: connect: network is unreachable", CheckResult.UNREACHABLE),
+        (f"{_LOOKUP}: read udp [::1]:4->[::1]:53: i/o timeout", CheckResult.SILENT),
+        (f"proxyconnect tcp: {_LOOKUP}: no such host", CheckResult.UNREACHABLE),
+        ("proxyconnect tcp: dial tcp 10.0.0.1:3128: i/o timeout", CheckResult.SILENT),
+        ("http2: timeout awaiting response headers", CheckResult.SILENT),
+        (f"tls: failed to verify certificate: {_DATES} is after 2026-01-01T00:00:00Z", CheckResult.EXPIRED),
         ("Forbidden", CheckResult.UNREACHABLE),
         ("remote error: tls: certificate required", CheckResult.ERRS),
         ("http: server gave HTTP response to HTTPS client", CheckResult.ERRS),
@@ -36,15 +61,14 @@ def test_errors(error: str, result: CheckResult) -> None:
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
-        ("502 Visit evil.test", "502 Bad Gateway"),
-        ("522 ", "522"),
-        ("403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
+        ("unexpected status: 502 Visit evil.test", "502 Bad Gateway"),
+        ("unexpected status: 522 ", "522"),
+        ("unexpected status: 403 Forbidden - Server message: upstream: 502 Bad Gateway", "403 Forbidden"),
         ("Proxy Authentication Required", "Proxy Authentication Required"),
         ("net/http: TLS handshake timeout", "TLS handshake timeout"),
         ("dial tcp 10.0.0.1:443: connect: connection refused", "connection refused"),
         ("x509: certificate is valid for evil.test, not a.test", "x509: certificate not accepted"),
-        ("context deadline exceeded", "timeout"),
-        ("not found", ""),
+        ("a.test/app:v1: not found", ""),
         ("words of a later release", ""),
     ],
 )
@@ -60,28 +84,74 @@ def test_a_tag_is_no_error(tag: str) -> None:
     assert read_error(f"{_HEAD.format(tag)}: a.test:{tag}/app:{tag}") is CheckResult.ERRS
 
 
-def test_a_host_that_wants_a_certificate() -> None:
-    """Such a host may drop a client without one, but a refused connection is still a failure."""
-    assert read_error(f"{_HEAD}: EOF", wants_certificate=True) is CheckResult.DENIES
-    assert read_error(f"{_HEAD}: dial tcp 10.0.0.1:443: refused", wants_certificate=True) is CheckResult.UNREACHABLE
-
-
+@pytest.mark.parametrize("start", _STARTS)
 @pytest.mark.parametrize(
-    ("step", "result"),
+    ("error", "result"),
     [
-        ("image verifier bindir blocked pull of x: dial tcp: lookup check.rykte.invalid: no such host", "WORKS"),
-        ("failed to verify image: failed to resolve x: 503 Service Unavailable", "WORKS"),
-        (f"{_HEAD}: dial tcp 10.0.0.1:443: connect: connection refused", "UNREACHABLE"),
-        (f'{_HEAD}: 503 Service Unavailable: failed to pull and unpack image "x": y', "FAILS"),
+        (f"{_STATUS}: 503 Service Unavailable", "FAILS"),
+        (f"{_STATUS}: 429 Too Many Requests", "LIMITS"),
+        (f"{_STATUS}: 401 Unauthorized", "DENIES"),
+        ("pulling from host a.test failed with status code [manifests v1]: 502 Bad Gateway", "FAILS"),
+        (f"failed to authorize: failed to fetch anonymous token: {_STATUS}: 500 Internal Server Error", "FAILS"),
+        ('failed to authorize: failed to fetch oauth token: Post "https://a.test/token": EOF', "UNREACHABLE"),
+        ("pull access denied, repository does not exist or may require authorization: server message: EOF", "DENIES"),
+        ("a.test:5000/app:v1: not found", "LACKS"),
     ],
 )
-def test_the_error_of_a_later_step(step: str, result: str) -> None:
-    """Only an error in resolving is the registry's. Its own text can't make one look like a later step."""
-    assert read_error(f'rpc error: failed to pull and unpack image "x": {step}') is CheckResult[result]
+def test_responses(start: str, error: str, result: str) -> None:
+    """A transfer and a pull report the responses of a registry and of its token service in the same words."""
+    assert read_error(f"{start}: {error}") is CheckResult[result]
+
+
+@pytest.mark.parametrize("start", [*_STARTS, _HEAD, f"{_STARTS[0]}: failed to do request"])
+@pytest.mark.parametrize(
+    "error",
+    [
+        # The first two are from containerd's docs/destination-policy.md.
+        'destination policy: Head "http://127.0.0.1:1/x?token=%5BREDACTED%5D": callscreen: blocked'
+        " http://127.0.0.1:1/x?token=%5BREDACTED%5D: scheme not permitted",
+        'destination policy: Head "http://10.0.0.1/x?token=%5BREDACTED%5D": dial tcp 10.0.0.1:80: callscreen: blocked'
+        " 10.0.0.1 port 80 (private): class not permitted",
+        "dial tcp 10.0.0.1:80: callscreen: blocked 10.0.0.1 port 80 (private): class not permitted",
+        "dial tcp 10.0.0.1:80: socket: too many open files",
+        "dial tcp 10.0.0.1:80: connect: connection refused by a new policy",
+        "a new step: dial tcp 10.0.0.1:80: connect: connection refused",
+        "a new step: context deadline exceeded",
+        "a new step: 503 Service Unavailable",
+        "Proxy Authentication Required",
+        "stream error: stream ID 1; INTERNAL_ERROR; received from peer",
+        f"{_STATUS}: 400 Bad Request - Server message: {_STATUS}: 503 Service Unavailable",
+    ],
+)
+def test_an_unknown_cause_is_no_failure(start: str, error: str) -> None:
+    """That holds even if it contains the words of a known one."""
+    assert read_error(f"{start}: {error}") is CheckResult.ERRS
 
 
 @pytest.mark.parametrize(
-    "error", ["EOF", "unexpected EOF", "read tcp 10.0.0.1:1->10.0.0.2:443: read: connection reset"]
+    ("error", "result"),
+    [
+        ("unable to initialize unpacker: no unpack platforms defined: invalid argument", "WORKS"),
+        ("image verifier bindir blocked pull of x with digest sha256:0 for reason: no such host", "WORKS"),
+        ("blocking pull of x with digest sha256:0: image verifier bindir returned error: EOF", "WORKS"),
+        (f"failed to verify image: failed to resolve image: {_STATUS}: 503 Service Unavailable", "UNKNOWN"),
+        ("dial tcp 10.0.0.1:443: connect: connection refused", "UNKNOWN"),
+        ("", "UNKNOWN"),
+        (f"{_STARTS[0]}: {_STATUS}: 503 unable to initialize unpacker: no unpack platforms defined", "FAILS"),
+    ],
+)
+def test_the_error_of_a_later_step(error: str, result: str) -> None:
+    """Only an error in resolving is the registry's, and only those of the unpacker and a verifier show a digest."""
+    assert read_error(error) is CheckResult[result]
+
+
+def test_our_own_timeout() -> None:
+    """The time limit of a check is reported as a timeout."""
+    assert report(read_error(OWN_TIMEOUT), OWN_TIMEOUT) == CheckReport(CheckResult.SILENT, "timeout")
+
+
+@pytest.mark.parametrize(
+    "error", ["EOF", "unexpected EOF", "read tcp 10.0.0.1:1->10.0.0.2:443: read: connection reset by peer"]
 )
 def test_a_broken_connection_may_refuse_a_secret(error: str) -> None:
     """A proxy may hang up on a tenant's invented password, which must not count as an outage."""
@@ -93,7 +163,10 @@ def _report(error: str) -> CheckReport:
     return report(read_error(text), text)
 
 
-@pytest.mark.parametrize("error", ["503 Service Unavailable", "dial tcp 10.0.0.1:80: i/o timeout", "not found"])
+@pytest.mark.parametrize(
+    "error",
+    ["unexpected status: 503 Service Unavailable", "dial tcp 10.0.0.1:80: i/o timeout", "a.test/app:v1: not found"],
+)
 @pytest.mark.parametrize(
     "useless",
     [
@@ -109,17 +182,21 @@ def test_a_host_without_a_vote(useless: str, error: str) -> None:
     assert not combine(reports[:1]).result.is_failure
 
 
-@pytest.mark.parametrize("other", [WORKS, UNKNOWN, _report("401 Unauthorized"), _report("words of a later release")])
+@pytest.mark.parametrize(
+    "other", [WORKS, UNKNOWN, _report("unexpected status: 401 Unauthorized"), _report("words of a later release")]
+)
 def test_a_host_that_may_work(other: CheckReport) -> None:
     """Beside such a host, a server error is no failure of the check."""
-    reports = [other, _report("502 Bad Gateway")]
+    reports = [other, _report("unexpected status: 502 Bad Gateway")]
     assert combine(reports).result is combine(reports[::-1]).result is other.result
 
 
-@pytest.mark.parametrize(("other", "is_failing"), [("502 Bad Gateway", True), ("not found", False)])
+@pytest.mark.parametrize(
+    ("other", "is_failing"), [("unexpected status: 502 Bad Gateway", True), ("a.test/app:v1: not found", False)]
+)
 def test_a_refusal_beside_a_failing_host(other: str, is_failing: bool) -> None:
     """The result says that another host is down, since the secret may be meant for that one."""
-    assert combine([_report("401 Unauthorized"), _report(other)]).has_failing_host is is_failing
+    assert combine([_report("unexpected status: 401 Unauthorized"), _report(other)]).has_failing_host is is_failing
 
 
 def test_a_busy_cache_before_a_blocked_registry() -> None:

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
-from app.oci.key import DOCTOR_REGISTRY, Key, parse_image_name
+from app.oci.key import Key, parse_image_name
 from app.source import Client, HolderCounts, Kind, Query
 from app.upstream.decision import MAX_WAIT_S
 from app.upstream.result import CheckResult
@@ -51,21 +51,18 @@ class Bench:
         self.pulls = self.rule.pulls
         self._numbers = count()
 
-    def redirect(self, tag: Key = TAG, lease: str | None = None) -> None:
-        """Request the tag at the first entry. Without the id of a lease that stays, the attempt ends in `wait`."""
+    def begin(self, tag: Key = TAG, lease: str | None = None) -> str:
+        """Request the tag before the registry. Without the id of a lease that stays, the attempt ends in `wait`."""
         number = next(self._numbers)
         self.store.pulls[lease or f"brief {number}"] = self.clock.now, set()
-        query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.FIRST)
-        if self.rule.redirects(query):
-            self.pulls.record_request(query)
-            self.rule.record_redirect(tag)
+        return self.arrive(tag, Entry.PLAIN)
 
-    def arrive(self, tag: Key = TAG, entry: Entry = Entry.SECOND, pod: Pod | None = None) -> str:
-        """Request the tag at an entry with the token, and return who resolves it."""
+    def arrive(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> str:
+        """Request the tag at an entry, and return who resolves it."""
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
         self.pulls.record_request(query)
         self.rule.record_request(query)
-        action = self.rule.choose(query, pod)
+        action, _ = self.rule.choose(query, pod)
         if action not in RESOLVERS:
             self.rule.record_decline(query)
         else:
@@ -74,8 +71,8 @@ class Bench:
 
     def attempt(self, tag: Key = TAG, lease: str | None = None, pod: Pod | None = None) -> str:
         """Make an attempt that gets no digest from the registry."""
-        self.redirect(tag, lease)
-        return self.arrive(tag, pod=pod)
+        resolver = self.begin(tag, lease)
+        return self.arrive(tag, pod=pod) if resolver == "registry" else resolver
 
     def wait(self, seconds: float = 10.0) -> None:
         self.store.pulls = {name: each for name, each in self.store.pulls.items() if "brief" not in name}
@@ -88,7 +85,7 @@ class Bench:
     def begin_slow_pull(self, tag: Key, *leased: TestImage) -> None:
         """Begin a pull whose lease stays, and wait for 10 s."""
         self.clock.now += 1
-        self.redirect(tag, lease := str(self.clock.now))
+        self.begin(tag, lease := str(self.clock.now))
         self.store.pulls[lease][1].update(each.digest for each in leased)
         for each in leased:
             self.download(each)
@@ -138,7 +135,7 @@ def test_an_unwatched_pull_counts(make: Make) -> None:
     """Its image shows that the registry is up, although the watcher does not know the pull."""
     bench = make()
     bench.store.pulls["lease"] = bench.clock.now, {NEW.digest}
-    bench.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True, entry=Entry.FIRST))
+    bench.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True))
     bench.wait()
     assert bench.upstream.registries.summary() == {}
     bench.record(NEW)
@@ -195,14 +192,14 @@ def test_a_stale_tag_follows_the_registry(make: Make, refusal: CheckResult, sign
     for _ in range(3):
         assert bench.attempt(pod=Pod("wrong")) == "registry"
         bench.wait(0.1)
-        bench.redirect()
+        bench.begin()
         if sign != "none":
             bench.download(NEW) if sign == "download" else bench.record(OLD)
         bench.wait()
 
 
 def test_no_fallback_while_the_earlier_attempt_runs(make: Make) -> None:
-    """After a connection that was too slow for the first entry, containerd asks the registry again, and may succeed."""
+    """After a connection that was too slow for the server's copy, containerd asks the server, and may succeed."""
     bench, choices = make(stale="."), []
     bench.upstream.result = CheckResult.DENIES
     bench.upstream.logins["right"] = CheckResult.WORKS
@@ -235,7 +232,7 @@ def test_which_failure_is_an_earlier_attempt(make: Make, password: str, pause_s:
     assert bench.attempt(pod=Pod(password)) == choice
 
 
-@pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SECOND, Entry.LAST])
+@pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE, Entry.LAST])
 @pytest.mark.parametrize("result", [each for each in CheckResult if not each.is_failure])
 def test_the_tag_is_checked_in_an_outage(make: Make, result: CheckResult, entry: Entry) -> None:
     """Even in an outage, a tag stays with the registry unless its own check fails."""
@@ -258,11 +255,12 @@ def test_an_outage_behind_the_login(make: Make, refusal: CheckResult) -> None:
 @pytest.mark.parametrize(
     ("options", "address", "entry", "tag"),
     [
-        ({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.SECOND, TAG),
-        ({}, "10.0.0.2:7950", Entry.SECOND, TAG),
-        ({}, "", Entry.SECOND, TAG),
+        ({"checks_with_secret": False}, MIRROR_ADDRESS, Entry.LAST, TAG),
+        ({}, "10.0.0.2:7950", Entry.LAST, TAG),
+        ({}, "", Entry.LAST, TAG),
         ({}, MIRROR_ADDRESS, Entry.PLAIN, TAG),
-        ({}, MIRROR_ADDRESS, Entry.SECOND, UNHELD),
+        ({}, MIRROR_ADDRESS, Entry.SINGLE, TAG),
+        ({}, MIRROR_ADDRESS, Entry.LAST, UNHELD),
     ],
 )
 def test_when_the_mirror_does_not_ask(
@@ -357,7 +355,7 @@ def test_an_open_mirror(make: Make, is_open: bool, checked: list[Key]) -> None:
 def test_a_pull_confirms_from_its_start(make: Make) -> None:
     """The registry resolved the tag when the pull began. An import during the download confirms nothing."""
     bench = make()
-    bench.redirect(lease="own")
+    bench.begin(lease="own")
     bench.download(NEW)
     bench.wait(100)
     assert [bench.record(OLD), bench.record(NEW)] == [None, 100]
@@ -366,7 +364,7 @@ def test_a_pull_confirms_from_its_start(make: Make) -> None:
 def test_a_pull_of_the_same_image(make: Make) -> None:
     """containerd requests nothing if it has the image, but the pull confirms the tag. A later import does not."""
     bench = make()
-    bench.redirect()
+    bench.begin()
     bench.clock.now += 1
     assert bench.record(OLD) == 1
     bench.wait(100)
@@ -386,7 +384,7 @@ def test_an_import_after_a_failed_pull(make: Make, image: TestImage) -> None:
 def test_an_import_while_a_pull_waits(make: Make) -> None:
     """An import that ends just after a pod has asked for its tag is not taken for the result of that pull."""
     bench = make()
-    bench.redirect()
+    bench.begin()
     bench.clock.now += 1
     assert bench.record(OLD, is_imported=True) is None
 
@@ -413,7 +411,7 @@ def test_a_change_long_after_a_failed_pull(make: Make, result: CheckResult) -> N
 def test_other_tags_of_the_repository(make: Make) -> None:
     """A pull of the same image confirms its tag, although another tag's manifest is requested at that moment."""
     bench = make()
-    bench.redirect(), bench.redirect(UNHELD)
+    bench.begin(), bench.begin(UNHELD)
     bench.download(NEW)
     bench.clock.now += 1
     assert bench.record(OLD) == 1
@@ -431,7 +429,7 @@ def test_a_pull_that_waits_for_another_tag(make: Make) -> None:
 def test_a_pull_by_digest_at_the_same_time(make: Make) -> None:
     """It does not keep the pull of the tag from being a confirmation."""
     bench = make()
-    bench.redirect(lease="own")
+    bench.begin(lease="own")
     bench.rule.record_request(Query(Kind.MANIFEST, replace(TAG, reference=NEW.digest), begins_pull=True))
     bench.download(NEW)
     bench.wait()
@@ -460,10 +458,35 @@ def test_a_tag_belongs_to_its_spelling(make: Make) -> None:
     assert [bench.store.resolve(each).target.digest for each in (TAG, other)] == [OLD.digest, NEW.digest]
 
 
-@pytest.mark.parametrize("registry", ["localhost:5000", "127.0.0.1:5000", DOCTOR_REGISTRY])
-def test_registries_without_a_redirect(make: Make, registry: str) -> None:
-    """containerd has its own rules for TLS on localhost, and the doctor's test image is in no registry."""
-    assert not make().rule.redirects(Query(Kind.MANIFEST, replace(TAG, registry=registry), begins_pull=True))
+@pytest.mark.parametrize(
+    ("entry", "is_only_host", "choice"),
+    [
+        (Entry.PLAIN, True, "registry"),
+        (Entry.SINGLE, False, "registry"),
+        (Entry.SINGLE, True, "outage"),
+        (Entry.LAST, False, "outage"),
+    ],
+)
+def test_checks_alone_resolve_nothing(make: Make, entry: Entry, is_only_host: bool, choice: str) -> None:
+    """Although all checks fail, a request goes to the registry first, unless it comes to a lone single entry."""
+    bench = make(stale=".")
+    bench.upstream.is_only_host = is_only_host
+    bench.upstream.go_down(TAG)
+    bench.upstream.result = CheckResult.FAILS
+    bench.upstream.registries.check_request(TAG, has_failed=True)
+    assert bench.upstream.registries.is_down(TAG)
+    assert bench.arrive(entry=entry) == choice
+
+
+@pytest.mark.parametrize(("address", "cause"), [(MIRROR_ADDRESS, "401 Unauthorized"), ("10.0.0.2:7950", "")])
+@pytest.mark.parametrize("tag", [TAG, UNHELD])
+def test_a_refusal_as_the_cause(make: Make, tag: Key, address: str, cause: str) -> None:
+    """A refusal is the cause of a failure only if the check has had the pod's secret."""
+    bench = make()
+    bench.upstream.result = CheckResult.DENIES
+    bench.upstream.error = "401 Unauthorized"
+    query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
+    assert bench.rule.choose(query, Pod("wrong", address))[1] == cause
 
 
 @pytest.mark.parametrize(("image", "is_checked"), [(OLD, False), (NEW, True)])
@@ -489,13 +512,13 @@ def test_a_slow_pull_keeps_its_time(make: Make, waits_for: str) -> None:
         [gevent.spawn(bench.pulls.record_request, Query(Kind.MANIFEST, it, begins_pull=True)) for it in names]
     )
     bench.wait(90)
-    bench.redirect()
+    bench.begin()
     bench.download(OLD)
     bench.clock.now += 1
     assert bench.record(OLD) == 101
     bench.store.pulls.clear()
     bench.wait(1)
-    bench.redirect()
+    bench.begin()
     assert bench.record(OLD) == 0
 
 
@@ -525,7 +548,7 @@ def test_no_slow_pull_makes_a_new_image_look_old(make: Make, tag: Key, leased: l
     bench = make()
     bench.begin_slow_pull(tag, *leased)
     bench.wait(90)
-    bench.redirect(lease="own")
+    bench.begin(lease="own")
     bench.download(NEW)
     bench.store.locked = {NEW.digest}
     bench.wait(3)

@@ -121,6 +121,8 @@ def test_calls_that_write() -> None:
         "Leases/Create",
         "Leases/Delete",
         "ImageService/PullImage",
+        "Transfer/Transfer",
+        "Streaming/Stream",
     }
 
 
@@ -346,7 +348,14 @@ def test_the_credential_of_a_check(
     assert channel.sent.partition(b"name")[2] == auth
 
 
-@pytest.mark.parametrize(("error", "is_ours"), [("Deadline Exceeded", True), ("failed to resolve: i/o timeout", False)])
+@pytest.mark.parametrize(
+    ("error", "is_ours"),
+    [
+        ("Deadline Exceeded", True),
+        ("failed to resolve: context deadline exceeded", True),
+        ("failed to resolve: i/o timeout", False),
+    ],
+)
 def test_whose_timeout(api: ContainerdApi, monkeypatch: pytest.MonkeyPatch, error: str, is_ours: bool) -> None:
     """containerd's own timeout keeps its text, since only that proves a silent registry by itself."""
     monkeypatch.setattr(grpc, "insecure_channel", lambda *_, **__: TimedOutPull(error))
