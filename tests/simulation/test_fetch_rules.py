@@ -107,8 +107,10 @@ def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
 
 def test_a_congested_holder(simulator: Simulator) -> None:
     """In an outage, a pull gets the image from a holder whose round trip takes seconds."""
-    outcome = simulator.run(held([host(latency_s=1.2)], [host()], [MB], Fault(Mishap.BLOCK, -1, 90, 1), at_s=30))
-    assert outcome.pulls[-1].seconds < 70  # two dials of 30 s, since the check proves the outage only after 35 s
+    outage = Fault(Mishap.BLOCK, -1, 300, 1)
+    outcome = simulator.run(held([host(latency_s=1.2)], [host(containerd=NEW)], [MB], outage, at_s=30))
+    # The second attempt works. containerd dials twice for a digest, so the check proves the outage only after 65 s.
+    assert outcome.pulls[-1].seconds < 80
 
 
 def test_the_own_download_has_the_upload_slot(run: Run) -> None:
@@ -200,7 +202,7 @@ def test_a_registry_with_long_gaps(run: Run) -> None:
 def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     """A host gets an image of which it is the root, while the layers of another one wait for a stuck root."""
     images = [Image("a", [5 * MB] * 3), Image("b", [20 * MB], has_index=True)]
-    pulls = [Pull(0, "a"), Pull(1, "a", 0.225), Pull(1, "b", 0.2)]
+    pulls = [Pull(0, "a"), Pull(1, "a", 0.24), Pull(1, "b", 0.2)]
     hosts = [host(), host(containerd=NEW, chunks=chunks)]
     outcome = run(Scenario(hosts, images, pulls, [Fault(Mishap.BLOCK, 0.07, 14, 0)]))
     assert outcome.pulls[-1].seconds < 2

@@ -76,11 +76,13 @@ def test_failures() -> None:
     ids=["moved", "moved back", "the new holder is away"],
 )
 def test_the_image_of_an_outage(held: list[str], away: list[int], right: set[str]) -> None:
-    """In an outage, only the latest confirmation among the holders that can respond is right."""
+    """Only the latest confirmation among the holders that can respond is right, and only after a failed request."""
 
     def pull(host: int, image: str, at_s: float) -> PullResult:
         attempt = Attempt("a.test/app:v1", at_s, resolved_s=at_s, ended_s=at_s, ending=Ending.DONE, image=image)
-        return PullResult(Pull(host, "app", at_s, True), attempts=[replace(attempt, is_resolved_by_mirror=host == 3)])
+        if host == 3:
+            attempt = replace(attempt, refused_s=at_s, is_resolved_by_mirror=True)
+        return PullResult(Pull(host, "app", at_s, True), attempts=[attempt])
 
     pushed = [replace(_IMAGE, name=name, pushed_to="app", pushed_at_s=at_s) for at_s, name in enumerate(held)]
     scenario = replace(_HERD, images=[_IMAGE, *pushed], registry_faults=[RegistryFault(503, 20, 100)])
@@ -89,6 +91,8 @@ def test_the_image_of_an_outage(held: list[str], away: list[int], right: set[str
     for image in "old", "new", "never pushed":
         outcome = Outcome(scenario, [*earlier, pull(3, image, 50)], sufferings=sufferings)
         assert any(wrong_digests(outcome)) is (image not in right)
+        outcome.pulls[-1].attempts[0].refused_s = float("inf")
+        assert any(wrong_digests(outcome))
 
 
 @pytest.mark.parametrize(("cut_at_s", "failures", "fails"), [(2, 1, False), (2, 2, True), (0.5, 1, True), (4, 1, True)])

@@ -32,7 +32,6 @@ OUTAGE = RegistryFault(500, AT_S - 1, FOREVER_S, is_behind_login=True)
 REFUSED = ["", "", ""]
 
 both_releases = pytest.mark.parametrize("release", [OLD, NEW])
-both_layouts = pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.WRAP])
 
 
 def run(simulator: Simulator, host: Host, pods: Sequence[Pull], *faults: RegistryFault, **settings: Any) -> Outcome:
@@ -69,12 +68,33 @@ def test_a_healthy_pull_keeps_its_secret(simulator: Simulator, release: str, lay
     assert [each.attempts[0].has_mirror_login for each in outcome.pulls] == [False, layout is not Layout.SINGLE, False]
 
 
+@pytest.mark.parametrize(
+    "host",
+    [
+        Host(OLD, check_error="unexpected status: 503 Service Unavailable"),
+        Host(NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"),
+        Host(NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
+    ],
+)
+def test_every_check_fails(simulator: Simulator, host: Host) -> None:
+    """Pods with the right secret get the new image, even after a tenant's failed pulls have proved a false outage."""
+    pods = [replace(POD, at_s=at_s) for at_s in (5, 40, 45)]
+    # The tag moves before each pod, or the node would have the new image from the previous one.
+    moves = [replace(IMAGES[1], name=f"new at {it.at_s}", pushed_at_s=it.at_s - 1) for it in pods]
+    tenant = [replace(POD, image=name, at_s=10, secret=Secret.WRONG) for name in ("old", "other")]
+    pulls = [*pods, *tenant, Pull(0, "old", by_tag=True)]
+    scenario = Scenario([host] * 2, [*IMAGES, *moves, Image("other", [1000])], pulls, needs_login=True, looks_s=[39])
+    outcome = simulator.run(scenario)
+    print(*outcome.log, sep="\n")
+    assert (outcome.errors, states(outcome)) == ([], ["down"])
+    assert images(outcome)[: len(pods)] == [[each.name] for each in moves]
+
+
 @both_releases
-@both_layouts
-def test_an_outage_behind_the_login(simulator: Simulator, release: str, layout: Layout) -> None:
+def test_an_outage_behind_the_login(simulator: Simulator, release: str) -> None:
     """The first attempt gets the cluster's image, and the status shows the outage until a pull works."""
     pods = [POD, replace(POD, at_s=AT_S + 60)]
-    host = Host(release, layout=layout)
+    host = Host(release)
     outcome = run(simulator, host, pods, replace(OUTAGE, for_s=30), looks_s=[AT_S + 12, AT_S + 55, AT_S + 65])
     assert images(outcome) == [["old"], ["new"]]
     assert 10 < outcome.pulls[0].seconds < 12
@@ -148,21 +168,19 @@ def test_the_longest_wait(simulator: Simulator, release: str) -> None:
     assert outcome.pulls[0].attempts[0].mirror_wait_s == pytest.approx(120, abs=0.1)
 
 
-@both_layouts
-def test_a_hang_behind_the_login(simulator: Simulator, layout: Layout) -> None:
+def test_a_hang_behind_the_login(simulator: Simulator) -> None:
     """Each pull waits 30 s for the registry, and 30 s for its check. The status shows the hang until a pull works."""
     pods = [replace(POD, at_s=AT_S + later_s) for later_s in (0, 70, 200)]
     hang = replace(OUTAGE, status=None, for_s=150)
-    outcome = run(simulator, Host(NEW, layout=layout), pods, hang, looks_s=[AT_S + 65, AT_S + 195, AT_S + 205])
+    outcome = run(simulator, Host(NEW), pods, hang, looks_s=[AT_S + 65, AT_S + 195, AT_S + 205])
     assert images(outcome) == [["old"], ["old"], ["new"]]
     assert max(outcome.seconds) < 61
     assert states(outcome) == ["down", "down", "up"]
 
 
-@both_layouts
-def test_a_hang_behind_the_login_with_an_old_containerd(simulator: Simulator, layout: Layout) -> None:
+def test_a_hang_behind_the_login_with_an_old_containerd(simulator: Simulator) -> None:
     """The pull waits for as long as the registry hangs. The status shows that, until the pull works."""
     hang = replace(OUTAGE, status=None, for_s=500)
-    outcome = run(simulator, Host(OLD, layout=layout), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
+    outcome = run(simulator, Host(OLD), [POD], hang, looks_s=[AT_S + 105, AT_S + 490, AT_S + 510])
     assert images(outcome) == [["new"]]
     assert states(outcome) == ["down", "down", "up"]

@@ -48,7 +48,7 @@ def run(
     starts_s: Sequence[float] = (AT_S,),
     faults: Sequence[Fault] = (),
     containerd: str = NEW,
-    layout: Layout = Layout.REDIRECT,
+    layout: Layout = Layout.WRAP,
     options: Mapping[str, str | list[str]] = {},
     secret: Secret = Secret.RIGHT,
 ) -> tuple[list[PullResult], Outcome]:
@@ -86,14 +86,14 @@ def test_a_healthy_registry_is_never_checked(simulator: Simulator, layout: Layou
 @all_layouts
 @pytest.mark.parametrize(("path", "count", "release"), [("", 1, OLD), ("manifests", 20, NEW)])
 def test_the_first_pull_in_an_outage(simulator: Simulator, path: str, count: int, release: str, layout: Layout) -> None:
-    """The first attempt gets each image within 12 s, although the node has never used the registry."""
+    """The first attempt gets each image within 12 s, if the registry has its own hosts.toml."""
     outage = RegistryFault(503, 10, FOREVER_S, path)
     pulls, _ = run(simulator, outage, starts_s=[AT_S] * count, containerd=release, layout=layout)
     assert attempts(pulls) == [first_in_outage(layout)] * count
     assert layout is Layout.SINGLE or max(each.seconds for each in pulls) < 12
 
 
-@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+@all_layouts
 def test_a_long_outage(simulator: Simulator, layout: Layout) -> None:
     """Once an outage is known, pulls are quick. At a single entry, a real pull must fail again after some minutes."""
     pulls, outcome = run(simulator, RegistryFault(502, 10, FOREVER_S), starts_s=[AT_S, 100, 300, 500], layout=layout)
@@ -125,7 +125,7 @@ def test_a_cache_that_syncs_another_image(simulator: Simulator, syncing: int) ->
     assert (outcome.errors, [each.image for each in outcome.pulls[-1].attempts]) == ([], ["new"])
 
 
-@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+@all_layouts
 def test_pulls_before_a_hang_is_proven(simulator: Simulator, layout: Layout) -> None:
     """containerd 2 gives up a registry after 30 s, and a pull that began before the proof then gets its image."""
     pulls, _ = run(simulator, RegistryFault(None, 10, 150), starts_s=[AT_S, AT_S + 7], layout=layout)
@@ -149,7 +149,7 @@ def test_all_mirrors_restart_in_the_outage(simulator: Simulator) -> None:
     assert attempts(pulls) == [(1, "cluster")]
 
 
-@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+@all_layouts
 @pytest.mark.parametrize("back_s", [1.0, 30.0])
 def test_the_outage_returns(simulator: Simulator, back_s: float, layout: Layout) -> None:
     """The registry resolves a tag as soon as it is back, and the next outage is noticed like the first."""
@@ -185,6 +185,21 @@ def test_no_outage(simulator: Simulator, faults: list[RegistryFault]) -> None:
     assert not any(each.is_resolved_by_mirror for each in pulls)
 
 
+@both_releases
+@pytest.mark.parametrize(("status", "cause"), [(404, "app0:v1: not found"), (429, ": 429 Fault"), (503, ": 503 Fault")])
+def test_the_error_has_the_status(simulator: Simulator, release: str, status: int, cause: str) -> None:
+    """If no node has a tag, the pod's first error ends with the registry's status, and not with one of the mirror."""
+    _, outcome = run(simulator, RegistryFault(status, 0, 5), containerd=release)
+    assert outcome.pulls[0].failures[0].endswith(cause)
+
+
+@both_releases
+def test_the_error_names_a_timeout(simulator: Simulator, release: str) -> None:
+    """If the registry sends no status, the pod's first error ends with the cause, and not with a hint."""
+    _, outcome = run(simulator, faults=[Fault(Mishap.BLOCK, 0, 70, host=0)], starts_s=[100], containerd=release)
+    assert outcome.pulls[0].failures[0].endswith("timeout")
+
+
 def test_a_broken_repository(simulator: Simulator) -> None:
     """The cluster resolves the tag that fails, but not one that the registry refuses at the same time."""
     faults = RegistryFault(500, 10, FOREVER_S, "app0/"), RegistryFault(401, 10, 80, "app1/")
@@ -194,13 +209,11 @@ def test_a_broken_repository(simulator: Simulator) -> None:
 
 
 @pytest.mark.parametrize("status", [401, 404, 429])
-@pytest.mark.parametrize(
-    ("is_strict", "layout"), [(False, Layout.REDIRECT), (False, Layout.WRAP), (True, Layout.REDIRECT)]
-)
-def test_stale_tags(simulator: Simulator, status: int, is_strict: bool, layout: Layout) -> None:
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_stale_tags(simulator: Simulator, status: int, is_strict: bool) -> None:
     """Without a secret, the second attempt of a stale tag works after any refusal, unless it is strict."""
     options = {"stale_tags": "."} | ({"strict_registry": ["*"]} if is_strict else {})
-    pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, layout=layout, secret=Secret.NONE)
+    pulls, _ = run(simulator, RegistryFault(status, 10, 35), options=options, secret=Secret.NONE)
     assert attempts(pulls) == [(4, "registry") if is_strict else (2, "cluster")]
 
 

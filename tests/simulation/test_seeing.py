@@ -182,7 +182,7 @@ def test_the_true_cause_is_named(simulator: Simulator, scenario: Scenario, patte
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
 
 
-@pytest.mark.parametrize("layout", [Layout.REDIRECT, Layout.SINGLE])
+@pytest.mark.parametrize("layout", list(Layout))
 def test_the_cause_in_an_outage(simulator: Simulator, layout: Layout) -> None:
     """It says that the cluster has resolved the tag, and how old the digest is."""
     pulls, outage = [Pull(0, "app", by_tag=True), Pull(1, "app", 15, by_tag=True)], RegistryFault(503, 10, 100)

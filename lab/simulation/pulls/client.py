@@ -1,29 +1,31 @@
 """The HTTP client of the model of containerd. Pulls and checks both use it, as in the real releases.
 
-- It follows redirects to URLs of HTTP, with the pod's secret. Any other target is an error. The model has no TLS.
+- It follows redirects, but the run fails if one leads to another host or scheme, which the mirror must never ask for.
+  A `Location` that is no URL is only an error of that request. The model has no TLS.
+- Of the errors of all hosts, 1.x reports the first one that is no 404. containerd 2 reports the first status other than
+  404, else a 404, else the first error. Source: `Resolve` in its `remotes/docker/resolver.go`.
 - Each pull has its own connections and its own login for each host. It sends the secret only after a 401, and repeats
   the whole request then, as after a 429. containerd 2 also repeats it after one server error of the last host.
 - After a Bearer challenge, it posts the secret to the realm, or sends a GET if it has none. The token then replaces the
   `Authorization` of the hosts.toml for the rest of the pull.
-- Only containerd 2 applies `dial_timeout`, also behind a redirect. From 2.3 on, it limits the wait for a response.
+- Only containerd 2 applies `dial_timeout`. From 2.3 on, it limits the wait for a response.
   Unlike 2.4, the model does not repeat a request to its last host after a timeout.
 """
 
 import json
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from http import HTTPStatus
 from socket import SO_RCVLOWAT, SOL_SOCKET
-from urllib.parse import urlencode, urljoin
+from urllib.parse import urlencode, urljoin, urlsplit
 
 from gevent.socket import socket
 
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.hosts import MIRROR, HostEntry
-from lab.simulation.pulls.scenario import Host, Secret
+from lab.simulation.pulls.scenario import Host, Secret, repository_of
 
 #: containerd sends a request to one host at most this often.
 _MAX_REQUESTS = 5
@@ -32,16 +34,20 @@ _MAX_REDIRECTS = 10
 _HEAD_S = 30.0
 #: The time limit of containerd's dialer.
 _CONNECT_S = 30.0
+_DENIED = "pull access denied, repository does not exist or may require authorization"
 
 
 class _RequestFailed(Exception):
     """Its text is that of containerd or of Go, since the mirror reads it after a check."""
 
+    def __init__(self, text: str, status: int | None = None) -> None:
+        super().__init__(text)
+        self.status = status
+
 
 @dataclass
 class Response:
     connection: socket
-    #: Who has responded. After a redirect, that is not the host that was asked.
     address: tuple[str, int]
     head: str
     #: Takes the connection back after the body.
@@ -50,6 +56,11 @@ class Response:
     @property
     def status(self) -> int:
         return int(self.head.split(maxsplit=2)[1])
+
+    @property
+    def status_text(self) -> str:
+        """The status with its reason phrase."""
+        return self.head.splitlines()[0].partition(" ")[2]
 
     def field(self, name: str) -> str:
         found = re.search(f"\n{name}: ([^\r]*)", self.head, re.IGNORECASE)
@@ -61,19 +72,19 @@ class Response:
 
 
 class HostClient:
-    """Sends the requests of one pull to the hosts of its hosts.toml. `repository` begins with the registry."""
+    """Sends the requests of one pull to the hosts of its hosts.toml. `name` is the image's full name."""
 
-    def __init__(self, host: Host, entries: Sequence[HostEntry], repository: str, secret: Secret) -> None:
+    def __init__(self, host: Host, entries: Sequence[HostEntry], name: str, secret: Secret) -> None:
         self.entries = entries
         #: Where the latest request has gone.
         self.last_asked = MIRROR
-        #: containerd reports this error if no host resolves the name.
-        self.first_error = ""
         #: The token of each host at which the mirror has asked for the secret.
         self.tokens: dict[HostEntry, str] = {}
         self._host = host
         self._is_2 = host.release >= (2, 0)
-        self._registry, _, self._repository = repository.partition("/")
+        self._registry, _, self._repository = repository_of(name).partition("/")
+        self._name = name
+        self._errors: list[_RequestFailed] = []
         self._secret = secret
         # The hosts at which the registry has asked for the secret.
         self._logins: set[HostEntry] = set()
@@ -85,13 +96,28 @@ class HostClient:
             for each in connections:
                 each.close()
 
+    @property
+    def error(self) -> str:
+        """The error that containerd reports if no host resolves the name."""
+        priorities = {None: 1, 404: 2} if self._is_2 else {404: 0}
+        return str(max(self._errors, key=lambda each: priorities.get(each.status, 3)))
+
+    def places(self) -> Iterator[tuple[HostEntry, str]]:
+        """Yield each host and path at which containerd tries to resolve the name."""
+        reference = self._name[len(repository_of(self._name)) + 1 :]
+        is_digest = "@" in self._name
+        yield from ((each, f"manifests/{reference}") for each in self.entries if each.resolves or is_digest)
+        has_status = any(each.status not in (None, 404) for each in self._errors)
+        if is_digest and not (self._is_2 and has_status):
+            yield from ((each, f"blobs/{reference}") for each in self.entries)
+
     def request(self, entry: HostEntry, method: str, path: str, fields: str = "") -> Response | None:
         """Ask one host, and read the head of the response. Return None unless the host has the content."""
         query = "" if self._registry in entry.api else f"?ns={self._registry}"
         try:
             return self._repeat(entry, method, f"{entry.api}/{self._repository}/{path}{query}", fields)
         except _RequestFailed as error:
-            self.first_error = self.first_error or str(error)
+            self._errors.append(error.with_traceback(None))
             return None
 
     def _repeat(self, entry: HostEntry, method: str, url: str, fields: str) -> Response:
@@ -107,14 +133,18 @@ class HostClient:
             elif status != 429:
                 break
         if status == 404:
-            raise _RequestFailed("not found")
-        raise _RequestFailed(f"unexpected status from {method} request to {url}: {status} {HTTPStatus(status).phrase}")
+            raise _RequestFailed(f"{self._name}: not found", status)
+        step = f"unexpected status from {method} request to {url}"
+        if self._host.release < (1, 7):
+            parts = urlsplit(url)
+            step = f"pulling from host {parts.netloc} failed with status code [{' '.join(parts.path.split('/')[-2:])}]"
+        raise _RequestFailed(f"{step}: {response.status_text}", status)
 
     def _log_in(self, entry: HostEntry, challenge: str) -> None:
         if realm := re.match('Bearer realm="([^"]*)"', challenge):
             self.tokens[entry] = self.tokens.get(entry) or self._fetch_token(entry, realm[1])
         elif self._secret is Secret.NONE:
-            raise _RequestFailed("authorization failed: no basic auth credentials")
+            raise _RequestFailed(f"{_DENIED}: authorization failed: no basic auth credentials")
         else:
             self._logins.add(entry)
 
@@ -135,17 +165,20 @@ class HostClient:
         return document["token" if self._secret is Secret.NONE else "access_token"]
 
     def _follow(self, entry: HostEntry, method: str, url: str, fields: str) -> Response:
-        """Send a request, and follow its redirects. The host's header fields go to each target."""
+        """Send a request, and follow its redirects."""
         fields = entry.fields + fields
         if token := self.tokens.get(entry):
             fields = re.sub("Authorization: .*\n", "", fields) + f"Authorization: Bearer {token}\r\n"
         for _ in range(_MAX_REDIRECTS):
             response = self._send(entry, method, url, fields)
-            if response.status != 307:
+            if response.status // 100 != 3:
                 return response
-            url = urljoin(url, response.field("Location"))
-            if not url.startswith(("http://", "https://")):
-                raise _no_response(method, url, "unsupported protocol scheme")
+            location = response.field("Location")
+            if location.startswith(":"):
+                reason = f'failed to parse Location header "{location}": parse ":": missing protocol scheme'
+                raise _no_response(method, url, reason)
+            url = urljoin(url, location)
+            assert urlsplit(url)[:2] == urlsplit(entry.api)[:2], f"a redirect to another host or scheme: {url}"
         raise _no_response(method, url, f"stopped after {_MAX_REDIRECTS} redirects")
 
     def _send(self, entry: HostEntry, method: str, url: str, fields: str, body: str = "") -> Response:

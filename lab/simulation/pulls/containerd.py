@@ -3,7 +3,8 @@
 `client.py` sends its requests. What it does was measured with the real releases:
 
 - It asks the hosts of its hosts.toml in order, and the next one after any error or a status other than 2xx. If none
-  resolves a digest as a manifest, it asks for it as a blob.
+  resolves a digest as a manifest, it asks for it as a blob, but containerd 2 does not after a status other than 404.
+- A transfer reads the hosts.toml files in its `host_dir`, and gets its secret from a stream. Only checks use that.
 - If a body ends early, it asks again for the rest. Four early ends without a byte between them fail the pull. So do a
   reset connection and wrong bytes.
 - It creates the file of a download before it sends the request, and writes it in pieces of 1 MiB.
@@ -28,6 +29,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count, product
 from math import inf
 from pathlib import Path
@@ -42,12 +44,13 @@ from gevent.event import AsyncResult, Event
 from gevent.pool import Group
 from gevent.queue import Queue
 from gevent.socket import socket, wait_read
+from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.client import HostClient
-from lab.simulation.pulls.hosts import MIRROR, HostEntry, check_entries
+from lab.simulation.pulls.hosts import MIRROR, HostEntry, read_hosts
 from lab.simulation.pulls.kernel import LOOP, Process
 from lab.simulation.pulls.network import Machine
 from lab.simulation.pulls.registry import Blob
@@ -205,7 +208,7 @@ class Containerd:
 
         `images` are all that exist. Raises `PullFailed`. Kill the greenlet to cancel the pull.
         """
-        client = HostClient(self.host, self._entries, attempt.repository, attempt.secret)
+        client = HostClient(self.host, self._entries, attempt.name, attempt.secret)
         with self._lease() as lease, closing(client):
             job = Job(result, attempt, lease, client)
             digest = self._resolve(job, now_s)
@@ -232,12 +235,9 @@ class Containerd:
 
     def _resolve(self, job: Job, now_s: Callable[[], float]) -> str:
         """Return the digest that the first host gives for the name."""
-        reference = job.attempt.name[len(job.attempt.repository) + 1 :]
-        is_digest = "@" in job.attempt.name
-        entries = [each for each in self._entries if each.resolves or is_digest]
-        for kind, entry in product(["manifests", "blobs"] if is_digest else ["manifests"], entries):
+        for entry, path in job.client.places():
             began_s = now_s()
-            response = job.client.request(entry, "HEAD", f"{kind}/{reference}")
+            response = job.client.request(entry, "HEAD", path)
             job.attempt.has_mirror_login = bool(job.client.tokens)
             if job.client.last_asked == MIRROR:
                 job.attempt.mirror_wait_s = max(job.attempt.mirror_wait_s, now_s() - began_s)
@@ -247,7 +247,7 @@ class Containerd:
                 return response.field("Docker-Content-Digest")
             if job.client.last_asked == registry.ADDRESS:
                 job.attempt.refused_s = min(job.attempt.refused_s, now_s())
-        raise PullFailed("no host resolves the image")
+        raise PullFailed(f"no host resolves the image: {job.client.error}")
 
     def _pull(self, job: Job, top: Blob) -> None:
         manifest = top.children[PLATFORMS.index(self.host.platform)] if top.media_type == registry.INDEX else top
@@ -305,31 +305,38 @@ class Containerd:
     def _file_of(self, blob: Blob) -> Path:
         return self.root / "blobs/sha256" / blob.digest.partition(":")[2]
 
-    def check(self, name: str, secret: Secret) -> str:
-        """Pull a name of the mirror's check, and return the error. `tests/integration/test_check.py` pins it."""
-        repository, _, digest = name.partition("@")
-        self.checks += not repository.endswith("/control")
-        self.checks_with_secret += secret is not Secret.NONE
-        client = HostClient(self.host, check_entries(self.host), repository, secret)
-        with self._lease() as lease, closing(client):
-            for entry in client.entries:
-                if response := client.request(entry, "HEAD", f"manifests/{digest}"):
-                    response.release()
-                    return self._end_check(digest, lease)
-        return f'failed to pull and unpack image "{name}": failed to resolve reference "{name}": {client.first_error}'
+    def check_by_pull(self, name: str, secret: Secret) -> str:
+        """Pull a check's random name over CRI, and return the error. `tests/integration/test_check.py` pins it."""
+        with self._lease():
+            digest, error = self._check(name, self._entries, secret)
+        assert not digest, f"a check would download {name}"
+        return f'failed to pull and unpack image "{name}": failed to resolve reference "{name}": {error}'
 
-    def _end_check(self, digest: str, lease: Lease) -> str:
-        """Return the error of a check whose name is resolved."""
+    def check_by_transfer(self, name: str, host_dir: str, secret: Secret) -> str:
+        """Return the error of a transfer that can unpack no platform. It uses its caller's lease."""
+        assert self.host.release >= (2, 0), "containerd 1.x has no transfers that read `host_dir`"
+        digest, error = self._check(name, read_hosts(host_dir, name.partition("/")[0]), secret)
+        if not digest:
+            return f"failed to resolve image: {error}"
         if self.host.verifies_s:
             gevent.sleep(self.host.verifies_s)
-            return 'failed to pull and unpack image "check": image verifier: dial tcp: no such host'
-        lease.resources.append(ref := f"manifest-{digest}")
-        self.ingests[ref] = None
-        try:
-            with self._shared_slots:
-                return "failed to copy: not found"
-        finally:
-            del self.ingests[ref]
+            reason = "dial tcp: lookup signatures.test: no such host"
+            return f"image verifier bindir blocked pull of {name} with digest {digest} for reason: {reason}"
+        return "unable to initialize unpacker: no unpack platforms defined: invalid argument"
+
+    def _check(self, name: str, entries: Sequence[HostEntry], secret: Secret) -> tuple[str, str]:
+        """Resolve a check's name. Return the digest and the error, one of which is empty."""
+        asks_registry = name.startswith(f"{registry.NAME}/")  # unlike the transfer that only tests a `host_dir`
+        if asks_registry:
+            self.checks += 1
+            self.checks_with_secret += secret is not Secret.NONE
+        with closing(HostClient(self.host, entries, name, secret)) as client:
+            responses = (client.request(entry, "HEAD", path) for entry, path in client.places())
+            if response := next(filter(None, responses), None):
+                response.release()
+        if asks_registry and self.host.check_error:
+            return "", self.host.check_error
+        return (response.field("Docker-Content-Digest"), "") if response else ("", client.error)
 
     def remove_images(self) -> None:
         """Remove all images and their content."""
@@ -499,6 +506,7 @@ class Channel:
     """Replaces the gRPC channel to a containerd. Its methods run in the mirror's process."""
 
     containerd: Containerd
+    _streams: dict[str, "_AuthStream"] = field(default_factory=dict)
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
         def call(request: Any, metadata: Sequence[tuple[str, str]] = (), **_: object) -> Any:
@@ -514,22 +522,34 @@ class Channel:
     def close(self) -> None:
         pass
 
-    def _check(self, request: pb.CriPullRequest, timeout: float, **_: object) -> SimpleNamespace:
-        """Return the future of a pull, which will fail.
+    def stream_stream(self, *_: object) -> Callable[..., "_AuthStream"]:
+        return lambda messages, **_: _AuthStream(messages, self._streams)
 
-        The pull runs in containerd's process. Otherwise a killed mirror would keep its lease and its slot for ever.
+    def _check_of(self, request: pb.CriPullRequest | pb.TransferRequest) -> Callable[[], str]:
+        if isinstance(request, pb.CriPullRequest):
+            secret = _secret_of(request.auth.username, request.auth.password)
+            return partial(self.containerd.check_by_pull, request.image.value, secret)
+        source = pb.OCIRegistry.FromString(request.source.value)
+        stream = source.resolver.auth_stream
+        secret = self._streams[stream].ask() if stream else Secret.NONE
+        return partial(self.containerd.check_by_transfer, source.reference, source.resolver.host_dir, secret)
+
+    def _check(self, request: pb.CriPullRequest | pb.TransferRequest, timeout: float, **_: object) -> SimpleNamespace:
+        """Return the future of a pull or a transfer, which will fail.
+
+        It runs in containerd's process. Otherwise a killed mirror would keep a pull's lease for ever.
         """
         containerd, mirror, refusal = self.containerd, LOOP.process, AsyncResult()
-        secret = Secret(request.auth.password) if request.auth.username == registry.USER else Secret.NONE
+        check = self._check_of(request)
 
         def run() -> None:
             error = _Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, "")
             with gevent.Timeout(timeout, False):
-                error = _Refusal(grpc.StatusCode.UNKNOWN, containerd.check(request.image.value, secret))
+                error = _Refusal(grpc.StatusCode.UNKNOWN, check())
             mirror.call_later(0.0, refusal.set, error)
 
-        def result(wait_s: float) -> None:
-            raise refusal.wait(wait_s) or grpc.FutureTimeoutError
+        def result() -> None:
+            raise refusal.get()
 
         def cancel() -> None:
             containerd.process.call_later(0.0, lambda: pull.kill(block=False))
@@ -554,6 +574,12 @@ class Channel:
                 return pb.ListImagesResponse(images=containerd.images.values())
             case "Images/Get" if request.value in containerd.images:
                 return pb.ListImagesResponse(images=[containerd.images[request.value]])
+            case "Leases/Create":
+                containerd.leases[request.id] = Lease(_now())
+                return None
+            case "Leases/Delete" if request.id in containerd.leases:
+                del containerd.leases[request.id]
+                return None
             case "Leases/List":
                 return pb.ListLeasesResponse(
                     leases=[{"id": name, "created_at": each.created_at} for name, each in containerd.leases.items()]
@@ -584,6 +610,37 @@ class Channel:
             case "Events/Subscribe":
                 return _Events(containerd)
         raise _Refusal(grpc.StatusCode.UNIMPLEMENTED, method)
+
+
+def _secret_of(user: str, password: str) -> Secret:
+    return Secret(password) if user == registry.USER else Secret.NONE
+
+
+class _AuthStream:
+    """The stream on which a transfer asks the mirror for its secret. It is in `streams` until it is cancelled."""
+
+    def __init__(self, messages: Iterator[Packed], streams: dict[str, "_AuthStream"]) -> None:
+        self._messages = messages
+        self._streams = streams
+        self._name = StringValue.FromString(next(messages).value).value
+        self._to_mirror: Queue[Any] = Queue()
+        self._to_mirror.put(Packed())  # confirms the stream
+        streams[self._name] = self
+
+    def ask(self) -> Secret:
+        self._to_mirror.put(Packed(value=StringValue(value=registry.NAME).SerializeToString()))
+        response = pb.AuthResponse.FromString(next(self._messages).value)
+        return _secret_of(response.username, response.secret)
+
+    def __iter__(self) -> Iterator[Packed]:
+        return self
+
+    def __next__(self) -> Packed:
+        return next(self._to_mirror)
+
+    def cancel(self) -> None:
+        del self._streams[self._name]
+        self._to_mirror.put(StopIteration)
 
 
 class _Events:

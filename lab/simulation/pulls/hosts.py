@@ -1,4 +1,4 @@
-"""The hosts.toml of each `Layout`, and that of checks. The real code writes them, and the model reads them."""
+"""The hosts.toml of each `Layout`, and those of checks. The model reads the files that the real code writes."""
 
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -7,27 +7,18 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from app.hosts.plan import DEFAULT, Mirrors, OriginalSettings, Registry, hosts_toml
-from app.hosts.routes import check_settings
-from app.oci.key import CHECK_REGISTRY
+from app.hosts.files import HostsFiles
+from app.hosts.plan import Mirrors, Registry
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import Host, Layout
 
 MIRROR = "127.0.0.1", 7950
 _MIRROR_URL = "http://{}:{}".format(*MIRROR)
-#: The model has no TLS, but the mirror would give no secret to a registry with `http://`.
-_REGISTRY = Registry.parse(f"https://{registry.NAME}")
-#: An option that a redirect would lose.
-_OPTION = 'header.X-Team = "web"\n'
-#: For each layout: the registry and the earlier file with which `rykte mirror add` chooses it.
-_SET_UPS = {
-    Layout.REDIRECT: (_REGISTRY, ""),
-    Layout.WRAP: (_REGISTRY, f'server = "{_REGISTRY.server}"\n{_OPTION}[host]\n'),
-    Layout.SINGLE: (Registry.parse(DEFAULT), f"{_OPTION}[host]\n"),
-}
+#: Bottlerocket writes this file itself, and none for checks; see `lab/profiles/bottlerocket.toml`.
+_SINGLE_FILE = f'[host."{_MIRROR_URL}/single/v2"]\ncapabilities = ["pull", "resolve"]\noverride_path = true\n'
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class HostEntry:
     """A host of a hosts.toml. `api` is its URL up to `/v2`, and `fields` are its lines in the head of a request."""
 
@@ -38,42 +29,30 @@ class HostEntry:
 
 
 def write_hosts(certs_dir: Path, host: Host, token: str) -> Sequence[HostEntry]:
-    """Write both files unless they exist. Return a pull's hosts in containerd's order; the last one is the registry."""
-    directory, content = _file_of(host.layout, token)
+    """Write the files unless they exist. Return a pull's hosts in containerd's order; the last one is the registry."""
     if not certs_dir.exists():
-        for name, text in (directory, content), (CHECK_REGISTRY, _check_file(host)):
-            (certs_dir / name).mkdir(parents=True)
-            (certs_dir / name / "hosts.toml").write_text(text)
-    return _entries(content)
-
-
-def check_entries(host: Host) -> Sequence[HostEntry]:
-    """Return a check's hosts in containerd's order."""
-    return _entries(_check_file(host))
-
-
-def _check_file(host: Host) -> str:
-    return check_settings(_MIRROR_URL, host.release[0])
+        certs_dir.mkdir(parents=True)
+        if host.layout is Layout.SINGLE:
+            (certs_dir / "_default").mkdir()
+            (certs_dir / "_default/hosts.toml").write_text(_SINGLE_FILE)
+        else:
+            mirrors = Mirrors((_MIRROR_URL,), containerd=host.release[0], token=token)
+            HostsFiles(certs_dir).add([Registry.parse(f"https://{registry.NAME}")], mirrors, with_checks=True)
+    return read_hosts(str(certs_dir), registry.NAME)
 
 
 @cache
-def _file_of(layout: Layout, token: str) -> tuple[str, str]:
-    named, earlier = _SET_UPS[layout]
-    mirrors = Mirrors((_MIRROR_URL,), token=token)
-    content = hosts_toml(named, mirrors, OriginalSettings(content=earlier.encode() or None))
-    return named.host, content.decode()
-
-
-@cache
-def _entries(content: str) -> Sequence[HostEntry]:
-    document = tomllib.loads(content)
-    tables = [*document["host"].items(), (document.get("server", f"https://{registry.NAME}"), document)]
+def read_hosts(host_dir: str, name: str) -> Sequence[HostEntry]:
+    """Return a registry's hosts in containerd's order. Like containerd, ignore a `host_dir` that does not exist."""
+    files = [Path(host_dir, each, "hosts.toml") for each in (f"{name.replace(':', '_')}_", name, "_default")]
+    document = tomllib.loads(next((each.read_text() for each in files if host_dir and each.exists()), "[host]"))
+    tables = [*document["host"].items(), (document.get("server", f"https://{name}"), document)]
     return [_entry(url, table) for url, table in tables]
 
 
 def _entry(url: str, table: Mapping[str, Any]) -> HostEntry:
     return HostEntry(
-        f"{url.removesuffix('/v2')}/v2",
+        url if table.get("override_path") else f"{url.removesuffix('/v2')}/v2",
         "resolve" in table.get("capabilities", ["resolve"]),
         "".join(f"{name}: {value}\r\n" for name, value in table.get("header", {}).items()),
         int(table["dial_timeout"].removesuffix("ms")) / 1000 if "dial_timeout" in table else None,

@@ -42,8 +42,9 @@ def promised_s(without_s: float) -> float:
 class Layout(Enum):
     """The order of the hosts in a hosts.toml; see `app/hosts/layouts.py`."""
 
-    REDIRECT = "redirect"
+    #: The mirror comes before and after the registry, which has its own file from the start.
     WRAP = "wrap"
+    #: As on Bottlerocket: the mirror has one entry, and is open.
     SINGLE = "single"
 
 
@@ -84,9 +85,11 @@ class Host:
     shares_blobs: bool = False
     #: The size of a disk that has only the blobs. With 0, the mirror measures the real disk.
     disk_bytes: int = 0
-    layout: Layout = Layout.REDIRECT
+    layout: Layout = Layout.WRAP
     #: How long its image verifier takes for each pull that has a digest. It rejects all checks. 0 for no verifier.
     verifies_s: float = 0.0
+    #: If this is set, every check ends with this cause, whatever the registry has responded.
+    check_error: str = ""
 
     @property
     def release(self) -> tuple[int, ...]:
@@ -488,7 +491,7 @@ def _with_outage_behind_login(scenario: Scenario) -> Scenario:
 
 def _with_set_ups(scenario: Scenario, rng: Random) -> Scenario:
     """Sometimes give the hosts other layouts of hosts.toml or an image verifier, and the pods several secrets."""
-    layouts = rng.choice([[Layout.REDIRECT], [Layout.REDIRECT], [Layout.REDIRECT], [Layout.WRAP], list(Layout)])
+    layouts = rng.choice([[Layout.WRAP]] * 4 + [[Layout.WRAP, Layout.WRAP, Layout.SINGLE]])
     secrets = rng.choice([[0], [0], [0, 1, 2]])
     verifies_s = rng.choice([0.0, 0.0, 0.0, 0.05])
     hosts = [replace(host, layout=rng.choice(layouts), verifies_s=verifies_s) for host in scenario.hosts]

@@ -8,7 +8,17 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
-from lab.simulation.pulls.scenario import TINY_SAMPLE, Attempt, Ending, Listing, Mishap, Outcome, RegistryFault, Secret
+from lab.simulation.pulls.scenario import (
+    TINY_SAMPLE,
+    Attempt,
+    Ending,
+    Layout,
+    Listing,
+    Mishap,
+    Outcome,
+    RegistryFault,
+    Secret,
+)
 
 #: With these, a host can't reach the registry.
 _OUTAGES = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
@@ -36,7 +46,10 @@ def wrong_digests(outcome: Outcome) -> Iterator[str]:
         host = result.pull.host
         for attempt in filter(lambda each: each.image, result.attempts):
             problem = f"wrong image: n{host} gets {attempt.image} in {_describe(attempt)}"
-            if result.pull.by_tag and attempt.is_resolved_by_mirror and _may_be_stale(outcome, host, attempt):
+            is_cluster_tag = result.pull.by_tag and attempt.is_resolved_by_mirror
+            if is_cluster_tag and attempt.refused_s == inf and not _may_skip_registry(outcome, host, attempt):
+                yield f"{problem} from the cluster, although this request has not failed at the registry"
+            if is_cluster_tag and _may_be_stale(outcome, host, attempt):
                 yield from (f"{problem}, but {each}" for each in _later_images(outcome, host, attempt))
                 continue
             right = outcome.scenario.tagged(result.pull, attempt.began_s, attempt.resolved_s)
@@ -96,6 +109,15 @@ def _is_away(outcome: Outcome, host: int, from_s: float, to_s: float) -> bool:
     """Return whether the host's mirror was stopped, frozen or cut off at some time between these two."""
     away = (it for it in outcome.sufferings if it.host == host and it.mishap in (*_ABSENCES, Mishap.CUT))
     return any(it.from_s <= to_s and from_s <= it.to_s for it in away)
+
+
+def _may_skip_registry(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the tag is immutable, the mirror has a single entry, or the registry has hung for this host."""
+    settings = outcome.scenario.hosts[host]
+    hangs_s = [it.from_s for it in outcome.sufferings if it.host == host and it.mishap in _OUTAGES]
+    hangs_s += [it.at_s for it in outcome.scenario.registry_faults if it.status is None]
+    has_hung = min(hangs_s, default=inf) <= attempt.resolved_s - _MIN_OUTAGE_S
+    return "immutable_tags" in settings.options or settings.layout is Layout.SINGLE or has_hung
 
 
 def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:

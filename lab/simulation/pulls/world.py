@@ -54,6 +54,7 @@ from lab.simulation.pulls.scenario import (
     Ending,
     Fault,
     Host,
+    Layout,
     Listing,
     Mishap,
     Outcome,
@@ -199,6 +200,8 @@ class Computer:
             "bootstrap": "static",
             "bootstrap_peers": ",".join(map(_address, range(len(world.scenario.hosts)))),
         }
+        if host.layout is Layout.SINGLE:
+            options["open"] = "true"
         self._config = replace(Config.from_options(options | dict(host.options)), engine="model")
         self.results: list[PullResult] = []
         self._mirror: Mirror | None = None
