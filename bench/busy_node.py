@@ -126,7 +126,7 @@ def main() -> None:
     if not other_cores:
         parser.error("this process may use only one core; run it on a machine with two or more")
     os.sched_setaffinity(0, other_cores)  # the lab's programs inherit this
-    with Lab(DEFAULT_RELEASE, ("busy", "n2", "n3"), immutable_tags="^$") as lab:
+    with Lab(DEFAULT_RELEASE, ("busy", "n2", "n3")) as lab:
         lab.heal()
         for node in lab.nodes.values():
             node.rykte.options = ("--log-level", "info")

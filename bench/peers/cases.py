@@ -224,7 +224,7 @@ CASES = {
 def measure(candidate: NoMirror, contents: Mapping[str, Content], release: Release) -> Iterator[tuple[str, Result]]:
     """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
     for names in [list(contents)] if candidate.keeps_lab else [[name] for name in contents]:
-        with Lab(release, NODES, immutable_tags="") as lab, closing(candidate):
+        with Lab(release, NODES) as lab, closing(candidate):
             lab.start_upstream()
             candidate.install(lab)
             for name in names:

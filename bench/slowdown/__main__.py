@@ -79,7 +79,7 @@ def _compare(name: str, case: Case, release: Release, options: argparse.Namespac
     tempfile.tempdir = _MEMORY if fits else _DISK
     title = f"{name:31}{release.label.removeprefix('containerd-'):11}"
     limits_s = dict.fromkeys(range(case.nodes), _LIMIT_S + size_mb)
-    with Lab(release, [f"n{number}" for number in range(case.nodes)], immutable_tags="") as lab:
+    with Lab(release, [f"n{number}" for number in range(case.nodes)]) as lab:
         try:
             baseline = None if case.time_bar == "none" else _baseline(lab, case, limits_s, options.cache)
             if baseline and case.time_bar == "holds":

@@ -302,6 +302,7 @@ def _restart(node: Node) -> None:
 
 
 def _upstream_down(scene: Scene) -> Outcome:
+    """The pull is by tag, which the cluster resolves when checks have proved the outage."""
     scene.lab.upstream.process.stop()
     return scene.pull()
 
@@ -309,7 +310,8 @@ def _upstream_down(scene: Scene) -> Outcome:
 def _upstream_down_one_stalls(scene: Scene) -> Outcome:
     """In an outage, a silent holder gets more time, but not while a good one has the layer."""
     scene.spoil("stall", MIDDLE)
-    return _upstream_down(scene)
+    scene.stop_upstream()
+    return scene.pull()
 
 
 ROWS = (

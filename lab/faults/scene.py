@@ -30,7 +30,8 @@ class Scene:
         """`layers` are the sizes of the image's layers. Faults affect the second one. For `retry`, see `pull`."""
         self.lab = lab
         self.image = Image.of(row, *layers)
-        self.reference = f"faults/{row}:v1"
+        self._repository = f"faults/{row}"
+        self.reference = f"{self._repository}:v1"
         self.holders = [lab.nodes[name] for name in HOLDERS[:holders]]
         self.puller = lab.nodes[PULLER]
         self._interceptions = {node.name: lab.interception(node) for node in self.holders}
@@ -56,7 +57,7 @@ class Scene:
                 self.lab.nodes[name].rykte.process.stop()
             self.lab.upstream.namespace.slow_down(registry_megabit_per_s)
         self.lab.start_mirrors(*HOLDERS)
-        self.lab.upstream.push(self.image, self.reference.partition(":")[0], "v1")
+        self.lab.upstream.push(self.image, self._repository, "v1")
         for holder in self.holders:
             holder.pull(self.reference)
         for interception in self._interceptions.values():
@@ -81,6 +82,11 @@ class Scene:
         return names <= self.puller.rykte.holders(digest)
 
     # -- faults -----------------------------------------------------------------
+
+    def stop_upstream(self) -> None:
+        """Stop the registry, and pull by digest from now on, since a tag would wait 10 s for proof of the outage."""
+        self.lab.upstream.process.stop()
+        self.reference = f"{self._repository}@{self.image.digest}"
 
     def spoil(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
         """Break the responses of one holder: the first that gets a request for `path` (default: the large layer)."""

@@ -55,7 +55,7 @@ def run(lab: Lab, row: Row, *, has_upstream: bool = True) -> Result:
         scene.prepare(row.options, row.registry_megabit_per_s if has_upstream else None)
         before = len(lab.upstream.requests())
         if not has_upstream:
-            lab.upstream.process.stop()
+            scene.stop_upstream()
         outcome = row.act(scene)
         lab.start_upstream()
         # the registry logs a size for HEAD too, although it sends no body

@@ -42,7 +42,6 @@ _PODS = f"{CORE}/namespaces/{NAMESPACE}/pods"
 _FOR_TESTS = {
     "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR}"],
     "log__level": "debug",
-    "immutableTags": ".",  # the cluster resolves all tags at once, because tests block the registry
 }
 
 

@@ -63,6 +63,7 @@ RELEASES = {
         _release("containerd-1.6"),
         _release("containerd-1.7"),
         DEFAULT_RELEASE,
+        _release("containerd-2.3"),
         _release("containerd-2.4"),
         _release("containerd-2.4", "containerd-2.4-chunks", in_chunks=True),
     )

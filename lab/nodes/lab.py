@@ -43,7 +43,7 @@ class Lab:
         release: Release,
         nodes: Sequence[str],
         engines: Sequence[str] = ("swim",),
-        immutable_tags: str = ".",
+        immutable_tags: str = "",
         more_releases: Sequence[Release] = (),
     ) -> None:
         """`engines` are the membership engines of the nodes: `swim`, or `serf` with an agent for each mirror.
@@ -51,7 +51,7 @@ class Lab:
         With `more_releases`, the nodes have different containerds. If there are more nodes than engines or releases,
         these repeat.
 
-        By default peers resolve all tags, so that tests can stop the registry, or count what it is asked for.
+        The mirrors have the options that ship, unless a test asks for `immutable_tags`.
         """
         self.name = RunName.own()
         self.release = release
@@ -138,7 +138,8 @@ class Lab:
         for name in names or self.nodes:
             rykte = self.nodes[name].rykte
             if not rykte.process.is_running():
-                rykte.add_to_containerd()
+                if not rykte.watch_hosts.is_running():
+                    rykte.add_to_containerd()
                 rykte.start()
         running = {node.name: node for node in self.nodes.values() if node.rykte.process.is_running()}
         for node in running.values():
@@ -166,7 +167,7 @@ class Lab:
                 self.start_upstream()
 
     def pull_from_peers(self, node: Node, reference: str) -> None:
-        """Pull an image while the registry is stopped."""
+        """Pull an image while the registry is stopped. Prefer a digest: a tag waits 10 s for proof of the outage."""
         with self.without_upstream():
             node.pull(reference)
 
@@ -182,6 +183,7 @@ class Lab:
         atexit.unregister(self.close)
         for node in self.nodes.values():
             node.rykte.stop()
+            node.rykte.watch_hosts.stop()
         for node in self.nodes.values():
             node.containerd.process.stop()
         self.upstream.process.stop()

@@ -54,7 +54,8 @@ class Rykte:
         command += ["--store", "containerd", "--containerd-socket", containerd.socket]
         command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
         command += ["--bootstrap", "static", "--bootstrap-peers", ",".join(seeds)]
-        command += ["--immutable-tags", immutable_tags]
+        if immutable_tags:
+            command += ["--immutable-tags", immutable_tags]
         command += ["--log-level", "debug"]
         if agent is not None:
             command += ["--engine", "serf", "--serf-rpc-addr", f"127.0.0.1:{RPC_PORT}"]
@@ -66,6 +67,8 @@ class Rykte:
         #: If not None, the next start uses `gunicorn -k gevent wsgi:app` with these flags, instead of `rykte serve`.
         self.gunicorn_flags: tuple[str, ...] | None = None
         self.process = Process([*command, "--key-file", key_file], namespace, hosts, home / "rykte.log")
+        #: The chart's container of this name. It runs only after `start_watch_hosts`.
+        self.watch_hosts = Process([], namespace, hosts, home / "watch-hosts.log")
 
     @property
     def token(self) -> str:
@@ -82,6 +85,17 @@ class Rykte:
         # run the command in this process, because starting a new one would take longer than the command itself
         with redirect_stdout(io.StringIO()):  # keep this output out of the benchmarks' tables
             cli.main(["mirror", "add", *words, *map(str, options)], standalone_mode=False)
+
+    def start_watch_hosts(self) -> None:
+        """Let `rykte mirror add --watch` write all files, as in the chart. Call this before the mirror's start."""
+        exchange = self.watch_hosts.log.with_name("exchange")
+        exchange.mkdir(exist_ok=True)
+        exchange.chmod(0o1777)  # like an emptyDir
+        self._command += ["--exchange-dir", str(exchange)]
+        words = f"mirror add --watch --replace --registry _default --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
+        paths = "--certs-dir", self._containerd.certs, "--key-file", self.key_file, "--exchange-dir", exchange
+        self.watch_hosts.command = [str(word) for word in (COMMAND, *words, *paths)]
+        self.watch_hosts.start()
 
     def start(self) -> None:
         """Start the agent, if there is one, and the mirror. Does nothing if both run."""

@@ -20,6 +20,7 @@ declare -A sources=(
     [containerd-1.6]="debian bookworm containerd"
     [containerd-1.7]="debian trixie containerd"
     [containerd-2]="debian forky containerd"
+    [containerd-2.3]="go_install $containerd/containerd@v2.3.8 $containerd/containerd-shim-runc-v2@v2.3.8 $containerd/ctr@v2.3.8"
     [containerd-2.4]="go_install $containerd/containerd@v2.4.2 $containerd/containerd-shim-runc-v2@v2.4.2 $containerd/ctr@v2.4.2"
     [conformance]="go_install github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111"
     [coredns]="conda_forge coredns 1.8.4 c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e"

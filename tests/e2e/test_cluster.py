@@ -20,7 +20,6 @@ import yaml
 from app.commands.keygen import new_key
 from app.doctor.diagnosis import FAULTS
 from app.node.node import MAX_DIAGNOSIS_AGE_S
-from app.oci.key import is_check_registry
 from lab.built_image import build_image
 from lab.docs.blocks import shell_blocks
 from lab.images import TestBlob
@@ -93,12 +92,10 @@ def files(folder: Path) -> dict[str, tuple[int, bytes]]:
 
 
 @contextmanager
-def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str] = ()) -> Iterator[None]:
-    """Drop all packets to the registry, or refuse the connections of these nodes."""
+def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str]) -> Iterator[None]:
+    """Let the registry refuse the connections of these nodes."""
     for node in refusing:
         cluster.upstream.namespace.redirect(UPSTREAM_PORT, CLOSED_PORT, cluster.nodes[node].namespace.address)
-    if not refusing:
-        cluster.upstream.namespace.cut()
     try:
         yield
     finally:
@@ -108,8 +105,7 @@ def upstream_blocked(cluster: Cluster, *, refusing: Sequence[str] = ()) -> Itera
 @contextmanager
 def without_mirror(node: Node) -> Iterator[None]:
     """Write invalid TOML into the node's hosts.toml files. containerd ignores such files, and the chart keeps them."""
-    # The chart would replace the files for checks, and restore them at the end.
-    written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml") if not is_check_registry(it.parent.name)}
+    written = {it: it.read_bytes() for it in node.certs.glob("*/hosts.toml")}
     try:
         for file in written:
             file.write_text("server = ")
@@ -167,7 +163,7 @@ def start_from_the_first_nodes_copy(cluster: Cluster, name: str) -> None:
     image = pushed(cluster, name)
     cluster.run_pod(f"{name}-n1", "n1", image)
     eventually(partial(cluster.pod_runs, f"{name}-n1"), 60, "the pod on n1 runs")
-    with upstream_blocked(cluster, refusing=NODES):  # otherwise the first pull of a tag hangs for a minute
+    with upstream_blocked(cluster, refusing=NODES):
         for node in ("n2", "n3"):
             cluster.run_pod(f"{name}-{node}", node, image)
         for node in ("n2", "n3"):
@@ -328,7 +324,7 @@ def test_a_pods_events_name_the_cause(cluster: Cluster, mirrors: Release) -> Non
         expect(
             ("no-secret", "n1", right, needs_login),
             ("wrong-private", "n2", wrong, needs_login),
-            ("outage", "n3", right, "dial tcp .*: connection refused"),
+            ("outage", "n3", right, "connection refused"),
         )
     expect(("wrong-public", "n2", wrong, ": not found\n"))
 
@@ -344,6 +340,9 @@ def test_an_outage_behind_a_login(cluster: Cluster, mirrors: Release) -> None:
         cluster.run_pod("holder", "n1", image, imagePullSecrets=secrets)
         eventually(partial(cluster.pod_runs, "holder"), 60, "the pod on n1 runs")
         eventually(partial(mirrors.knows, "n2", image), 30, "n2 knows who has the image")
+        # n2 has never used this registry, which would cost its pod one more attempt.
+        assert not cluster.nodes["n2"].pull(image).outcome().ok
+        eventually((cluster.nodes["n2"].certs / PRIVATE / "hosts.toml").exists, 30, "watch-hosts has written its file")
 
         registry.is_down = True
         started = time.monotonic()
@@ -451,7 +450,7 @@ def test_an_image_volume_is_served_too(cluster: Cluster, mirrors: Release) -> No
     pull(cluster.nodes["n1"], content)
     pull(cluster.nodes["n2"], program)
     eventually(lambda: mirrors.knows("n2", content), 60, "n2 knows that n1 has the image")
-    with upstream_blocked(cluster):
+    with upstream_blocked(cluster, refusing=NODES):
         mount = {"volumeMounts": [{"name": "content", "mountPath": "/content"}]}
         volume = {"name": "content", "image": {"reference": content}}
         cluster.run_pod("reader", "n2", program, container=mount, volumes=[volume])
@@ -479,7 +478,7 @@ def test_containerd_restarts_below_the_mirror(cluster: Cluster, mirrors: Release
     node.crash_containerd()
     eventually(lambda: node.pull(image).outcome().ok, 60, "containerd of n1 pulls again")
     eventually(lambda: mirrors.knows("n2", image), 60, "n2 knows that n1 has the image")
-    with upstream_blocked(cluster):
+    with upstream_blocked(cluster, refusing=NODES):
         pull(cluster.nodes["n2"], image)
     eventually(mirrors.stands, 60, "all mirrors are ready")
     assert {pod.container for pod in mirrors.pods()} == containers
@@ -500,7 +499,7 @@ def test_power_failure(cluster: Cluster, mirrors: Release) -> None:
     eventually(mirrors.stands, 120, "n3's mirror is a member again")
     assert mirrors.pod("n3").address != address
     eventually(lambda: mirrors.knows("n2", image), 60, "n2 knows that n3 has the image")
-    with upstream_blocked(cluster):
+    with upstream_blocked(cluster, refusing=NODES):
         pull(cluster.nodes["n2"], image)
 
 
@@ -602,7 +601,7 @@ def test_a_node_is_locked_out(cluster: Cluster, mirrors: Release) -> None:
 
 def test_a_pod_needs_the_secret_of_a_private_image_on_its_node(cluster: Cluster, mirrors: Release) -> None:
     """A pod without the secret can't use a private image on its node, neither by digest nor by an immutable tag."""
-    mirrors.install(strictRegistries=[REGISTRY])
+    mirrors.install(strictRegistries=[REGISTRY], immutableTags=".")
     content = pause_image(b"private")
     image = cluster.push(content, "test/private")
     create_pull_secret(cluster, "login", REGISTRY)
@@ -649,7 +648,7 @@ def test_a_surge_upgrade_loses_no_pull_with_the_upstream_blocked(cluster: Cluste
     before = {pod.name for pod in mirrors.pods()}
     pulling = Pulling(cluster, "surge")
     pulling.wait_until_known(mirrors)
-    with upstream_blocked(cluster), pulling.going_on() as ends:
+    with upstream_blocked(cluster, refusing=NODES), pulling.going_on() as ends:
         mirrors.install(**NODE_PORT, podAnnotations={"round": "3"})
     assert none_failed(ends)
     assert before.isdisjoint(pod.name for pod in mirrors.pods())
@@ -715,6 +714,9 @@ def test_the_rendered_chart(cluster: Cluster, mirrors: Release, certs_before: ob
     backwards = "\n---\n".join(reversed(mirrors.rendered("--skip-tests").split("\n---\n")))
     mirrors.kubectl("apply", "--filename=-", text=backwards)
     eventually(mirrors.stands, 120, "all mirrors are ready and know each other")
+    for node in cluster.nodes.values():
+        eventually((node.certs / VENDOR).exists, 30, "the registries of the node's images have their files")
+    all_are_healthy(cluster, mirrors)
     first, written = key(), {name: files(node.certs) for name, node in cluster.nodes.items()}
     assert written != certs_before
 

@@ -8,7 +8,6 @@ of join can show.
 import json
 import random
 import re
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,7 +21,7 @@ from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM, Settings
 from lab.kubernetes.images import pause_image
-from lab.kubernetes.registry import TLS_PORT, VENDOR
+from lab.kubernetes.registry import SYSTEM, TLS_PORT, VENDOR
 from lab.kubernetes.release import AUTOSCALED, IMAGE, NAMESPACE, OWN_IMAGE, TAINT, Release
 from lab.nodes.command import CommandFailed
 from lab.nodes.image import MEBIBYTE
@@ -254,19 +253,18 @@ def test_a_blank_node_boots_while_all_registries_are_down(cluster: Cluster, mirr
     """With the script of docs/how-to/autoscaled-clusters.md, peers send all images. Then its own mirror takes over."""
     image, _ = push_and_hold(cluster, mirrors, "seeded")
     seeds = [cluster.nodes[name].namespace.address for name in NODES]
-    addresses = {"10.0.0.11": seeds[0], "10.0.0.12": seeds[1]}
+    addresses = {"10.0.0.11": seeds[0], "10.0.0.12": seeds[1], "registry.example": f"{VENDOR} {SYSTEM}"}
     page, heading = "docs/how-to/autoscaled-clusters.md", "Boot a node while all registries are down"
     get_token, script = shell_blocks(page, heading, addresses)
     token = cluster.paste(get_token).strip()
     node = cluster.add("seeded", KUBEADM)
-    shutil.rmtree(node.certs / REGISTRY)  # a registry with a directory of its own does not use the script's file
     node.run("env", f"TOKEN={token}", "sh", "-ec", script)
     with outage(cluster.upstream, UPSTREAM_PORT), outage(cluster.system, TLS_PORT):
         cluster.run_pod("seeded", "seeded", image)
         cluster.join("seeded", taints=[TAINT])
         wait_for_pods(cluster, "seeded")
         eventually(partial(mirrors.alive, "seeded"), 120, "the node's mirror runs")
-        written = (node.certs / "_default/hosts.toml").read_text()
+        written = "".join(file.read_text() for file in node.certs.glob("*/hosts.toml"))
         assert not any(seed in written for seed in seeds)
         said = cluster.run("kubectl", "rykte", "doctor")
     assert "3 nodes inspected" in said

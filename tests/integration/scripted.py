@@ -71,7 +71,7 @@ class ScriptedRegistry:
     """Listens on a new port of the registry's machine, inside a `with` block.
 
     Repositories with `basic` in their name need `LOGIN` with each request. Those with `private` need a token for it,
-    and others any token.
+    and others any token. Nodes with a running mirror get a hosts.toml for it at once, unless `watch-hosts` runs there.
     """
 
     def __init__(self, lab: Lab, certificate: str | None = TRUSTED, port: int | None = None) -> None:
@@ -85,6 +85,8 @@ class ScriptedRegistry:
         self.single_faults: dict[str, int] = {}
         #: The status for all requests with this `Authorization`, which is empty if they have none.
         self.login_faults: dict[str, int] = {}
+        #: Like a gateway, it responds 502 to requests that lack one of these header fields, named as in WSGI.
+        self.needed_headers: set[str] = set()
         self._lab = lab
         self._contents: dict[str, _Reply] = {}
         self._tls = {}
@@ -98,6 +100,10 @@ class ScriptedRegistry:
         environ = {"SERVER_NAME": HOST}  # or the server would look up its name
         self._server = _QuietServer(listener, self._serve, spawn=1000, log=None, environ=environ, **self._tls)
         self._server.start()
+        for node in self._lab.nodes.values():
+            needs_file = node.rykte.process.is_running() and not node.rykte.watch_hosts.is_running()
+            if needs_file and not (node.containerd.certs / self.name).exists():
+                node.rykte.add_to_containerd(self.name)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -140,6 +146,8 @@ class ScriptedRegistry:
 
     def _reply(self, request: Received) -> _Reply:
         path, given = request.path, request.headers.get("HTTP_AUTHORIZATION", "")
+        if path.startswith("/v2/") and not self.needed_headers <= request.headers.keys():
+            return _Reply(502)
         if given in self.login_faults:
             return _Reply(self.login_faults[given])
         if path.startswith("/token"):
@@ -174,8 +182,8 @@ class _QuietServer(WSGIServer):
 
 @contextmanager
 def chart_lab(release: Release, names: Sequence[str]) -> Iterator[Lab]:
-    """Yield a lab in which nothing runs yet. No tag is immutable, and the node `bare` will get no mirror."""
-    with Lab(release, names, immutable_tags="^$") as lab:
+    """Yield a lab in which nothing runs yet. The node `bare` will get no mirror."""
+    with Lab(release, names) as lab:
         for name in TRUSTED, UNTRUSTED:
             words = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
             words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{HOST}"]
@@ -193,6 +201,13 @@ def install(lab: Lab) -> None:
     for name in names:
         lab.nodes[name].rykte.add_to_containerd("_default")
     lab.start_mirrors(*names)
+
+
+def configure_registries(node: Node, release: Release, table: str, settings: str) -> None:
+    """Add a table below `registry` to containerd's configuration, from its next start on."""
+    plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
+    with node.containerd.config.open("a") as config:
+        config.write(f'\n[plugins."{plugin}".registry.{table}]\n{settings}\n')
 
 
 def attempt(node: Node, name: str, login: str = LOGIN, timeout_s: float = 60) -> Outcome:

@@ -1,13 +1,15 @@
-"""What containerd's errors mean: the real check and registry port, a real containerd, and a scripted registry."""
+"""What containerd's errors mean: the real check, a real containerd, and a scripted registry."""
 
+import shutil
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from urllib.parse import parse_qs
 
 import gevent
 import pytest
@@ -16,23 +18,19 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from gevent.pywsgi import WSGIServer
 
-from app.access.access import Access, AccessLayer
 from app.content.containerd.api import ContainerdApi
-from app.oci.key import CHECK_REGISTRY, Key, parse_image_name
-from app.registry.content import ContentHandler
-from app.registry.entries import EntryLayer
-from app.registry.tickets import Tickets
-from app.server.listener import Listener
-from app.server.plain_head import peek_known
-from app.telemetry.metrics import Metrics
+from app.doctor.containerd import find_routes
+from app.hosts.routes import CHECKS_DIRECTORY
+from app.oci.key import Key, parse_image_name
+from app.registry.oci import parse_path
+from app.upstream.check import RegistryCheck
 from app.upstream.result import CheckResult
-from lab.fakes.upstream import make_registry_check
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.waiting import eventually
-from tests.app.server.test_connection import settings
+from tests.integration.scripted import configure_registries
 
 HOST, PLAIN, TLS, CLOSED = "registry.test", 5001, 5002, 5003
 #: These ports have the certificate of `TLS`, but no hosts.toml with its CA. The second has `skip_verify`.
@@ -72,14 +70,16 @@ class Registry:
         status, headers, body = name[-3:], {"Content-Type": "application/vnd.oci.image.manifest.v1+json"}, b"{}"
         realm = f"{environ['wsgi.url_scheme']}://{environ['HTTP_HOST']}/token/{name}"
         if kind == "token":
-            status, body = status if status.isdigit() else "200", b'{"token": "guest"}'
+            status, body = status if status.isdigit() else "200", b'{"token": "guest", "access_token": "guest"}'
         elif name == "basic":
             status, headers = "401", {"WWW-Authenticate": 'Basic realm="test"'}
         elif name == "no-scope" or (name.startswith("token") and not given):
             error = ',error="insufficient_scope"' * bool(given)
             status, headers = "401", {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"{error}'}
+        elif "rykte-check" in rest[1] and status == "200":
+            status = "404"
         elif name == "layer":
-            status, body = ("200", bytes(5_000_000)) if rest[0] == "blobs" else ("404", b"")
+            status, body = ("200", bytes(5_000_000)) if rest == ["blobs", BLOB] else ("404", b"")
         elif name == "stuck" and environ["REQUEST_METHOD"] == "HEAD":
             status = "200"
         elif name in ("closes", "silent", "stuck"):
@@ -115,20 +115,11 @@ class Scene:
     def __init__(self, lab: Lab, ending: ExitStack) -> None:
         self.node, self.registry = lab.nodes["n1"], Registry()
         self.api = api = ending.enter_context(closing(ContainerdApi(self.node.containerd.socket, "k8s.io")))
-        self.check = make_registry_check(api.try_pull, self.node.containerd.certs)
-        gate = AccessLayer(Access([b"key"], time.time), lambda *_: (), Metrics(), time.monotonic, str, is_open=False)
-        layer = EntryLayer(self.check, cast(ContentHandler, None), Tickets(), gate)  # only checks come to this port
+        self.check = RegistryCheck(api, partial(find_routes, self.node.containerd.certs, self.node.containerd.config))
         with self.node.namespace.entered():
-            port = Listener(
-                ("127.0.0.1", REGISTRY_PORT),
-                layer,
-                settings(),
-                max_connections=1000,
-                admits=lambda head, environ: layer.admits(peek_known(head, environ)),
-                record_refusal=gate.record_refusal,
-            )
-        port.open()
-        ending.callback(port.cut)
+            port = WSGIServer(("127.0.0.1", REGISTRY_PORT), self._decline, spawn=1000, log=None)
+            port.start()
+        ending.callback(port.stop, 0)
         pem = str(lab.directory / "registry.pem")
         curve = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"
         names = "-subj", "/CN=own", "-addext", f"subjectAltName=DNS:{HOST}"
@@ -147,19 +138,23 @@ class Scene:
         lines = {PLAIN: f'server = "http://{HOST}:{PLAIN}"', TLS: f'ca = "{pem}.crt"', UNVERIFIED: "skip_verify = true"}
         lines[EXPIRED] = lines[TLS]
         for number, line in lines.items():
-            (self.node.containerd.certs / f"{HOST}:{number}").mkdir()
+            (self.node.containerd.certs / f"{HOST}:{number}").mkdir(exist_ok=True)
             (self.node.containerd.certs / f"{HOST}:{number}/hosts.toml").write_text(f"{line}\n[host]")
-        self.node.rykte.add_to_containerd()
+        self.node.rykte.add_to_containerd("_default")
+
+    def _decline(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        ns = parse_qs(environ["QUERY_STRING"])["ns"]
+        _, key = parse_path(environ["PATH_INFO"].partition("/v2/")[2], ns, default_registry="")
+        self.check.record_request(key, environ["HTTP_HOST"])
+        start_response("404 Not Found", [("Content-Length", "0")])
+        return []
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1",)) as lab:
-        config = lab.nodes["n1"].containerd.config
-        plugin = "io.containerd.grpc.v1.cri" if release.config_version() == 2 else "io.containerd.cri.v1.images"
-        login = f'[plugins."{plugin}".registry.configs."{HOST}:{PLAIN}".auth]\nusername = "node"\npassword = "secret"'
-        header = f'[plugins."{plugin}".registry.headers]\nX-Meta-Source-Client = ["azure/aks"]'
-        config.write_text(f"{config.read_text()}\n{login}\n{header}\n")  # no check may use the login
+        login = 'username = "node"\npassword = "secret"'  # no check without a secret may use it
+        configure_registries(lab.nodes["n1"], release, f'configs."{HOST}:{PLAIN}".auth', login)
         lab.start_containerds()
         yield lab
 
@@ -168,12 +163,13 @@ def tag(repository: str, port: int = PLAIN) -> Key:
     return parse_image_name(f"{HOST}:{port}/{repository}:v1")
 
 
-def test_checks(shared_lab: Lab) -> None:
+def test_checks(shared_lab: Lab, release: Release) -> None:
     """Each response gets its meaning, also if all checks run at once. They send no secret, and leave nothing behind."""
     with ExitStack() as ending:
         scene = Scene(shared_lab, ending)
         check, containerd = scene.check, scene.node.containerd
-        assert check.works(30)
+        major = release.config_version() - 1
+        assert check.problem(major) is None
         expected = {tag(name, port): result for name, result in EXPECTED.items() for port in (PLAIN, TLS)}
         expected |= {
             tag("any", CLOSED): CheckResult.UNREACHABLE,
@@ -187,6 +183,9 @@ def test_checks(shared_lab: Lab) -> None:
             parse_image_name(f"{HOST}:{PLAIN}/basic@{BLOB}"): CheckResult.DENIES,
             parse_image_name(f"{HOST}:{CLOSED}/any@{BLOB}"): CheckResult.UNREACHABLE,
         }
+        if major == 1:  # it checks a random name
+            unseen = CheckResult.WORKS, CheckResult.LACKS
+            expected |= {key: CheckResult.RESPONDS for key, result in expected.items() if result in unseen}
         running = {key: gevent.spawn(check, key, 60) for key in expected}
         results = {str(key): each.get().result for key, each in running.items()}
         assert results == {str(key): result for key, result in expected.items()}
@@ -208,28 +207,23 @@ def test_checks(shared_lab: Lab) -> None:
         scene.node.collect_garbage()
         assert [containerd.ctr(what, "list", "-q") for what in ("images", "content")] == ["", ""]
 
-        # As on k3s: the mirror can't read the files, so containerd brings it their hosts.
-        check.certs_dir = lambda: containerd.config
-        assert check.works(30)
-        assert [check(tag("503", port), 60).result for port in (PLAIN, TLS)] == [CheckResult.FAILS] * 2
-        check.certs_dir = lambda: containerd.certs
-
         # From containerd 2.1 on, these pulls hold all download slots. That is just when the deadline needs a check.
         others = [gevent.spawn(scene.api.pull, f"{HOST}:{PLAIN}/stuck@sha256:{digit * 64}", 60) for digit in "123"]
         ending.callback(gevent.killall, others)
         eventually(lambda: scene.registry.stuck == len(others), 30, "three downloads hang")
-        assert check(tag("200"), 15).result is CheckResult.WORKS
+        assert check(tag("200"), 15).result is expected[tag("200")]
 
-        hosts = containerd.certs / CHECK_REGISTRY / "hosts.toml"
-        hosts.write_text(f'server = "http://127.0.0.1:{REGISTRY_PORT}"\n[header]\nX-Key = "secret"\n[host]')
-        assert (check(tag("503"), 60).result, check.works(30)) == (CheckResult.UNKNOWN, False)
 
-        # As on Bottlerocket: the files have no token, and the name of the checks has a dead host behind the mirror.
-        for paths in ("/first/v2", "/second/v2"), ("",):
-            mirror = "".join(f'[host."http://127.0.0.1:{REGISTRY_PORT}{path}"]\n' for path in paths)
-            (containerd.certs / f"{HOST}:{PLAIN}/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n{mirror}')
-            hosts.write_text(f'server = "http://{HOST}:{CLOSED}"\n{mirror}')
-            names = "200", "token-401", "404", "429", "502"
-            assert [name for name in names if check(tag(name), 60).result.is_failure] == ["502"]
-            hosts.write_text(f'server = "http://{HOST}:{PLAIN}/v2/silent"\noverride_path = true\n{mirror}')
-            assert not check(tag("token-401"), 1).result.is_failure
+def test_a_directory_that_is_not_read(shared_lab: Lab) -> None:
+    """containerd would ignore that, and ask the host in the image's name. Its closed port must be no outage."""
+    with ExitStack() as ending:
+        scene = Scene(shared_lab, ending)
+        certs = scene.node.containerd.certs
+        (certs / f"{HOST}:1").mkdir()
+        (certs / f"{HOST}:1/hosts.toml").write_text(f'server = "http://{HOST}:{PLAIN}"\n[host]')
+        scene.node.rykte.add_to_containerd("_default")
+        shutil.rmtree(certs / CHECKS_DIRECTORY)
+        assert scene.check(tag("401", 1), 60).result is CheckResult.DENIES
+        assert CHECKS_DIRECTORY in scene.check.problem(2)
+        # A registry without settings needs no directory, as on Bottlerocket.
+        assert scene.check(tag("any", CLOSED), 60).result is CheckResult.UNREACHABLE

@@ -87,7 +87,7 @@ def test_a_pull_works_with_every_credential(lab: Lab, credential: str, tmp_path:
     wait_until_known(second, first, *image.digests, f"{NAME}/{repository}:v1")
     before = served(second)
     if credential == "right":
-        lab.pull_from_peers(second, f"{repository}:v1")
+        lab.pull_from_peers(second, f"{repository}@{image.digest}")
         eventually(lambda: served(second) - before >= 5, 10, "the hits are counted")
     else:
         asked = requests_during(lab, lambda: second.pull(f"{repository}:v1"))

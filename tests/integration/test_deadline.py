@@ -63,6 +63,6 @@ def test_the_registry_is_down(lab: Lab) -> None:
     lab.upstream.process.kill()
     node.rykte.stop()  # it would trust its last check for some seconds
     lab.start_mirrors("n2")
-    wait_until_known(node, lab.nodes["n1"], f"{NAME}/outage:v1", *image.digests)
-    lab.pull_from_peers(node, "outage:v1")
+    wait_until_known(node, lab.nodes["n1"], *image.digests)
+    lab.pull_from_peers(node, f"outage@{image.digest}")
     assert node.has_whole(image)

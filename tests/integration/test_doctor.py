@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from app.access.access import CLOCK_TOLERANCE_S, containerd_token, http_key
-from app.oci.key import CHECK_REGISTRY
+from app.hosts.routes import CHECKS_DIRECTORY
 from lab.nodes import clock_behind
 from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
@@ -27,7 +27,7 @@ _WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set", "-all", "--inh-caps", "-al
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Two nodes and a registry. Nothing is started."""
-    with Lab(release, ("n1", "n2"), immutable_tags="^$") as lab:
+    with Lab(release, ("n1", "n2")) as lab:
         yield lab
 
 
@@ -248,16 +248,15 @@ def test_hosts_toml_is_missing(node: Node):
         wait_for_faults(node.rykte.diagnose, "hosts-missing", "mirror-not-asked")
 
 
-@pytest.mark.parametrize("text", ['server = "http://127.0.0.1:1"\n[host]\n', ""], ids=["wrong port", "empty"])
-def test_the_node_can_not_check(node: Node, text: str):
-    """The doctor reports that a check does not reach the mirror, also if only a trial can show it."""
-    file = node.containerd.certs / CHECK_REGISTRY / "hosts.toml"
-    own = file.read_bytes()
+def test_the_node_can_not_check(node: Node, release: Release):
+    """The doctor reports that containerd does not find the files for checks. Version 1.x does not need them."""
+    directory = node.containerd.certs / CHECKS_DIRECTORY
+    faults = () if release.check().startswith("1.") else ("outages-unnoticed",)
+    hidden = directory.rename(node.containerd.certs.with_name("hidden"))
     try:
-        file.write_text(text)
-        wait_for_faults(node.rykte.diagnose, "outages-unnoticed")
+        wait_for_faults(node.rykte.diagnose, *faults)
     finally:
-        file.write_bytes(own)
+        hidden.rename(directory)
     wait_for_faults(node.rykte.diagnose)
 
 

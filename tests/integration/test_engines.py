@@ -42,13 +42,14 @@ def push(lab: Lab, name: str) -> Image:
     return image
 
 
-def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image) -> None:
-    """Wait until each node knows that `holder` has all content of the image, and the tag.
+def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image, *, has_tag: bool = True) -> None:
+    """Wait until each node knows that `holder` has all content of the image, and the tag if it has pulled that.
 
     The tag is checked last, because containerd names an image only when it is complete.
     """
+    tags = [f"{NAME}/team/{name}:v1"] if has_tag else []
     for node in lab.nodes.values():
-        for reference in (*image.digests, f"{NAME}/team/{name}:v1"):
+        for reference in (*image.digests, *tags):
             eventually(
                 lambda node=node, reference=reference: holder.name in node.rykte.holders(reference),
                 _SEEN_S,
@@ -57,13 +58,13 @@ def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image) -> None
 
 
 def pull_without_upstream(lab: Lab, node: Node, name: str, image: Image) -> None:
-    """Pull by tag while the registry is stopped."""
-    lab.pull_from_peers(node, f"team/{name}:v1")
+    """Pull by digest while the registry is stopped."""
+    lab.pull_from_peers(node, f"team/{name}@{image.digest}")
     assert node.has_whole(image)
 
 
 def test_pull_from_peers(lab: Lab) -> None:
-    """After one node has pulled an image, all others know it, and can pull it by tag while the registry is stopped."""
+    """After one node has pulled an image, all others know it, and can pull it while the registry is stopped."""
     image = push(lab, "peers")
     first, *others = lab.nodes.values()
     first.pull("team/peers:v1")
@@ -111,7 +112,7 @@ def test_killed_node_returns_with_another_address(lab: Lab) -> None:
         )
     wait_until_all_know(lab, first, "killed", image)
     pull_without_upstream(lab, again, "killed", image)
-    wait_until_all_know(lab, again, "killed", image)
+    wait_until_all_know(lab, again, "killed", image, has_tag=False)
     for node in (first, second):
         eventually(
             lambda node=node: node.rykte.alive_hosts()["n3"] == {again.namespace.address},
@@ -129,6 +130,6 @@ def test_late_joiner(lab: Lab) -> None:
     lab.start_mirrors("n4")
     wait_until_all_know(lab, lab.nodes["n1"], "late", image)
     pull_without_upstream(lab, joiner, "late", image)
-    wait_until_all_know(lab, joiner, "late", image)
+    wait_until_all_know(lab, joiner, "late", image, has_tag=False)
     lab.nodes["n1"].rykte.stop()
     pull_without_upstream(lab, lab.nodes["n2"], "late", image)

@@ -1,4 +1,4 @@
-"""A pod gets the registry's own errors, and the registry gets neither more requests nor the mirror's token."""
+"""A pod's error names the cause, and the registry gets neither more requests nor the mirror's token."""
 
 import re
 import tomllib
@@ -9,7 +9,6 @@ import pytest
 
 from app.oci.entry import Entry
 from lab.nodes.containerd import Release
-from lab.nodes.cri import Outcome
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
@@ -38,16 +37,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def error_of(outcome: Outcome) -> str:
-    """Return the status and the message of a pull, without URLs and the word "redirect"."""
-    text = re.sub(r'https?://[^\s"]*[^\s":]', "URL", f"{outcome.status}: {outcome.message}")
-    text = re.sub(r"pulling from host \S+", "pulling from URL", text)  # 1.6 names only the URL's host
-    # The login fails while the redirect is followed, so containerd names the request once more.
-    return re.sub('failed to do request: Head "URL": (failed to authorize)( redirect)?', r"\1", text)
-
-
 def test_errors_in_resolving(shared_lab: Lab) -> None:
-    """At the first attempt, each error equals the one without Rykte. That holds also if a peer has the tag."""
+    """At the first attempt, each error names the same cause as without Rykte, also if a peer has the tag."""
     holder, node, bare = shared_lab.nodes.values()
     with ExitStack() as stack:
         registry, untrusted, plain = (
@@ -62,6 +53,8 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             (f"{registry.name}/private:main", WRONG): "401 Unauthorized",
             (f"{registry.name}/basic:main", ""): "no basic auth credentials|401 Unauthorized",  # the second on 1.6
             (f"{registry.name}/basic:main", WRONG): "401 Unauthorized",
+            (f"{registry.name}/private:none", WRONG): "401 Unauthorized",
+            (f"{registry.name}/private:none", LOGIN): "not found",
             (f"{registry.name}/400:main", LOGIN): "400 Bad Request",
             (f"{registry.name}/403:main", LOGIN): "403 Forbidden",
             (f"{registry.name}/404:main", LOGIN): "not found",
@@ -71,32 +64,44 @@ def test_errors_in_resolving(shared_lab: Lab) -> None:
             (f"{registry.name}/token-429:main", LOGIN): "429 Too Many Requests",
             (f"{registry.name}/token-502:main", LOGIN): "502 Bad Gateway",
             (f"{untrusted.name}/app:main", LOGIN): "certificate signed by unknown authority",
-            (f"{shared_lab.upstream.namespace.address}:{registry.port}/app:main", LOGIN): "cannot validate certificate",
+            (f"{shared_lab.upstream.namespace.address}:{registry.port}/app:main", LOGIN): "x509: ",
             (f"{plain.name}/app:main", LOGIN): "server gave HTTP response to HTTPS client",
             (f"{HOST}:1/app:main", LOGIN): "connection refused",
         }
-        without, with_mirror = (
-            dict(zip(cases, at_once(lambda case, at=at: error_of(attempt(at, *case)), list(cases)), strict=True))
-            for at in (bare, node)
-        )
-    assert {case: error for case, error in without.items() if not re.search(cases[case], error)} == {}
-    assert with_mirror == without
+        for name, _ in cases:
+            node.rykte.add_to_containerd(name.partition("/")[0])
+        for at in bare, node:
+            errors = at_once(lambda case, at=at: attempt(at, *case).message, list(cases))
+            pairs = zip(cases.values(), errors, strict=True)
+            assert [error for cause, error in pairs if not re.search(cause, error) or "maybe" in error] == []
 
 
 def test_errors_in_downloads(shared_lab: Lab) -> None:
-    """A failed manifest, config or layer shows the registry's error at the second attempt, and a hint before."""
+    """A failed manifest, config or layer shows a hint, and never the mirror's "not found"."""
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         for part, status in ("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503):
             name, image = registry.push(f"private-{part}-{status}")
             digest = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}[part]
             registry.faults[digest] = status
-            without = error_of(attempt(bare, name))
-            assert re.search(f"{status} [A-Z]|not found", without)
-            first, second = (error_of(attempt(node, name)) for _ in range(2))
-            assert "the next attempt shows the registry's error" in first
-            assert "not found" not in first
-            assert second == without
+            assert re.search(f"{status} [A-Z]|not found", attempt(bare, name).message)
+            error = attempt(node, name).message
+            assert f"rykte: fell back to {registry.name}" in error
+            assert "not found" not in error
+
+
+def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
+    """In healthy pulls, retries and checks, no request comes to the registry by a redirect, which sets `Referer`."""
+    holder, node, _ = shared_lab.nodes.values()
+    with ScriptedRegistry(shared_lab) as registry:
+        held, image = registry.push("private")
+        hold(holder, held, image, node)
+        assert not attempt(node, held, WRONG).ok
+        name, image = registry.push("public")
+        for failing in "/main", image.digest, image.layers[0].digest:
+            registry.faults = {failing: 503}
+            assert [attempt(node, name).ok for _ in range(2)] == [False, False]
+    assert [each for each in registry.received if "HTTP_REFERER" in each.headers] == []
 
 
 @pytest.mark.parametrize(("repository", "login_requests"), [("public", 3), ("private", 3), ("basic", 1)])
@@ -122,12 +127,12 @@ def test_requests_of_a_healthy_pull(shared_lab: Lab, repository: str, login_requ
 @pytest.mark.parametrize(
     ("settings", "is_shared", "entries"),
     [
-        ("", False, [Entry.FIRST, Entry.SECOND]),
-        (f'[host."https://{HOST}:1"]\n', False, [Entry.PLAIN, Entry.FIRST, Entry.LAST]),
+        ("", False, [Entry.PLAIN, Entry.LAST]),
+        (f'[host."https://{HOST}:1"]\n', False, [Entry.PLAIN, Entry.LAST]),
         ("skip_verify = true\n", False, [Entry.PLAIN, Entry.LAST]),
         ("skip_verify = true\n", True, [Entry.PLAIN]),
     ],
-    ids=["redirect", "wrap a cache", "wrap options", "single"],
+    ids=["usual", "a cache", "options", "single"],
 )
 def test_secrets_stay_secret(shared_lab: Lab, settings: str, is_shared: bool, entries: list[Entry]) -> None:
     """With each layout, the registry never gets the token, and an impostor without TLS never gets the password."""

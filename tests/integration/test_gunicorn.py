@@ -60,7 +60,7 @@ def held_by(lab: Lab, holder: Node, other: Node, name: str) -> Image:
 
 def assert_pulls_from_peer(lab: Lab, holder: Node, other: Node, name: str) -> None:
     image = held_by(lab, holder, other, name)
-    lab.pull_from_peers(other, f"team/{name}:v1")
+    lab.pull_from_peers(other, f"team/{name}@{image.digest}")
     assert other.has_whole(image)
 
 

@@ -103,7 +103,7 @@ def test_downloaded_content_is_not_hashed_again(lab: Lab):
     image, name, _ = trusted(lab, "committed")
     first, second = lab.nodes["n1"], lab.nodes["n2"]
     before = first.rykte.sample("rykte_verified_bytes_total", source="local")
-    lab.pull_from_peers(second, name)
+    lab.pull_from_peers(second, f"{name}@{image.digest}")
     assert second.has_whole(image)
     assert first.rykte.sample("rykte_verified_bytes_total", source="local") - before < image.layers[1].size
 
@@ -123,7 +123,7 @@ def test_wrong_bytes_in_a_layer(lab: Lab):
     write_end(path, right)
     wait_until_told(lab, first, image, held=True)
     assert damaged(first) == 0
-    lab.pull_from_peers(third, name)
+    lab.pull_from_peers(third, f"{name}@{image.digest}")
     assert third.has_whole(image)
 
 

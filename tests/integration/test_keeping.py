@@ -56,9 +56,9 @@ def _pull(node: Node, name: str) -> None:
 
 
 def _pull_from(lab: Lab, holder: Node, node: Node, name: str, image: Image) -> None:
-    """Like `_pull`, but without the registry."""
-    wait_until_known(node, holder, f"{NAME}/{name}:v1", *image.digests)
-    lab.pull_from_peers(node, f"{name}:v1")
+    """Like `_pull`, but by digest and without the registry."""
+    wait_until_known(node, holder, *image.digests)
+    lab.pull_from_peers(node, f"{name}@{image.digest}")
     node.collect_garbage()
 
 
@@ -91,7 +91,7 @@ def test_pull_from_a_node_that_discards(lab: Lab):
     _pull_from(lab, n2, n1, "kept", image)
     assert n1.has_whole(image)
     for node in (n1, n2):
-        node.remove("kept:v1")
+        node.remove(f"kept@{image.digest}")
     _wait_for_faults(n1)
 
 

@@ -29,8 +29,12 @@ PLANTED = "team/planted/manifests/main"
 
 @pytest.fixture(params=["swim", "serf"])
 def cluster(request: pytest.FixtureRequest, release: Release) -> Iterator[Lab]:
-    """Two honest nodes with this engine, and the node `hostile`, which has a stock Serf agent as its tool."""
-    with Lab(release, ("n1", "n2", "hostile"), engines=(request.param, request.param, "serf")) as lab:
+    """Two honest nodes with this engine, and the node `hostile`, which has a stock Serf agent as its tool.
+
+    The planted tag is immutable, so that any member can resolve it while the registry works.
+    """
+    engines = request.param, request.param, "serf"
+    with Lab(release, ("n1", "n2", "hostile"), engines, immutable_tags="team/planted:") as lab:
         # Step 1: the hostile node keeps a copy of the key file, but gets none of its changes.
         stolen = lab.nodes["hostile"].rykte.key_file = lab.directory / "stolen keys"
         stolen.write_text(lab.key_file.read_text())
@@ -103,7 +107,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     assert serf(cluster, "join", first.namespace.address).returncode != 0
     eventually(lambda: second.rykte.alive_members() == {"n1", "n2"}, 30, "only the honest nodes are members")
     wait_until_served(second, first, "team/app:main", *image.digests)
-    cluster.pull_from_peers(second, "team/app:main")
+    cluster.pull_from_peers(second, f"team/app@{image.digest}")
 
     hostile.rykte.stop()
     assert hostile.rykte.agent is not None

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 import gevent
 import pytest
 
-from app.oci.key import CHECK_REGISTRY
 from app.upstream.decision import MIN_RETRY_DELAY_S
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
@@ -30,6 +29,7 @@ from tests.integration.scripted import (
     attempt,
     basic,
     chart_lab,
+    configure_registries,
     install,
     move_tag,
     start_pod,
@@ -42,6 +42,8 @@ _OWN_CA = 'ca = "{ca}"\n[host]\n'
 _DEAD_CACHE = f'[host."https://{HOST}:1"]\n'
 _HTTP_HOST = '[host."http://{registry}/v2"]\n'
 _K3S = 'server = "https://{registry}/v2"\n' + _HTTP_HOST
+#: containerd's configuration has the login for the registry at this port.
+_NODE_LOGIN_PORT = 5998
 # From Linux's headers.
 _ETH_P_ALL, _SO_RCVBUFFORCE = 3, 33
 
@@ -49,6 +51,8 @@ _ETH_P_ALL, _SO_RCVBUFFORCE = 3, 33
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
+        login = 'username = "{}"\npassword = "{}"'.format(*LOGIN.split(":"))
+        configure_registries(lab.nodes["node"], release, f'configs."{HOST}:{_NODE_LOGIN_PORT}".auth', login)
         install(lab)
         yield lab
 
@@ -77,6 +81,7 @@ class Incident:
     single_faults: Mapping[str, int] = field(default_factory=dict)
     hosts: str = ""
     certificate: str | None = TRUSTED
+    port: int | None = None
 
 
 _ONE_503 = {"/manifests/main": 503}
@@ -87,7 +92,10 @@ INCIDENTS = {
     "identity token": Incident("private", {MEMBER: 503}, [IDENTITY_TOKEN], "old"),
     "second secret": Incident("private", {MEMBER: 502}, [WRONG, LOGIN], "old"),
     "dead cache": Incident("private", {MEMBER: 503}, [LOGIN], "old", hosts=_DEAD_CACHE),
+    "own CA": Incident("private", {MEMBER: 503}, [LOGIN], "old", hosts=_OWN_CA, certificate=UNTRUSTED),
+    "the node's login": Incident("basic", {basic(LOGIN): 500}, [""], "old", port=_NODE_LOGIN_PORT),
     # no outage
+    "dead cache, revoked secret": Incident("private", {}, [WRONG], "error error", hosts=_DEAD_CACHE),
     "deleted tag": Incident("private", {MEMBER: 404}, [LOGIN], "error error"),
     "rate limit": Incident("private", {MEMBER: 429}, [LOGIN], "error error"),
     "the token service refuses by 500": Incident("private", {basic(WRONG): 500}, [WRONG, LOGIN], "new"),
@@ -100,19 +108,21 @@ INCIDENTS = {
     "fallback, revoked secret, guests get 404": Incident(_TOKEN_FALLBACK, {GUEST: 404}, [WRONG], "error error"),
     "fallback, one 503, guests get 429": Incident(_TOKEN_FALLBACK, {GUEST: 429}, [LOGIN], "new", _ONE_503),
     "fallback, first secret gets 404": Incident(_BASIC_FALLBACK, {basic(WRONG): 404}, [WRONG, LOGIN], "new new"),
-    "fallback, own CA": Incident(
-        _TOKEN_FALLBACK, {MEMBER: 503}, [LOGIN], "error old", hosts=_OWN_CA, certificate=UNTRUSTED
+    "fallback, own CA, revoked secret": Incident(
+        _TOKEN_FALLBACK, {}, [WRONG], "error error", hosts=_OWN_CA, certificate=UNTRUSTED
     ),
     # an outage of a registry without TLS, which the `https://` server behind it must not hide
     "k3s": Incident("public", {"": 503}, [""], "old", hosts=_K3S, certificate=None),
     "no server": Incident("public", {"": 503}, [""], "old", hosts=_HTTP_HOST, certificate=None),
 }
+#: containerd 1.x can't check the hosts of a file separately.
+_LOST_WITH_1 = dict.fromkeys(("dead cache", "k3s", "no server"), "error")
 
 
-def test_incidents(shared_lab: Lab) -> None:
+def test_incidents(shared_lab: Lab, release: Release) -> None:
     """Each attempt of a pod gets the new image, the old one or an error, as `INCIDENTS` says."""
     holder, node = shared_lab.nodes.values()
-    registries = {label: ScriptedRegistry(shared_lab, each.certificate) for label, each in INCIDENTS.items()}
+    registries = {label: ScriptedRegistry(shared_lab, each.certificate, each.port) for label, each in INCIDENTS.items()}
     for label, registry in registries.items():
         write_hosts(shared_lab, registry, INCIDENTS[label].hosts)
     node.rykte.add_to_containerd("_default")
@@ -131,7 +141,10 @@ def test_incidents(shared_lab: Lab) -> None:
         assert node.rykte.token.removeprefix("Bearer ") not in str(registry.received), label
         return label, " ".join(results)
 
-    assert dict(at_once(play, list(INCIDENTS))) == {label: each.results for label, each in INCIDENTS.items()}
+    expected = {label: each.results for label, each in INCIDENTS.items()}
+    if release.config_version() == 2:
+        expected |= _LOST_WITH_1
+    assert dict(at_once(play, list(INCIDENTS))) == expected
 
 
 def test_the_limits_of_a_proof(shared_lab: Lab) -> None:
@@ -187,28 +200,26 @@ def test_a_healthy_pull_shows_no_secret(shared_lab: Lab, repository: str) -> Non
 class SecretPath:
     """How a node reaches its mirror and the registry, and whether the mirror may then ask for a secret."""
 
-    hosts: str = ""
+    hosts: str = "[host]\n"
     certificate: str = TRUSTED
     is_shared: bool = False  # another registry's directory is a link to this one, so the mirror gets a single entry
-    check_has_ca: bool = False
     mirror_node: str = ""  # containerd uses the address of this node instead of loopback
     may_ask: bool = False
 
 
 SECRET_PATHS = {
-    "redirect": SecretPath(may_ask=True),
-    "wrap a cache": SecretPath('[host."https://{registry}/cache"]\n', may_ask=True),
-    "wrap skip_verify": SecretPath("skip_verify = true\n[host]\n"),
-    "wrap an own CA": SecretPath(_OWN_CA, UNTRUSTED),
+    "usual": SecretPath(may_ask=True),
+    "a cache": SecretPath('[host."https://{registry}/cache"]\n', may_ask=True),
+    "skip_verify": SecretPath("skip_verify = true\n[host]\n", may_ask=True),
+    "an own CA": SecretPath(_OWN_CA, UNTRUSTED, may_ask=True),
     "single": SecretPath("skip_verify = true\n[host]\n", is_shared=True),
-    "a hand-written file for checks with a CA": SecretPath(check_has_ca=True),
     "the node's address": SecretPath(mirror_node="node"),
     "another node's mirror": SecretPath(mirror_node="holder"),
 }
 
 
 @pytest.mark.parametrize("path", SECRET_PATHS.values(), ids=list(SECRET_PATHS))
-def test_no_secret_leaves_without_tls(shared_lab: Lab, path: SecretPath) -> None:
+def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, path: SecretPath) -> None:
     """A refused secret is unencrypted at most on loopback, also if an impostor without TLS has the registry's port."""
     holder, node = shared_lab.nodes.values()
     registry = ScriptedRegistry(shared_lab, path.certificate)
@@ -218,10 +229,6 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, path: SecretPath) -> None
     address = shared_lab.nodes[path.mirror_node].namespace.address if path.mirror_node else "127.0.0.1"
     mirror = f"http://{address}:{REGISTRY_PORT}"
     node.rykte.mirror_add("--mirror", mirror, "--key-file", shared_lab.key_file, registry="_default")
-    check_file = node.containerd.certs / CHECK_REGISTRY / "hosts.toml"
-    generated = check_file.read_text()
-    if path.check_has_ca:
-        check_file.write_text(f'server = "{mirror}"\nca = "{shared_lab.directory}/{TRUSTED}.crt"\n[host]\n')
     try:
         with sniffing(node, WRONG) as at_the_node, sniffing(holder, WRONG) as at_the_peer:
             with registry:
@@ -230,9 +237,9 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, path: SecretPath) -> None
             with ScriptedRegistry(shared_lab, None, registry.port) as impostor:
                 assert not attempt(node, name, WRONG).ok
     finally:
-        check_file.write_text(generated)
         node.rykte.add_to_containerd("_default")
-    assert at_the_node == ({"lo"} if path.may_ask else set())
+    has_check = release.config_version() > 2 or "/cache" not in path.hosts
+    assert at_the_node == ({"lo"} if path.may_ask and has_check else set())
     assert at_the_peer == set()
     shown = f"{impostor.received} {node.rykte.process.log.read_text()} {node.rykte.api('pulls')}"
     assert [form for form in (WRONG.partition(":")[2], basic(WRONG)) if form in shown] == []

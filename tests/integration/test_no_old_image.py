@@ -1,5 +1,6 @@
 """A request can fail although the registry works. The pod must then not get the image that a peer has."""
 
+import shutil
 import time
 from collections.abc import Iterator
 from itertools import product
@@ -14,7 +15,9 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.nodes.upstream import LOGIN
+from lab.nodes.waiting import eventually
 from tests.integration.scripted import (
+    GUEST,
     HOST,
     MEMBER,
     STALE,
@@ -22,9 +25,11 @@ from tests.integration.scripted import (
     at_once,
     attempt,
     chart_lab,
+    configure_registries,
     hold,
     install,
     listed,
+    move_tag,
 )
 from tests.integration.test_tags import wait_until_known
 
@@ -44,6 +49,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
         for node in lab.nodes.values():
             node.rykte.options = *node.rykte.options, *(f"--strict-registry={each}/{_STRICT}" for each in _SERVERS)
+            configure_registries(node, release, "headers", 'X-Node = ["1"]')
             for name, server in _SERVERS.items():
                 directory = node.containerd.certs / name
                 directory.mkdir()
@@ -65,8 +71,42 @@ def test_failed_requests_of_a_healthy_registry(shared_lab: Lab) -> None:
     at_once(play, range(len(scenarios)))
 
 
+def test_checks_that_always_fail(shared_lab: Lab) -> None:
+    """Each check fails, since the registry responds 503 to guests. Pods with the right secret get the new image."""
+    holder, node = shared_lab.nodes.values()
+
+    def play(case: tuple[str, bool]) -> None:
+        repository, has_own_file = case
+        with ScriptedRegistry(shared_lab) as registry:
+            if not has_own_file:
+                shutil.rmtree(node.containerd.certs / registry.name)
+            name, words = move_tag(registry, repository, holder, node)
+            registry.login_faults[GUEST] = 503
+            attempt(node, name, "")
+            is_down = lambda: node.rykte.api("status")["registries"].get(registry.name) == "down"  # noqa: E731
+            eventually(is_down, 60, "the checks prove an outage")
+            assert words[attempt(node, name).image_id] == "new", case
+
+    at_once(play, list(product(("private", f"private-{STALE}"), (True, False))))
+
+
+def test_checks_have_the_settings_of_pulls(shared_lab: Lab) -> None:
+    """A gateway needs the headers of config.toml and hosts.toml. Checks without them would let a wrong secret work."""
+    holder, node = shared_lab.nodes.values()
+    registry = ScriptedRegistry(shared_lab)
+    registry.needed_headers = {"HTTP_X_NODE", "HTTP_X_HOST"}
+    for each in holder, node:
+        (each.containerd.certs / registry.name).mkdir()
+        (each.containerd.certs / registry.name / "hosts.toml").write_text('header.X-Host = "1"\n[host]\n')
+        each.rykte.add_to_containerd(registry.name)
+    with registry:
+        name, _ = move_tag(registry, "basic", holder, node)
+        assert not attempt(node, name, "puller:wrong").ok
+    assert node.rykte.api("status")["registries"][registry.name] == "up"
+
+
 def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
-    """A spelling without a hosts.toml reaches nothing, but that outage opens no image to a tenant without a secret."""
+    """Another spelling of the host reaches nothing, but that outage opens no image to a tenant without a secret."""
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab, port=_PROXY_PORT) as proxy, ScriptedRegistry(shared_lab, None, 80) as plain:
         cases = [(proxy, "docker.io", each) for each in ("DOCKER.IO", "docker.io:443", "registry-1.docker.io")]
@@ -76,6 +116,8 @@ def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
             registry, own, spelling = cases[number]
             repository = f"{_STRICT}/private-{number}"
             _, image = registry.push(repository)
+            if own == HOST:  # as `watch-hosts` would. For Docker Hub, each check would wait for a name server
+                node.rykte.add_to_containerd(spelling)
             hold_layers(holder, f"{own}/{repository}:main", image, node)
             for pause_s in 0, MIN_OUTAGE_S + 2:
                 time.sleep(pause_s)
@@ -164,6 +206,7 @@ def a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -> None
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
     hold_layers(holder, name, image, node)
+    node.rykte.add_to_containerd(f"{HOST}:1")  # as `watch-hosts` would
     for pause_s in 0, MIN_OUTAGE_S + 2:
         time.sleep(pause_s)
         for reference in f"@{image.digest}", ":main":

@@ -29,7 +29,7 @@ _BUSY_INTERVAL_S, _BUSY_PULL_S = 2, 15
 @pytest.fixture(scope="module")
 def whole_lab(release: Release) -> Iterator[Lab]:
     """A holder of images, a node with the default settings, and one with `--stale-tags`."""
-    with Lab(release, ("holder", "usual", "falling-back"), immutable_tags="^$") as lab:
+    with Lab(release, ("holder", "usual", "falling-back")) as lab:
         lab.nodes["falling-back"].rykte.options = ("--stale-tags", r"^registry\.test")
         for node in lab.nodes.values():
             node.rykte.add_to_containerd(f"http://{_OTHER}")

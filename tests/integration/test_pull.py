@@ -10,12 +10,20 @@ import pytest
 
 from lab.built_image import PYTHON_VERSION
 from lab.nodes.command import run
+from lab.nodes.containerd import Release
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import NAME, Request
 from lab.nodes.waiting import eventually
 from tests.integration.test_tags import wait_until_served
+
+
+@pytest.fixture(scope="module")
+def shared_lab(release: Release) -> Iterator[Lab]:
+    """Three nodes. The tag of `test_removed_image` is immutable, so that a mirror serves it as long as it exists."""
+    with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/removed:") as lab:
+        yield lab
 
 
 @pytest.fixture
@@ -61,7 +69,7 @@ def test_peers_serve_ctr(lab: Lab):
     lab.nodes["n3"].pull("team/ctr:v1")
     wait_until_shared(lab, lab.nodes["n3"], "team/ctr:v1", image)
     lab.upstream.process.stop()
-    lab.nodes["n1"].pull_by_ctr("team/ctr:v1")
+    lab.nodes["n1"].pull_by_ctr(f"team/ctr@{image.digest}")
     assert lab.nodes["n1"].has_whole(image)
 
 
@@ -168,7 +176,7 @@ def test_serving_mirror_lost_mid_layer(lab: Lab, fault: Callable[[Node], None]):
         return next((holder for holder in holders if sent[holder] > 8 * MEBIBYTE), None)
 
     def pull() -> None:
-        call = puller.start_pull(f"{repository}:v1", timeout_s=90)
+        call = puller.start_pull(f"{repository}@{image.digest}", timeout_s=90)
         lost = eventually(serving, 20, "a holder is serving the layer")
         (other,) = (holder for holder in holders if holder is not lost)
         assert not call.is_done()
@@ -198,8 +206,8 @@ def test_containerd_restarted(lab: Lab):
     lab.upstream.process.stop()
     wait_until_shared(lab, node, "team/restart:old", old)
     wait_until_shared(lab, node, "team/restart:new", new)
-    lab.nodes["n2"].pull("team/restart:new")
-    lab.nodes["n3"].pull("team/restart:old")
+    lab.nodes["n2"].pull(f"team/restart@{new.digest}")
+    lab.nodes["n3"].pull(f"team/restart@{old.digest}")
     assert lab.nodes["n2"].has_whole(new)
     assert lab.nodes["n3"].has_whole(old)
     assert node.rykte.process.is_running()
@@ -232,12 +240,12 @@ def test_late_joiner(lab: Lab):
     lab.start_containerds("n4")
     lab.start_mirrors("n4")
     wait_until_shared(lab, lab.nodes["n1"], "team/late:v1", image)
-    lab.pull_from_peers(joiner, "team/late:v1")
+    lab.pull_from_peers(joiner, f"team/late@{image.digest}")
     assert joiner.has_whole(image)
     joiner.pull("team/late:own")
     wait_until_shared(lab, joiner, "team/late:own", own)
     lab.upstream.process.stop()
-    lab.nodes["n2"].pull("team/late:own")
+    lab.nodes["n2"].pull(f"team/late@{own.digest}")
     assert lab.nodes["n2"].has_whole(own)
 
 

@@ -28,8 +28,8 @@ LOGINS = ("", "puller:wrong")
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """A lab in which all tags are immutable, so only the option prevents the mirrors from resolving them."""
-    with Lab(release, ("n1", "n2", "n3")) as lab:
+    """A lab in which the private tags are immutable, so only the option prevents the mirrors from resolving them."""
+    with Lab(release, ("n1", "n2", "n3"), immutable_tags=f"{STRICT}:") as lab:
         for node in lab.nodes.values():
             node.rykte.options = ("--strict-registry", f"{NAME}/{STRICT}")
         lab.start_upstream()

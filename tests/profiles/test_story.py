@@ -136,6 +136,8 @@ def follow_a_tag(cluster: Installation, holder: Node, node: Node, registry: str)
 def survive_an_outage(cluster: Installation, holder: Node, node: Node, held: dict[str, Image]) -> None:
     """A wrong password never works while the registry is up. In an outage, the first attempt works.
 
+    Where the node writes its own files, with a single entry, the second one does.
+
     `held` has further images to pull in the outage, which the holder has already.
     """
     pushed = dict(held)
@@ -147,6 +149,9 @@ def survive_an_outage(cluster: Installation, holder: Node, node: Node, held: dic
         assert not start_pull(node, f"{COMPANY}/needed:v1", "puller:wrong").outcome().ok
     for port in (443, 5443):
         cluster.upstream.namespace.redirect(port, 1)
+    if all(each["name"] != "watch-hosts" for each in cluster.pod["containers"]):
+        assert not any(start_pull(node, name).outcome().ok for name in pushed)
+        time.sleep(_BACK_OFF_S)
     with ThreadPoolExecutor() as kubelet:
         list(kubelet.map(partial(pull, node), pushed, pushed.values()))
     cluster.upstream.namespace.mend()

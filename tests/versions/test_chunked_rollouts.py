@@ -23,7 +23,7 @@ CONNECTION_MBIT = 32
 @pytest.fixture
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Three running nodes with the default options. Each test has new ones, which know no speed of the registry."""
-    with Lab(release, ("n1", "n2", "n3"), immutable_tags="") as lab:
+    with Lab(release, ("n1", "n2", "n3")) as lab:
         for node in lab.nodes.values():
             node.containerd.use_chunks()
         lab.heal()

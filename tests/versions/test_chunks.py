@@ -57,7 +57,7 @@ def test_a_peer_serves_in_one_stream(lab: Lab):
     wait_until_served(second, first, "team/chunks:peer", *image.digests)
     lab.upstream.process.stop()
     before = chunks_refused(second)
-    second.pull("team/chunks:peer")
+    second.pull(f"team/chunks@{image.digest}")
     assert second.has_whole(image)
     assert chunks_refused(second) > before
 

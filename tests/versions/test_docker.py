@@ -29,13 +29,13 @@ def build(docker: Docker, name: str) -> str:
 
 @pytest.fixture(scope="module")
 def hosts(shared_lab: Lab) -> Iterator[Hosts]:
-    """Two hosts whose mirrors leave tags to the registry."""
+    """Two hosts whose mirrors allow stale tags for one repository."""
     hosts = {node: shared_lab.docker(node) for node in (shared_lab.nodes["n1"], shared_lab.nodes["n2"])}
     try:
         for node, docker in hosts.items():
             docker.start(**{"insecure-registries": [NAME]})
             node.rykte.options = ("--containerd-namespace", "moby", "--docker-socket", str(docker.socket))
-            node.rykte.options += ("--immutable-tags", "^$", "--stale-tags", "/fallback")
+            node.rykte.options += ("--stale-tags", "/fallback")
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
         for docker in hosts.values():
@@ -106,9 +106,12 @@ def test_stale_tags(shared_lab: Lab, hosts: Hosts) -> None:
 
 
 def test_doctor(shared_lab: Lab, hosts: Hosts) -> None:
-    """The doctor lets Docker make the test pull, and finds an ignored setting and the classic image store."""
+    """With Docker's test pull, the doctor finds a missing file, an ignored setting and the classic store."""
     node = shared_lab.nodes["n1"]
+    held(shared_lab, hosts, build, "inspected", 1)  # Docker names the built image as one of Docker Hub
     node.rykte.add_to_containerd("_default")
+    eventually(lambda: found(node) == {"hosts-single-entry"}, 30, "the registry without its own file is found")
+    node.rykte.add_to_containerd("docker.io")
     eventually(lambda: node.rykte.doctor()[0] == 0, 30, "the doctor has checked everything, and found nothing")
     assert node.rykte.diagnose()["findings"] == []  # no notice about outages, since the mirror has stale tags
     hosts[node].start(**{"insecure-registries": ["plain.test:5000"]})

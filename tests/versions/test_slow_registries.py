@@ -91,7 +91,7 @@ def a_dead_address_and_no_secret(lab: Lab, registry: ScriptedRegistry) -> None:
 
 
 def a_slow_name_server(lab: Lab, registry: ScriptedRegistry) -> None:
-    """The lookup outlasts the first entry's `dial_timeout`, so even the request with the right secret fails there."""
+    """The lookup outlasts the `dial_timeout` of the registry's copy, so even the right secret fails there."""
     workload = Workload(lab, registry, "slow-dns", f"basic-{STALE}")
     for pause_s in 0, MIN_RETRY_DELAY_S:
         time.sleep(pause_s)
@@ -132,6 +132,6 @@ def a_long_sync_of_a_strict_repository(lab: Lab, registry: ScriptedRegistry) -> 
     hold_layers(lab.nodes["holder"], *registry.push(_STRICT, "old"), node)
     name, new = registry.push(_STRICT, "new")
     registry.faults["/manifests/main"] = HANG
-    assert "timeout awaiting response headers" in attempt(node, name, "", _PULL_TIMEOUT_S).message
+    assert "fails with: timeout" in attempt(node, name, "", _PULL_TIMEOUT_S).message
     registry.faults.clear()
     assert attempt(node, name, "").image_id == new.config.digest
