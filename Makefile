@@ -49,6 +49,8 @@ PULLS_AND_TAGS := tests/integration/test_pull.py tests/integration/test_tags.py
 # Those that the job `versions` repeats with 1.7 and 2.4 too. With 1.6, it repeats all.
 FAULTS := tests/integration/test_faults.py
 BY_VERSION := $(FAULTS) $(patsubst %,tests/integration/test_%.py,keeping check config_path parallel_pulls errors no_old_image logins)
+# Those that depend most on containerd's undocumented behaviour. They also run with 2.3, and with the newest releases.
+BY_SERIES := $(PULLS_AND_TAGS) $(patsubst %,tests/integration/test_%.py,check errors logins no_old_image)
 E2E := $(call files_in,e2e)
 SERF := $(call files_in,serf)
 # The tests that run with Debian's Serf agent, and again with the current one.
@@ -75,7 +77,7 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 
 .PHONY: help root privileged setup setup-pulls containerd image-venv cluster-parts
 .PHONY: run demo test test-parts lint unit unit-image unit-newest chart docs workflows simulation integration e2e
-.PHONY: periodic $(PERIODIC:%=periodic-%) profiles faults soak seeds fuzz bench image release release-check publish
+.PHONY: periodic $(PERIODIC:%=periodic-%) containerd-newest profiles faults soak seeds fuzz bench image release release-check publish
 .PHONY: format screenshots reference version lock vendor proto clean FORCE
 .PHONY: $(APP) $(UNIT) $(SIMULATION) $(REAL) $(PROFILES)
 .DEFAULT_GOAL := help
@@ -184,14 +186,24 @@ periodic: privileged ## run all that is too slow for the presubmit; JOB=versions
 	  lab/setup/part.sh "job $$job" $(SUBMAKE) --keep-going periodic-$$job || status=1; done; exit $$status
 
 periodic-versions: setup
-	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.6 containerd-1.7 containerd-2.4 docker
+	$(SECTION) "programs" lab/setup/programs.sh axe-core conformance containerd-1.6 containerd-1.7 containerd-2.3 containerd-2.4 docker
 	$(call SIDE_BY_SIDE,$(call with,2.4,$(PULLS_AND_TAGS) $(BY_VERSION) tests/integration/test_layouts.py) \
 	  $(call with,2.4-chunks,tests/integration/test_pull.py $(FAULTS)) $(call with,1.7,$(BY_VERSION)) $(call files_in,versions) \
-	  $(call with,1.6,$(BY_RELEASE)))
+	  $(call with,2.3,$(BY_SERIES)) $(call with,1.6,$(BY_RELEASE)))
 
 # The files that have a test which `--containerd` changes.
 BY_RELEASE = $(or $(shell $(PYTEST) --collect-only --per-release tests/integration | sed -n 's/::.*//p' | sort -u), \
   $(error pytest can't list the tests of tests/integration))
+
+# Go resolves `@v2.3` to the newest 2.3.x in each run, whereas programs.sh would keep its first build.
+containerd-newest: export RYKTE_TEST_CONTAINERD2 = $(CACHE)/containerd-newest/$(SERIES)/containerd
+containerd-newest: setup ## test pulls, tags and logins with the newest release of a series of containerd; SERIES=2.3
+	$(if $(SERIES),,$(error name a series of containerd 2, such as SERIES=2.3))
+	$(call WITH,go) GOBIN=$(dir $(RYKTE_TEST_CONTAINERD2)) GOCACHE=$(CACHE)/programs/build GOMODCACHE=$(CACHE)/programs/modules \
+	  GOTOOLCHAIN=auto CGO_ENABLED=0 go install -modcacherw -trimpath \
+	  $(patsubst %,github.com/containerd/containerd/v2/cmd/%@v$(SERIES),containerd containerd-shim-runc-v2 ctr)
+	@$(RYKTE_TEST_CONTAINERD2) --version
+	$(call SIDE_BY_SIDE,$(BY_SERIES))
 
 periodic-clusters: e2e profiles
 

@@ -14,6 +14,15 @@ jobs:
     uses: ./.github/workflows/run.yml
     with:
       command: make periodic JOB=${{ matrix.job }}
+  # A patch release of containerd can change behaviour that we rely on (decision 11).
+  containerd:
+    strategy:
+      fail-fast: false
+      matrix:
+        series: ["2.0", "2.3", "2.4"] # those that containerd's RELEASES.md lists as maintained
+    uses: ./.github/workflows/run.yml
+    with:
+      command: make containerd-newest SERIES=${{ matrix.series }}
   # Looks for known vulnerabilities in the packages that users get. It is no make target, because it always needs the network.
   audit:
     runs-on: ubuntu-24.04
