@@ -1,4 +1,4 @@
-"""SECURITY.md names tests that exist, and the calls that the mirror makes."""
+"""SECURITY.md and decision 11 name tests that exist, and SECURITY.md the calls that the mirror makes."""
 
 import re
 
@@ -31,3 +31,15 @@ def test_the_calls_of_containerd():
     section = (ROOT / "SECURITY.md").read_text().partition("## What the mirror asks")[2].partition("\n## ")[0]
     assert set(re.findall(r"`([A-Z]\w+/[A-Z]\w+)`", section)) == made
     assert f"these {len(made)} calls" in section
+
+
+def test_the_tests_of_undocumented_behaviour():
+    """Each row of decision 11's table names tests that exist, and that run with a real containerd."""
+    rows = re.findall(r"^\|.*", (ROOT / "docs/decisions/0011-tags.md").read_text(), re.MULTILINE)[2:]
+    files = [*ROOT.glob("tests/integration/test_*.py"), *ROOT.glob("tests/versions/test_*.py")]
+    tests = {name for file in files for name in re.findall(r"def (test_\w+)", file.read_text())}
+    assert rows
+    for row in rows:
+        named = set(re.findall(r"`(test_\w+)`", row))
+        assert named, row
+        assert named <= tests
