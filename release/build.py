@@ -83,9 +83,10 @@ def with_absolute_links(markdown: str, folder: str, url: str) -> str:
 def prepare_chart(chart: Path, registry: str, digest: Digest, url: str, notes: str) -> None:
     """Change a copy of the chart so that it installs the released image, and describe it for Artifact Hub."""
     repository = f"{registry}/rykte"
-    for name, value in (("repository", repository), ("digest", digest)):  # as text, which keeps the comments
-        _replace(chart / "values.yaml", rf'^(image:\n(?:  .*\n)*?  {name}: )""', rf'\1"{value}"')
-        _replace(chart / "README.md", rf'^(\| `image\.{name}` \| )`""`', rf'\1`"{value}"`')
+    image = f"{repository}:{VERSION}@{digest}"
+    # The values are changed as text, which keeps their comments.
+    _replace(chart / "values.yaml", r'^(image:\n(?:  .*\n)*?  repository: )""', rf'\1"{repository}"')
+    _replace(chart / "README.md", r'^(\| `image\.repository` \| )`""`', rf'\1`"{repository}"`')
     published = f"oci://{registry}/charts/rykte --version {VERSION}"
     _replace(chart / "README.md", r"\./helm (.*) --set image\.repository=\S+", rf"{published} \1")
     (chart / "README.md").write_text(with_absolute_links((chart / "README.md").read_text(), "helm", url))
@@ -93,7 +94,7 @@ def prepare_chart(chart: Path, registry: str, digest: Digest, url: str, notes: s
 
     platforms = [f"linux/{each}" for each in ARCHITECTURES]
     lists: dict[str, Any] = {
-        "images": [{"name": "rykte", "image": f"{repository}:{VERSION}@{digest}", "platforms": platforms}],
+        "images": [{"name": "rykte", "image": image, "platforms": platforms}],
         "changes": [
             {"kind": kind.lower(), "description": " ".join(entry.split())}
             for kind, entries in re.findall(r"^### (\w+)\n(.*?)(?=^### |\Z)", notes, re.MULTILINE | re.DOTALL)
@@ -106,6 +107,7 @@ def prepare_chart(chart: Path, registry: str, digest: Digest, url: str, notes: s
         lists["links"] = [{"name": "support", "url": f"{url}/issues"}]
     metadata["annotations"] |= {f"artifacthub.io/{name}": yaml.safe_dump(each) for name, each in lists.items()}
     metadata["annotations"]["artifacthub.io/prerelease"] = json.dumps("-" in VERSION)
+    metadata["annotations"]["rykte/image"] = image  # templates/_helpers.tpl says why the digest is not a value
     (chart / "Chart.yaml").write_text(yaml.safe_dump(metadata))
 
 

@@ -77,8 +77,14 @@ them, so for these tools the name depends on the spec. usage: include "rykte.imm
 {{ .repository }}{{ with .tag }}:{{ . }}{{ end }}{{ with .digest }}@{{ . }}{{ end }}
 {{- end }}
 
+{{/*
+A released chart pins its own image, unless the values name another one. The digest is in an annotation of the chart. As a value, it
+would outlive `--reuse-values` and a new `image.tag`, and the pods would show the new version but run the old image.
+*/}}
 {{- define "rykte.image" -}}
-{{- include "rykte.imageOf" (dict "repository" .Values.image.repository "tag" (.Values.image.tag | default .Chart.AppVersion) "digest" .Values.image.digest) -}}
+{{- $named := include "rykte.imageOf" (dict "repository" .Values.image.repository "tag" (.Values.image.tag | default .Chart.AppVersion) "digest" .Values.image.digest) -}}
+{{- $released := index .Chart.Annotations "rykte/image" | default "" -}}
+{{- if hasPrefix (print $named "@") $released }}{{ $released }}{{ else }}{{ $named }}{{ end -}}
 {{- end }}
 
 {{/* The last part of an image's repository, in a form that is valid in names: `my-app` for `registry.example/team/my_app:1`. */}}

@@ -92,10 +92,10 @@ def prepared(directory: Path, url: str) -> Path:
 
 
 def test_released_values(tmp_path: Path):
-    """The released chart pins the image, and its other values stay the same. The repository's chart has no image."""
+    """A release sets only the image's repository, because `--reuse-values` would keep a tag or a digest."""
     values = yaml.safe_load((ROOT / "helm/values.yaml").read_text())
     assert values["image"]["repository"] == ""
-    values["image"] |= {"repository": "registry.example/team/rykte", "digest": str(DIGEST)}
+    values["image"]["repository"] = "registry.example/team/rykte"
     assert yaml.safe_load((prepared(tmp_path, URL) / "values.yaml").read_text()) == values
 
 
